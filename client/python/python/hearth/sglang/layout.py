@@ -85,8 +85,9 @@ def _file_traits(arguments: dict[str, Any], settings: EngineSettings) -> dict[st
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:
     """Returns the groups of heads of this rank, counted over all ranks; `None` if its heads are not divided.
 
-    With `tp_lcm_size`, a common multiple of the numbers of ranks, SGLang guarantees that each group has the same bytes
-    with all of them, in the layout `page_head`.
+    Groups let engines with different numbers of ranks share pages. `tp_lcm_size` is a common multiple of these numbers, and
+    there are that many groups. In the layout `page_head`, SGLang guarantees that a group has the same bytes in all such
+    engines.
     """
     if config.is_rank_replicated or not config.tp_lcm_size or pool.layout != "page_head":
         return None

@@ -25,13 +25,17 @@ BIGRAM_ALGORITHMS = "EAGLE", "EAGLE3", "FROZEN_KV_MTP"
 CHECKPOINT_POOLS = "mamba", "swa"
 """The pools of which a load needs only the last pages."""
 HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
-"""The beginning of the ids of SGLang's own requests, which would lower the hit rate of an idle engine."""
+"""The beginning of the ids of SGLang's health checks. They are not counted, because they would lower an idle engine's hit
+rate."""
 
 _reporters: "WeakSet[EngineReporter]" = WeakSet()
 
 
 def start_reports(client: Client, settings: EngineSettings, attention_rank: int) -> EngineReporter:
-    """Starts the reports of this scheduler, which has `attention_rank` in data-parallel attention."""
+    """Starts the thread that periodically reports this engine's layout and token counts to its node.
+
+    `attention_rank` is the scheduler's rank in data-parallel attention.
+    """
     arguments = get_context().resolved_server_args_dict()
     model = arguments["served_model_name"] or arguments["model_path"]
     # SGLang numbers the publishers of its KV events in the same way.
@@ -46,7 +50,7 @@ def start_reports(client: Client, settings: EngineSettings, attention_rank: int)
 
 
 def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout:
-    """Returns the registration of the pools of the first rank."""
+    """Describes the layout and the keys of the first rank's pools, for their registration in the cluster."""
     kv_pool = pools[PoolName.KV]
     layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
 

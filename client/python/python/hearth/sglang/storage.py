@@ -41,7 +41,8 @@ from .weight_changes import WeightChanges
 log = logging.getLogger("hearth")
 
 RETRY_SECONDS_MAX = 5
-"""Limit of the retries between two successful saves. SGLang cannot evict the pages of waiting saves."""
+"""Longest time for which saves are retried without a success. It is short, because SGLang cannot evict the pages of waiting
+saves."""
 RETRY_PAUSE_SECONDS = 0.1
 """Pause before a save is repeated. Without it the thread would spin, because calls to an unavailable store fail at once."""
 
@@ -292,6 +293,7 @@ class HearthHiCache(HiCacheStorage):
             self._hints.execute(hints, client, keys, pool.page_tokens)
 
     def _load(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
+        """Loads pages into `memory`, and returns whether each was loaded."""
         # SGLang does not pass the priority of the request.
         urgency = hints_of(extra_info).urgency(vllm_priority=0)
 
@@ -307,6 +309,7 @@ class HearthHiCache(HiCacheStorage):
         return results
 
     def _save(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
+        """Stores pages from `memory`, and returns whether each is stored."""
         pages_before = 0
         if extra_info and extra_info.prefix_keys:
             pages_before = len(extra_info.prefix_keys)
@@ -319,7 +322,8 @@ class HearthHiCache(HiCacheStorage):
 
         pools = self._current_pools(is_save=True)
         if pools is None:
-            # SGLang would log a warning for every failed save. A later lookup finds that the pages are missing.
+            # Nothing is stored, but success is reported, because SGLang would log a warning for every failed save. A later
+            # lookup finds that the pages are missing.
             return {name: [True] * len(hashes) for name, hashes in pages.items()}
         began = time.monotonic()
         results = self._retry(lambda: _run_jobs(pools, pages, submit_put))

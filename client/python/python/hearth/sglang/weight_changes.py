@@ -90,8 +90,8 @@ class WeightChanges:
         self._version = get_serving().weight_version
 
         # An update may consist of many requests, so the change and its version are recorded when the id is next needed.
-        self._new_change: str | None = None
-        self._new_version: str | None = None
+        self._pending_change: str | None = None
+        self._pending_version: str | None = None
         self._recorded_version: str | None = None
         self._is_updating = False
         # Whether the scheduler is between `BeginWeightUpdateReqInput` and `EndWeightUpdateReqInput`.
@@ -107,7 +107,7 @@ class WeightChanges:
         clear = pool.clear
         is_engine_running = _observe_dispatcher()
         if is_engine_running:
-            self._new_change = "Hearth was attached to a running engine, whose weights may have been replaced"
+            self._pending_change = "Hearth was attached to a running engine, whose weights may have been replaced"
             self._has_pages = True
             self._has_old_pages = True
         _observers.add(self)
@@ -122,7 +122,9 @@ class WeightChanges:
 
     @classmethod
     def for_pool(cls, pool: Any, settings: EngineSettings) -> Self:
-        """Returns the observer of a pool. It is kept when a backend is detached and another one attached."""
+        """Returns the observer of a pool, which the first call creates. The pool keeps it, so that it outlives a detached
+        backend.
+        """
         if not hasattr(pool, "hearth_weight_changes"):
             pool.hearth_weight_changes = cls(pool, settings)
         return pool.hearth_weight_changes
@@ -148,7 +150,7 @@ class WeightChanges:
                     self._has_warned = True
                     log.warning("SGLang's cache may have pages of earlier weights; none is stored until /flush_cache")
                 return None
-            self._record_update()
+            self._apply_pending_update()
             return self._versions.id
 
     def observe(self, request: Any, handle: Callable[[], Any]) -> Any:
@@ -157,7 +159,7 @@ class WeightChanges:
         if kind in COMPUTING_REQUESTS:
             self._has_pages = True
             return handle()
-        if kind in PASSIVE_REQUESTS or self._keeps_weights(kind, request):
+        if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
             return handle()
         if kind == "UpdateWeightVersionReqInput" and self._awaits_version:
             with self._lock:
@@ -181,8 +183,11 @@ class WeightChanges:
         finally:
             self._end_update(kind, request, began_ns, has_succeeded=has_succeeded)
 
-    def _keeps_weights(self, kind: str, request: Any) -> bool:
-        """Returns whether a request of a kind that can change weights does not do so."""
+    def _is_harmless(self, kind: str, request: Any) -> bool:
+        """Returns whether a request leaves the weights unchanged, according to its arguments and the setting `harmless`.
+
+        The request is in neither `COMPUTING_REQUESTS` nor `PASSIVE_REQUESTS`.
+        """
         if kind == "ReleaseMemoryOccupationReqInput":
             if not self._discards_weights:
                 return True
@@ -193,6 +198,7 @@ class WeightChanges:
         if kind == "RpcReqInput":
             return request.method in ("save_remote_model", "save_sharded_model", *self._settings.harmless)
         if kind == "UpdateWeightVersionReqInput":
+            # Setting the current version again is harmless, unless that names the weights of an update without a version.
             return request.new_version == self._version and not self._awaits_version
         return kind in self._settings.harmless
 
@@ -203,20 +209,21 @@ class WeightChanges:
         has_run_version = bool(version and self._settings.run)
         is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded and not has_run_version
         if is_checkpoint:
-            # The backend's threads do not use the id during an update, so they need not wait for the digests.
-            self._record_update()
+            # The files are digested without the lock, so that the backend's threads do not wait for that. This is safe,
+            # because they do not use the id during an update.
+            self._apply_pending_update()
             self._versions.record_checkpoint(partial(_identify_update, request, began_ns))
 
         with self._lock:
             if not is_checkpoint:
-                self._new_change = f"the weights may have been changed by {kind}"
+                self._pending_change = f"the weights may have been changed by {kind}"
 
             # The version in one request of a session also holds for its later requests.
-            keeps_session_version = has_succeeded and self._is_in_session and bool(self._new_version)
+            keeps_session_version = has_succeeded and self._is_in_session and bool(self._pending_version)
             if has_succeeded and version:
                 self._set_version(version)
             elif not keeps_session_version:
-                self._new_version = None
+                self._pending_version = None
                 self._awaits_version = True
 
             if kind == "BeginWeightUpdateReqInput" and has_succeeded:
@@ -226,19 +233,20 @@ class WeightChanges:
             self._is_updating = False
 
     def _set_version(self, version: str) -> None:
+        """Records the version of the current weights. The caller holds the lock."""
         self._version = version
-        self._new_version = version
+        self._pending_version = version
         self._awaits_version = False
 
-    def _record_update(self) -> None:
+    def _apply_pending_update(self) -> None:
         """Gives the weights a new id after an update: that of its version in a named run, and otherwise a random one."""
-        if self._settings.run and self._new_version and self._new_version != self._recorded_version:
-            self._versions.record_version(self._new_version)
-            self._recorded_version = self._new_version
-        elif self._new_change:
-            self._versions.record_change(self._new_change)
-        self._new_change = None
-        self._new_version = None
+        if self._settings.run and self._pending_version and self._pending_version != self._recorded_version:
+            self._versions.record_version(self._pending_version)
+            self._recorded_version = self._pending_version
+        elif self._pending_change:
+            self._versions.record_change(self._pending_change)
+        self._pending_change = None
+        self._pending_version = None
 
 
 def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
@@ -280,7 +288,7 @@ def _observe_dispatcher() -> bool:
     # Imported late, because the scheduler's module imports the cache.
     from sglang.srt.managers.scheduler import TypeBasedDispatcher
 
-    # Every class has the attribute `__call__`, with which it creates its instances.
+    # `hasattr` would always be true, because a class is itself callable.
     if "__call__" not in vars(TypeBasedDispatcher):
         raise InterfaceError("TypeBasedDispatcher.__call__ is missing")
     require_parameters("TypeBasedDispatcher.__call__", TypeBasedDispatcher.__call__, _dispatch)

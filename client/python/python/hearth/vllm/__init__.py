@@ -80,7 +80,7 @@ def __getattr__(name: str) -> Any:
     """
     if name not in CLASSES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    # vLLM imports its plugins before it reads the operator's configuration of the log.
+    # This repeats the call at import, because vLLM imports its plugins before it reads the operator's configuration of the log.
     join_logger("vllm")
     with Guard("vLLM"):
         if name == "OffloadingConnector":

@@ -126,7 +126,9 @@ def _record_use(lora: LoRARequest) -> None:
 
 
 def _adapter_at(path: str) -> Adapter:
-    """Returns the adapter at a path. Reads its files the first time, and makes it unknown whenever they have changed."""
+    """Returns the adapter at a path. The first call digests its files. Whenever they have changed since, the adapter gets a
+    new random id.
+    """
     version = _version(path)
     adapter = _adapters.get(path)
     if adapter is None:

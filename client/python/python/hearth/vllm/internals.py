@@ -1,7 +1,7 @@
 """What the integration uses of vLLM beyond its interfaces for connectors and tiers, and all differences between its releases.
 
 To support a new release, start here. The other modules import only those interfaces, and the classes of their arguments.
-The number of the release selects the names to read. A probe with a default would take a renamed setting for its default.
+The number of the release selects the names to read, because `getattr` with a default would hide that a setting was renamed.
 """
 
 import inspect
@@ -33,7 +33,7 @@ TESTED = "0.32.0", "0.36.0"
 """The releases that the tests pin."""
 RELEASE = vllm.__version_tuple__[:2]
 HAS_GROUP_MANAGERS = RELEASE >= (0, 35)
-"""Whether the manager of a group of layers states which tokens they attend to. Before, the kind of their cache does."""
+"""Whether the manager of a group of layers states which tokens they attend to. Earlier releases state it in the `KVCacheSpec`."""
 WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 """Methods of speculative decoding whose drafts need no model."""
 SLIDING_KINDS = {"SlidingWindowSpec", "SlidingWindowMLASpec", "SlidingWindowManager", "DFlashSlidingWindowManager"}
@@ -115,6 +115,7 @@ def begins_with_full_attention(cache: KVCacheConfig) -> bool:
 
 
 def _is_full_attention(spec: KVCacheSpec) -> bool:
+    """Returns whether a layer attends to all tokens. Subclasses do not count."""
     return type(spec) in (kv_cache_interface.FullAttentionSpec, MLAAttentionSpec)
 
 
@@ -129,7 +130,8 @@ def layer_specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
 
 
 def check_kind(cache: KVCacheConfig, group: int) -> None:
-    """Checks that the connector knows what the pages of a group contain. Others might be overwritten, or not be enough.
+    """Checks that the connector knows a group's kind of cache. With an unknown kind, the engine might overwrite saved pages,
+    or need more than these pages to continue a prompt.
 
     Raises:
         InterfaceError: The kind of cache is unknown.
@@ -203,7 +205,7 @@ def hints_of(request: "Request | ReqContext") -> Envelope | None:
     return envelope_of(hints) if hints else None
 
 
-def reads_no_store(request: Request) -> bool:
+def must_skip_store(request: Request) -> bool:
     """Returns whether a request must be computed, for example because its prompt's log probabilities are needed."""
     if RELEASE >= (0, 34):
         return request.skip_reading_external_kv
@@ -229,8 +231,8 @@ def computed_tokens_min(cache: KVCacheConfig) -> int:
 
 
 def dropped_blocks(config: VllmConfig) -> int:
-    """Returns the number of blocks at the end of a known prompt whose caches in a draft model are not valid. Since 0.35,
-    hashes include the tokens that such a model reads ahead.
+    """Returns the number of blocks at the end of a stored prefix that must be computed again, because a draft model's cache in
+    them depends on the following token. Since 0.35 there are none, because hashes include that token.
     """
     if RELEASE >= (0, 35) or config.speculative_config is None:
         return 0

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 PENDING_SEGMENTS_MAX = 1 << 13
 """Limit of segments with an unknown storage status. The oldest are dropped, and no event is published for them."""
 PUBLISHED_CHUNKS_MAX = 1 << 20
-"""Limit of chunks whose removal is published. For older ones, routers learn of the removal later."""
+"""Limit of the published chunks that are remembered. No event is published for the removal of an older chunk."""
 
 
 @dataclass(frozen=True)
@@ -33,8 +33,10 @@ class BlockGeometry:
         return self.segment_blocks * self.block_tokens
 
     def hashes(self, request: "Request", first: int, end: int, blocks: int = 1) -> list[bytes]:
-        """Returns the hashes of a request's runs of `blocks` blocks, from run `first` to `end`, as far as they are known. A
-        hash covers all tokens up to its end, so the last one within a run identifies it.
+        """Divides a request's prompt into runs of `blocks` blocks, and returns the known hashes of the runs from `first` to
+        `end`.
+
+        A hash covers all tokens up to its end, so the last hash within a run identifies the run.
         """
         hashes_per_run = blocks * self.block_tokens // self.hash_tokens
         last_of_first_run = (first + 1) * hashes_per_run - 1

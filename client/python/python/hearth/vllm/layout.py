@@ -113,7 +113,7 @@ def worker_registration(
         # vLLM sets this variable for NIXL, also if no layer has a state.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
 
-    # The other ranks determine the rank of decode context parallelism.
+    # The rank of decode context parallelism is left out, because the other ranks determine it.
     page_order = format_traits(traits | {"prefill context parallel rank": str(ranks.prefill_context)})
     layout = Layout(
         model="vLLM",
@@ -217,8 +217,8 @@ def _plugins() -> dict[str, str]:
 
 
 def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
-    """Returns the environment variables. Those that vLLM declares have its value, so that an explicit default is equal to
-    an unset variable.
+    """Returns the environment variables that may affect blocks. Those that vLLM declares have the value that vLLM has parsed,
+    so that an explicit default is equal to an unset variable.
     """
     yield from classification.variables(os.environ, "VLLM_").items()
     for name in envs.environment_variables:
@@ -226,7 +226,7 @@ def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
             try:
                 yield name, getattr(envs, name)
             except (TypeError, ValueError):
-                # vLLM parses a variable only where it uses it.
+                # An invalid value is no error here, because vLLM parses a variable only where it uses it.
                 yield name, os.environ.get(name)
 
 
@@ -272,7 +272,10 @@ def export_engine_id(
 
 
 def start_reports(client: Client, config: VllmConfig, settings: Settings) -> EngineReporter:
-    """Starts the reports of this scheduler."""
+    """Starts the thread that periodically reports this engine's layout, adapters and token counts to its node.
+
+    Logs a warning if the engine's block hashes are random, because other engines then cannot find its blocks.
+    """
     if has_random_hashes(config):
         log.warning(
             "vLLM hashes blocks with %s and a random seed, so no other process can find the blocks of this one; "
@@ -290,8 +293,10 @@ def start_reports(client: Client, config: VllmConfig, settings: Settings) -> Eng
 
 
 def with_hashing(description: EngineLayout, config: VllmConfig, hash_tokens: int) -> EngineLayout:
-    """Adds to a description how the engine hashes prompts. The router repeats only `sha256_cbor`, because the bytes of
-    pickle are no stable format.
+    """Adds how the engine hashes prompts to the description of its layout, so that the router can compute the same hashes.
+
+    The router supports only `sha256_cbor`, because the bytes of pickle are no stable format. For any other algorithm, the
+    description states the problem.
     """
     algorithm = config.cache_config.prefix_caching_hash_algo
     if algorithm != "sha256_cbor":

@@ -10,7 +10,7 @@ ATTEMPTS_MAX = 8
 
 
 class RetryingLookup:
-    """A lookup of the blocks of one call.
+    """A lookup of as many blocks as fit into one call of the client.
 
     During a burst of requests, the client rejects jobs above its limit. This does not mean that the blocks are missing,
     so the lookup is retried until its timeout.
@@ -58,7 +58,7 @@ class RetryingLookup:
 
 
 class ChainLookup:
-    """A lookup of all parts of consecutive blocks, in as few calls as possible."""
+    """A lookup of all parts of consecutive blocks, in as few calls of the client as possible."""
 
     def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
         """With `is_use`, the lookup delays the eviction of the blocks."""

@@ -59,11 +59,11 @@ HARMLESS_FAULT_INSTRUCTIONS = {"activate_cpu_group_timeouts", "pause", "query_ma
 DEFAULT_FORMATS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
 """The values of `--load-format` that read the usual files of a model."""
 OTHER_FILE_FORMATS = {"bitsandbytes", "gguf", "mistral", "npcache", "pt", "runai_streamer_sharded", "sharded_state"}
-"""Those that may select other files of the same folder. The remaining formats receive weights from elsewhere."""
+"""The load formats that may select other files of the model's folder. Formats in neither set get their weights from elsewhere."""
 MODEL_WEIGHTS_FORMATS = {"runai_streamer", "runai_streamer_sharded", "sharded_state"}
-"""Those that read the files at `model_weights` instead of `model`, if it is set."""
+"""The load formats that read the files at `model_weights` instead of `model`, if it is set."""
 PROMPTS_MAX = 1 << 16
-"""Limit of the first blocks that are remembered. Beyond it, every cached prompt is suspect after a change."""
+"""Limit of the remembered prompts. If an engine has had more, all prompts in its cache count as stale after a change."""
 
 
 @dataclass
@@ -72,7 +72,7 @@ class CachedPrompts:
 
     first_blocks: set[bytes] = field(default_factory=set)
     has_others: bool = False
-    """Whether further prompts did not fit."""
+    """Whether the caches may have further prompts, which were left out because of `PROMPTS_MAX`."""
     has_media: bool = False
     """Whether the cache of the encoder has embeddings, such as those of images."""
 
@@ -111,7 +111,8 @@ class EngineWeights:
 
         began_ns = _creation_time_ns(config)
         self._versions = WeightVersions(settings, partial(_identify, self._source, began_ns))
-        # Without readable files, the address separates models with the same `revision`. It may contain a secret.
+        # Without readable files, the model's path separates models with the same `revision`. Only its digest is used, because
+        # the path may contain a secret.
         self._other_traits = {"files of the model": self._versions.other_files or digest_of(_path_of(self._source))}
         if has_draft_model(config):
             self._other_traits["draft model"] = _draft_model_digest(config, settings, began_ns)
@@ -124,7 +125,7 @@ class EngineWeights:
         self._has_warned = False
         self._is_reloading = False
         self._is_pausing = False
-        self._is_run = bool(settings.run)
+        self._is_in_named_run = bool(settings.run)
         self.resets = 0
         """Number of times that all caches of the engine were emptied."""
 
@@ -138,7 +139,7 @@ class EngineWeights:
     @property
     def is_trained(self) -> bool:
         """Whether the weights have changed or are expected to. Blocks from other connectors may then be of other weights."""
-        return self._is_run or self._versions.changes > 0
+        return self._is_in_named_run or self._versions.changes > 0
 
     def traits(self) -> dict[str, str]:
         """Returns the traits that `name` consists of."""
@@ -313,7 +314,9 @@ class EngineWeights:
             self._apply_change()
 
     def _reset_for_pause(self, reset: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """vLLM itself resets the connector whenever it pauses or sleeps, which is no sign of a change."""
+        """Runs the reset with which vLLM pauses or sleeps. It always includes the connector, so it is no sign of changed
+        weights.
+        """
         self._is_pausing = True
         try:
             reset(*args, **kwargs)

@@ -52,7 +52,9 @@ def make_slow(cost: LoadCost, tier: str) -> None:
 def chosen(cost: LoadCost, tiers: list[str], now: float = NOW) -> int:
     runs = [(len(list(alike)), tier) for tier, alike in groupby(tiers)]
     ends = accumulate(length for length, _ in runs)
-    return cost.worthwhile(0, [(end, tier) for end, (_, tier) in zip(ends, runs, strict=True)], range(1, len(tiers) + 1), now)
+    return cost.choose_load_end(
+        0, [(end, tier) for end, (_, tier) in zip(ends, runs, strict=True)], range(1, len(tiers) + 1), now
+    )
 
 
 def test_everything_is_loaded_until_loads_were_slow(cost):
@@ -97,7 +99,7 @@ def test_a_slow_tier_is_tried_again_with_few_blocks_and_ever_less_often(cost):
 def test_a_model_with_states_tries_a_slow_tier_up_to_the_next_state(cost):
     make_slow(cost, "host")
     ends = [BLOCKS // 2, BLOCKS]
-    assert [cost.worthwhile(0, [(BLOCKS, "host")], ends, NOW + 1) for _ in range(2)] == [BLOCKS // 2, 0]
+    assert [cost.choose_load_end(0, [(BLOCKS, "host")], ends, NOW + 1) for _ in range(2)] == [BLOCKS // 2, 0]
 
 
 def test_after_slow_lookups_requests_wait_only_for_a_part_of_their_own_time(cost):

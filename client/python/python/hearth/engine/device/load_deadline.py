@@ -7,14 +7,14 @@ count while these arrive faster than they could be computed, because the engine 
 from dataclasses import dataclass, field
 
 SLACK = 0.25
-"""Part of the time to compute a prompt that a load without result may cost."""
+"""The time that a load may take before any block arrives, as a part of the time to compute its blocks."""
 SLACK_SECONDS_MIN = 0.1
 """Time that a load of any size may take. Shorter delays are normal on a busy host."""
 COMPUTE_BYTES_PER_SECOND = 1 << 30
 """The speed at which a worker is assumed to compute its cache until the engine has measured it. It is that of a fast GPU, so that
 a slow store cannot keep a request waiting for longer than it would take to compute."""
 WAIT_FACTORS = {"urgent": 0, "normal": 1, "background": 4}
-"""Later loads overtake a load for this multiple of its time to compute, so that none waits for ever."""
+"""By urgency, how long later loads may overtake a load, as a multiple of its time to compute. The limit prevents starvation."""
 
 
 @dataclass
@@ -40,13 +40,15 @@ class LoadDeadline:
         self.at = self.began + min(slack_seconds, self.stall_seconds)
 
     def saved_seconds(self, size_bytes: int) -> float:
-        """Returns the time to compute some bytes of the load."""
+        """Returns the time that `size_bytes` of this load save, which is the time that the engine needs to compute them."""
         if self.compute_seconds is None:
             return size_bytes / COMPUTE_BYTES_PER_SECOND
         return self.compute_seconds * size_bytes / max(1, self.size_bytes)
 
     def rank(self, urgency: str) -> float:
-        """Returns the place among the loads of a worker. The lowest is served first: urgent, then short, then old ones."""
+        """Returns the key by which a worker orders its loads. The lowest is served first, which favours urgent, short and old
+        loads.
+        """
         length_seconds = self.saved_seconds(self.size_bytes) + self.stall_seconds
         return self.began + WAIT_FACTORS[urgency] * length_seconds
 
@@ -55,7 +57,10 @@ class LoadDeadline:
         self.at = min(self.at + self.saved_seconds(size_bytes), now + self.stall_seconds)
 
     def record_wait(self, since: float, saved_seconds: float, now: float) -> None:
-        """Records that the store was busy from `since` on with bytes of another load, which take `saved_seconds` to compute."""
+        """Extends the deadline because this load has waited behind another one.
+
+        From `since` to `now`, the store has delivered bytes of the other load, which take `saved_seconds` to compute.
+        """
         busy_seconds = now - max(since, self.began)
         # A store that is slower than computing excuses only the time that the engine would have needed.
         excused_seconds = min(saved_seconds, busy_seconds)

@@ -31,9 +31,10 @@ log = logging.getLogger("hearth")
 BATCH_BYTES = 64 << 20
 """Size of one get and of one copy to the device. The first batches of a load are copied while others are in flight."""
 REQUESTED_BYTES_MAX = 256 << 20
-"""Limit of the bytes that a load and those before it have requested at a time."""
+"""Limit of the bytes in flight for a load and all loads with a higher priority together."""
 FIRST_BYTES_MAX = 64 << 20
-"""Limit of the bytes that a load requests before any has arrived, so that loads from a stalled node leave staging memory."""
+"""Limit of the bytes that a load requests before any has arrived. Loads from a stalled node thus leave staging memory for the
+others."""
 STALL_SECONDS = 0.05
 """Time without progress after which a load no longer holds back later ones, whose blocks may be on another node."""
 STALL_POLL_SECONDS = STALL_SECONDS / 2
@@ -76,7 +77,7 @@ class RunningLoad:
     in_flight_bytes: int = 0
     """Size of the gets without a result."""
     active_at: float = 0
-    """When blocks last arrived, or were requested after a pause."""
+    """When blocks last arrived, or when a get started while the load had no other one. A stall is measured from this time."""
     jobs: list[Job] = field(default_factory=list)
     """The gets without a result, from the oldest on."""
     copy_count: int = 0
@@ -181,7 +182,7 @@ class SegmentLoader:
 
     def _advance(self) -> None:
         """Does all work that is possible now."""
-        # A cancellation is read first, so that the load that precedes it is read too.
+        # Cancellations are read before new loads. Otherwise one could be read before its load, and would be lost.
         cancelled_requests = set()
         for _ in range(len(self._cancelled)):
             cancelled_requests.add(self._cancelled.popleft())
@@ -322,13 +323,13 @@ class SegmentLoader:
         for load in self._loads:
             if load is batch.load or load.deadline is None:
                 continue
-            # A load with an older get has waited for its own node.
+            # If a load has requested its blocks earlier and still waits, its own node is slow. That is not excused.
             has_older_get = bool(load.jobs) and self._batches[load.jobs[0]].requested_at < batch.requested_at
             if not has_older_get:
                 load.deadline.record_wait(busy_since, own_deadline.saved_seconds(size_bytes), now)
 
     def _stop(self, load: RunningLoad, end: int, jobs: list[Job]) -> None:
-        """Gives up the keys from `end` on, and cancels some gets."""
+        """Shortens a load to the keys before `end`, and cancels `jobs`, which are its gets that are no longer needed."""
         load.end = min(load.end, end)
         for job in jobs:
             job.cancel()
@@ -350,7 +351,7 @@ class SegmentLoader:
         except RuntimeError:
             log.exception("the device has failed")
 
-        # The cancelled jobs appear in the old queue, and no longer have batches.
+        # The queue is replaced, because the cancelled jobs still appear in it, and `_receive` would not find their batches.
         self._queue = CompletionQueue()
         self._batches.clear()
         self._copies.clear()
@@ -365,6 +366,7 @@ class SegmentLoader:
 
 
 def _has_passed(event: torch.Event | None) -> bool:
+    """Returns whether the device has done all work before an event. `None` stands for no work."""
     return event is None or event.query()
 
 

@@ -105,7 +105,7 @@ class CachePages:
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
 
     def use_gpu(self, gpu: Gpu | None) -> None:
-        """Describes the cache to the GPU transport; `None` releases that.
+        """Registers the cache's memory with the GPU transport, which `gpu_blocks` requires. `None` removes the registration.
 
         Raises:
             hearth.Error: The cache is not in the memory of that GPU.
@@ -132,7 +132,9 @@ class CachePages:
         return torch.cuda.current_stream(self.device).cuda_stream
 
     def last_block(self, page_count: int) -> list[list[int]]:
-        """Returns the page numbers of each group for a block in the last pages of the cache."""
+        """Returns for each group the page numbers of one block for tests. It has the last pages of a cache of `page_count`
+        pages.
+        """
         # Page 0 is left out, because it is never written.
         descending_pages = range(page_count - 1, 0, -1)
         pages = []
@@ -161,7 +163,7 @@ class CachePages:
             rows[:, allocation.bytes_in_block] = units.view(torch.uint8).view(len(rows), -1)
 
     def scatter(self, buffer: torch.Tensor, pages: Sequence[Sequence[int]]) -> None:
-        """Copies the blocks in a buffer to their pages. It never writes page 0, which all requests share."""
+        """Copies the blocks in a buffer to their pages, except to page 0, which all requests share."""
         by_block = self._by_block(pages)
         has_null_page = not by_block.all()
         # The numbers are not pinned: while a step is queued, PyTorch would allocate new pinned memory for every batch.
@@ -171,7 +173,7 @@ class CachePages:
             index = allocation.index(numbers)
             units = allocation.as_units(rows[:, allocation.bytes_in_block].contiguous())
             if has_null_page:
-                # Selected on the host, because a mask on the device would make this thread wait for it.
+                # The units outside page 0 are found on the host. With a mask on the device, this thread would wait for it.
                 wanted_on_host = np.flatnonzero(by_block[:, allocation.columns])
                 wanted = torch.from_numpy(wanted_on_host).to(self.device, non_blocking=True)
                 index = index.index_select(0, wanted)

@@ -7,9 +7,10 @@ LOCAL_PATHS = ("loopback", "shm")
 REMOTE_PATHS = ("gpudirect", "rdma_host", "tcp")
 """The paths from other hosts, the fastest first."""
 PERIOD_SECONDS = 10
-"""Two periods with loads must agree on a new path, because a single load may use TCP while RDMA connects."""
+"""Shortest period over which loaded bytes are compared. Two periods in a row must agree on a new path, because a single load
+may use TCP while RDMA connects."""
 SHARE_MIN = 0.25
-"""A slower path counts from this share of the bytes on, with which TCP takes most of the time."""
+"""The share of a period's bytes from which a path counts as used. With this share, TCP already takes most of the time."""
 
 
 class PathInUse:
@@ -27,7 +28,7 @@ class PathInUse:
         self._path_of_last_period = self.current
 
     def update(self, loaded_bytes: Mapping[str, int], now: float) -> None:
-        """Ends the period if it is long enough and has loads on the paths."""
+        """Ends the period if it is long enough and has loads, and changes `current` if the last two periods agree on a path."""
         period_bytes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
         total_bytes = sum(period_bytes.values())
         if now < self._period_start + PERIOD_SECONDS or total_bytes == 0:
@@ -44,7 +45,9 @@ class PathInUse:
         self._bytes_at_start = loaded_bytes
 
     def follow_gpudirect(self, *, is_working: bool) -> None:
-        """Applies a change of GPUDirect at once. The library reports it, so no period has to confirm it."""
+        """Changes the path at once when GPUDirect is disabled or works again. The native library reports this, so no period
+        has to confirm it.
+        """
         if is_working:
             self._select("gpudirect")
         elif self.current == "gpudirect":

@@ -27,7 +27,7 @@ PUT_BYTES = 64 << 20
 JOBS_MAX = 512
 """Limit of puts in flight. It is half of a client's limit of jobs, so that loads always find a free one."""
 AWAITED_SECONDS_MAX = 1
-"""Other saves wait no longer than this for the segments of a step for which other engines wait."""
+"""Longest time for which a segment that other engines wait for is held back, so that the other puts of its request end first."""
 
 ClientFor = Callable[[SegmentTransfer, WorkerPart], Client]
 """Returns the client for a put. The saver calls it on its own thread, because a step may have hundreds of puts."""
@@ -98,8 +98,9 @@ class SegmentSaver:
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
 
     def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor) -> bool:
-        """Copies the worker's share of the blocks that a step has computed, as far as the staging memory has space, and
-        stores them once the copies are complete. Returns false if the GPU transport has refused a copy.
+        """Copies the worker's share of the blocks that a step has computed, and stores them once the copies are complete.
+
+        Blocks that do not fit into the staging memory are skipped. Returns false if the GPU transport has refused a copy.
         """
         staged = self._stage_all(transfers)
 
@@ -141,7 +142,7 @@ class SegmentSaver:
         return self._staging.free_bytes if self._free_jobs else 0
 
     def take_skipped(self) -> dict[tuple[str, int], int]:
-        """Returns the start of each run of segments that was skipped since the last call, by its request and its end."""
+        """Returns the runs of segments that were skipped since the last call, as `{(request, end_segment): first_segment}`."""
         skipped = self._skipped
         self._skipped = {}
         return skipped
@@ -166,7 +167,7 @@ class SegmentSaver:
         self.process_completions()
 
     def _finish_put(self, put: StagedPut, results: list[bool]) -> list[StoredPart]:
-        """Records the end of a put, whose `results` are missing if it was not sent. Returns the parts that it has stored."""
+        """Records the end of a put, and returns the parts that it has stored. `results` is empty if it was not sent."""
         save = put.save
         save.finished_puts += 1
         if save.finished_puts == len(save.put_rows):
@@ -220,7 +221,7 @@ class SegmentSaver:
         """Reserves staging memory and jobs for the keys that this worker writes. Skips the keys that do not fit."""
         cache = self._caches[transfer.cache]
         key_bytes = self._key_bytes(transfer)
-        # The keys of a put must be consecutive, which those of workers that take turns are not.
+        # The keys of a put must be consecutive. A worker that takes turns with others has no consecutive keys.
         put_keys_max = 1 if part.writers > 1 else max(1, PUT_BYTES // key_bytes)
 
         staged = []
@@ -251,7 +252,7 @@ class SegmentSaver:
         first_segment = transfer.depth + first_position
         end_segment = transfer.depth + len(transfer.keys)
         run = (transfer.request, end_segment)
-        # Another piece of the layers may have skipped more.
+        # Each piece of the layers has its own transfer of this run, and the earliest skipped segment counts.
         self._skipped[run] = min(first_segment, self._skipped.get(run, first_segment))
 
     def _batches(self, staged: list[StagedSave]) -> Iterator[list[StagedSave]]:
@@ -290,7 +291,7 @@ class SegmentSaver:
 
         self._wait_for_puts({put.save.transfer.request for put in awaited_puts})
         if awaited_puts[0].save.part.writers > 1:
-            # Other workers store the segments in between.
+            # Other workers store some of the segments, and this thread cannot wait for their puts.
             time.sleep(SETTLE_SECONDS)
         for put in awaited_puts:
             self._put(put, client_for)

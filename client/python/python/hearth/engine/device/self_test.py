@@ -1,7 +1,9 @@
 """The self-test of the GPU transport: a pattern passes through each path, and is compared with PyTorch's indexing.
 
-A worker runs it in a child process first, because a kernel that faults ruins the CUDA context of its process. As a program,
-it checks a host without an engine:
+"The kernel" is the transport's CUDA kernel, which copies blocks to and from the pages of a cache and checksums them.
+
+A worker runs the test in a child process first, because a kernel that faults ruins the CUDA context of its process. As a
+program, the test checks a host without an engine:
 
     python -m hearth.engine.device.self_test 127.0.0.1:7400 --device cuda:0
 """
@@ -35,7 +37,8 @@ PAGE_BYTES = 256 << 10
 ODD_PAGE_BYTES = 1_001
 """A size of the pattern's pages with which the kernel copies byte by byte."""
 CHILD_RING_BYTES = 8 << 20
-"""Its quarter for saves holds two blocks, so that the kernel writes a third one to the host itself."""
+"""Size of the GPU transport's ring in the child process. A quarter of the ring is for saves, and holds two blocks of the
+pattern. The kernel therefore writes a third block directly to host memory, which tests that case too."""
 PORTABLE_FIX = "report this with the output of `nvidia-smi`"
 
 
@@ -46,10 +49,11 @@ class SelfTestResult:
     paths: list[str] = field(default_factory=list)
     """The paths that have delivered the pattern. There are none if no node has answered."""
     problems: list[str] = field(default_factory=list)
-    """Why a node that offers shared memory or TCP is not reached by it."""
+    """The failures of shared memory and TCP, with nodes that offer these transports."""
     rdma_problem: str | None = None
-    """Why the nodes that offer RDMA are not reached by it."""
+    """The failure of RDMA, with a node that offers it."""
     gpudirect_problem: str | None = None
+    """Why GPUDirect is disabled, if it is."""
 
 
 def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -> SelfTestResult:
@@ -88,19 +92,20 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
 
 
 def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResult:
-    """Checks the kernel, and checks and measures each transport that a node offers. RDMA and TCP are tested with a node on
-    another host, if there is one. It disables GPUDirect if that delivers wrong bytes, or is much slower than host memory.
+    """Checks the CUDA kernel, and then checks and measures each transport that a node offers.
+
+    RDMA and TCP are tested with a node on another host, if there is one. GPUDirect is disabled in `gpu` if it delivers wrong
+    bytes, or is much slower than the path through host memory.
 
     Raises:
         DeviceError: The GPU has failed, or a path without a replacement delivers wrong bytes.
     """
-    for page_bytes in (ODD_PAGE_BYTES, PAGE_BYTES):
-        memory = _pattern(PATTERN_LAYERS * PATTERN_PAGES * page_bytes, device).view(PATTERN_LAYERS, PATTERN_PAGES, page_bytes)
-        cache = CachePages(groups=[list(memory)], pages_per_block=[1])
-        cache.use_gpu(gpu)
-        check_cache(gpu, cache, PATTERN_PAGES)
+    _, cache = _pattern_cache(gpu, ODD_PAGE_BYTES, device)
+    check_cache(gpu, cache, PATTERN_PAGES)
 
-    # The transports are checked with the last cache, which has the large pages.
+    memory, cache = _pattern_cache(gpu, PAGE_BYTES, device)
+    check_cache(gpu, cache, PATTERN_PAGES)
+
     result = SelfTestResult()
     for transport in ("shm", "rdma", "tcp"):
         try:
@@ -170,6 +175,15 @@ def _check_transport(gpu: Gpu, client: Client, transport: str, memory: torch.Ten
     # The second attempt passes through host memory.
     gpu.disable_gpudirect("the self-test has received wrong bytes; turn off ACS and set iommu=pt between the NIC and the GPU")
     return _check_transport(gpu, client, transport, memory, cache)
+
+
+def _pattern_cache(gpu: Gpu, page_bytes: int, device: torch.device) -> tuple[torch.Tensor, CachePages]:
+    """Returns random memory, and a cache in it that is registered with `gpu`. *Shape* of the memory: layers, pages, bytes."""
+    pattern = _pattern(PATTERN_LAYERS * PATTERN_PAGES * page_bytes, device)
+    memory = pattern.view(PATTERN_LAYERS, PATTERN_PAGES, page_bytes)
+    cache = CachePages(groups=[list(memory)], pages_per_block=[1])
+    cache.use_gpu(gpu)
+    return memory, cache
 
 
 def _pattern(size_bytes: int, device: torch.device) -> torch.Tensor:

@@ -45,7 +45,8 @@ class StagingBuffer:
     """Host memory for blocks in flight. It is allocated at the start of the engine: a device can copy asynchronously only
     to pinned memory, and pinning takes longer than a step of the engine.
 
-    For the device `meta` it has no memory, and only limits the use of the GPU transport's staging memory.
+    With PyTorch's device `meta`, whose tensors have no data, the buffer allocates nothing. It then only counts and limits the
+    use of the staging memory that the GPU transport owns.
     """
 
     def __init__(self, size_bytes: int, device: torch.device) -> None:
@@ -103,7 +104,7 @@ class CopyStream:
         self._last_copy_to_host: torch.Event | None = None
 
     def select_device(self) -> None:
-        """Makes the device that of the calling thread, which would otherwise open a context on the first device."""
+        """Sets the calling thread's current device. Without this call, the thread would open a context on the first device."""
         if self._stream:
             torch.accelerator.set_device_index(self.device.index)
 
@@ -112,8 +113,8 @@ class CopyStream:
         return torch.accelerator.current_stream().record_event() if self._stream else None
 
     def to_host(self, batch: list[StagedBlocks]) -> torch.Event | None:
-        """Copies one batch to staging memory, and returns the event of its end. Call it on the engine's thread. Each element
-        of the batch counts with whole units of staging memory.
+        """Copies one batch to staging memory, and returns the event of its end. Call it on the engine's thread. The batch
+        must fit into `batch_bytes` when the size of each element is rounded up to `UNIT_BYTES`.
 
         The device gathers the pages in the engine's stream, so the next step may overwrite them. The much slower copy to the
         host runs beside that step.
@@ -137,7 +138,7 @@ class CopyStream:
         return self._last_copy_to_host
 
     def load_buffers(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> Any:
-        """Returns the buffers for the get of one batch, after which `to_device` is called."""
+        """Returns the buffers into which a get writes one batch. The caller passes the batch to `to_device` after the get."""
         return rows.numpy()
 
     def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> torch.Event | None:

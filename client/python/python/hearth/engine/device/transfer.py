@@ -31,14 +31,14 @@ SEGMENT_CACHE = CacheId(SEGMENT_GROUPS)
 
 @dataclass(frozen=True)
 class WorkerPart:
-    """The part that has one cache of a worker."""
+    """The part of a segment or a checkpoint in which one cache of a worker is stored."""
 
     index: int
     """Position among the parts of a segment, or among the windows and states of a checkpoint."""
     writers: int = 1
     """Number of workers with these data. They take turns to write, and all read the same part."""
     turn: int = 0
-    """The worker writes the segments whose position has this remainder."""
+    """The worker writes each segment for which `position in the prompt % writers == turn`."""
 
     def own_positions(self, depth: int, count: int) -> range:
         """Returns which of `count` consecutive segments this worker writes, if the first is segment `depth` of its prompt."""
@@ -72,7 +72,9 @@ class SegmentTransfer:
 
     @property
     def counted_blocks(self) -> int:
-        """Number of blocks as which each key counts in metrics. A window or a state counts as one, in its first piece."""
+        """Number of blocks that each key adds to the metrics. A window or a state adds one. Only the first piece of the layers
+        counts, so that no block is counted twice.
+        """
         if self.cache.piece > 0:
             return 0
         return self.key_blocks if self.cache.group == SEGMENT_GROUPS else 1
@@ -110,7 +112,9 @@ class PlannedLoad:
         return sum(len(transfer.keys) for transfer in self.transfers)
 
     def count_blocks(self, keys: int) -> tuple[int, int]:
-        """Returns the number of the engine's blocks under the first `keys` keys of all transfers, and under the others."""
+        """Splits the load after its first `keys` keys. Returns the number of blocks, as metrics count them, before and after
+        that point.
+        """
         leading_blocks = 0
         other_blocks = 0
         remaining_keys = keys

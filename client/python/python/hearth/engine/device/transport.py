@@ -30,20 +30,27 @@ class StatusFile(NamedTuple):
 
 
 class DeviceTransport:
-    """The way of blocks between a worker's device and Hearth. Failures select the portable path, and are not raised."""
+    """Selects how blocks move between a worker's device and Hearth, and reports the paths in use.
+
+    The fast way is the GPU transport, `hearth.Gpu`. The alternative is the *portable path*, on which PyTorch copies blocks
+    through staging memory. A failure of the GPU transport at its start selects the portable path, and is not raised.
+    """
 
     def __init__(self, device: torch.device, settings: EngineSettings, sizes: dict[str, int] | None) -> None:
-        """Opens the GPU transport if the device has one, which takes the time of a child process. `sizes` are the arguments of
-        `hearth.Gpu`, and `None` selects the portable path.
+        """Opens the GPU transport on an NVIDIA GPU. This blocks until the self-test has run, also in a child process.
+
+        `sizes` are the keyword arguments of `hearth.Gpu`, from `transport_sizes`. `None` selects the portable path.
         """
         self.gpu: Gpu | None = None
         """`None` on the portable path."""
         self._device = device
         self._settings = settings
-        self._result = self_test.SelfTestResult()
+        self._test_result = self_test.SelfTestResult()
+        # The GPU's totals of loaded bytes by path, as far as they are already in the metrics.
         self._counted_bytes: dict[str, int] = {}
-        self._local: PathInUse | None = None
-        self._remote: PathInUse | None = None
+        # The paths of loads from this host and from other hosts. `register` sets them.
+        self._local_path: PathInUse | None = None
+        self._remote_path: PathInUse | None = None
         self._reported_paths: list[str] | None = None
         self._reported_problems: list[str] = []
         self._status: StatusFile | None = None
@@ -69,20 +76,20 @@ class DeviceTransport:
         return client
 
     def register(self, caches: Sequence[tuple[CachePages, int]], page_count: int) -> None:
-        """Checks the engine's caches before their first use, and reports the paths. Each cache comes with the number of the
-        engine's blocks in a segment.
+        """Registers the engine's caches with the GPU transport, tests them, and reports the paths. A failure selects the
+        portable path.
+
+        Each cache comes with the greatest number of its blocks under one key. `page_count` is the number of pages in a cache.
         """
         if self.gpu is None:
             return
         try:
-            for cache, segment_blocks in caches:
+            for cache, key_blocks in caches:
                 cache.use_gpu(self.gpu)
-                # This raises an error unless a segment fits into the ring.
-                segment_pages = [numbers * segment_blocks for numbers in cache.last_block(page_count)]
-                cache.gpu_blocks(segment_pages, 1)
+                _check_fits_into_ring(cache, key_blocks, page_count)
                 self_test.check_cache(self.gpu, cache, page_count)
         except (Error, RuntimeError) as error:
-            # The ring is freed, because the portable path needs buffers of its own.
+            # The caches would keep the ring allocated, and the portable path needs that memory for its own buffers.
             for cache, _ in caches:
                 cache.use_gpu(None)
             self._use_portable_path(str(error))
@@ -90,12 +97,16 @@ class DeviceTransport:
 
         # The loads of the self-test do not count.
         self._counted_bytes = self.gpu.loaded_bytes
-        self._local = PathInUse(LOCAL_PATHS, self._result.paths, self._counted_bytes, time.monotonic())
-        self._remote = PathInUse(REMOTE_PATHS, self._result.paths, self._counted_bytes, time.monotonic())
+        self._local_path = PathInUse(LOCAL_PATHS, self._test_result.paths, self._counted_bytes, time.monotonic())
+        self._remote_path = PathInUse(REMOTE_PATHS, self._test_result.paths, self._counted_bytes, time.monotonic())
         self.report_changes()
 
     def take_loaded_bytes(self, total_bytes: int) -> dict[str, int]:
-        """Returns the bytes that each path has loaded since the last call, if finished loads have `total_bytes`."""
+        """Returns the bytes that each path has loaded since the last call, and reports a change of the paths.
+
+        `total_bytes` is the size of the loads that have finished meanwhile. Only the portable path uses it, which has no
+        counters.
+        """
         if self.gpu is None:
             return {"portable": total_bytes}
         self.report_changes()
@@ -105,22 +116,22 @@ class DeviceTransport:
 
     def report_changes(self) -> None:
         """Reports the paths again if loads take other paths than at the last report."""
-        if self.gpu is None or self._local is None or self._remote is None:
+        if self.gpu is None or self._local_path is None or self._remote_path is None:
             return
         loaded_bytes = self.gpu.loaded_bytes
-        self._local.update(loaded_bytes, time.monotonic())
-        self._remote.update(loaded_bytes, time.monotonic())
+        self._local_path.update(loaded_bytes, time.monotonic())
+        self._remote_path.update(loaded_bytes, time.monotonic())
         gpudirect_problem = self.gpu.gpudirect_problem
-        if gpudirect_problem != self._result.gpudirect_problem:
-            self._result.gpudirect_problem = gpudirect_problem
-            self._remote.follow_gpudirect(is_working=gpudirect_problem is None)
+        if gpudirect_problem != self._test_result.gpudirect_problem:
+            self._test_result.gpudirect_problem = gpudirect_problem
+            self._remote_path.follow_gpudirect(is_working=gpudirect_problem is None)
 
-        paths = [path for path in (self._local.current, self._remote.current) if path]
-        if "tcp" in self._result.paths and "tcp" not in paths:
+        paths = [path for path in (self._local_path.current, self._remote_path.current) if path]
+        if "tcp" in self._test_result.paths and "tcp" not in paths:
             paths.append("tcp")
 
-        problems = [*self._result.problems, *self._remote_problems(self._remote)]
-        if self._local.current != self._local.fastest:
+        problems = [*self._test_result.problems, *self._remote_problems(self._remote_path)]
+        if self._local_path.current != self._local_path.fastest:
             problems.append("CPUs now copy the blocks of the node on this host; check the link of the GPU's NIC (`rdma link`)")
         if not paths and not problems:
             problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
@@ -148,7 +159,7 @@ class DeviceTransport:
             self.gpu.disable_gpudirect(child_result.gpudirect_problem)
         # The connections of this client register the ring with the RDMA devices.
         self._first_client = self.connect()
-        self._result = self_test.check_paths(self.gpu, self._first_client, self._device)
+        self._test_result = self_test.check_paths(self.gpu, self._first_client, self._device)
 
     def _use_portable_path(self, reason: str) -> None:
         """Releases the GPU transport, and reports the reason."""
@@ -160,7 +171,7 @@ class DeviceTransport:
 
     def _remote_problems(self, remote: PathInUse) -> list[str]:
         """Returns why loads from other hosts take a slower path than they could."""
-        result = self._result
+        result = self._test_result
         if result.rdma_problem and remote.fastest in (None, "tcp"):
             return [result.rdma_problem]
         if result.gpudirect_problem and remote.current != "tcp":
@@ -196,6 +207,13 @@ class DeviceTransport:
 def is_nvidia(device: torch.device) -> bool:
     """Returns whether a device has NVIDIA's driver. PyTorch names AMD's devices `cuda` too."""
     return device.type == "cuda" and torch.version.hip is None
+
+
+def _check_fits_into_ring(cache: CachePages, key_blocks: int, page_count: int) -> None:
+    """Raises `hearth.Error` unless `key_blocks` blocks of a cache fit into the ring of the GPU transport together."""
+    # Only the size matters, so the pages of one block are repeated.
+    pages = [group_pages * key_blocks for group_pages in cache.last_block(page_count)]
+    cache.gpu_blocks(pages, 1)
 
 
 def _describe_path(path: str, rates: dict[str, float]) -> str:

@@ -34,8 +34,8 @@ class StagingSizes:
     """Size of one copy to the device."""
     save_batch_bytes: int
     """Size of one copy from the device."""
-    least_bytes: int
-    """The staging memory that one segment and one checkpoint take together."""
+    segment_and_checkpoint_bytes: int
+    """The staging memory that one segment and one checkpoint take together, rounded up to a power of two."""
     part_bytes_max: int
     """Size of the largest part, which every copy must hold."""
 
@@ -55,16 +55,16 @@ class StagingSizes:
 
         half_bytes = _half_of_staging(settings)
         least_units = sum(count_units(size) for size in part_sizes)
-        least_bytes = pinned_size(least_units * UNIT_BYTES)
-        if least_bytes > SAVE_BYTES_MAX:
+        segment_and_checkpoint_bytes = pinned_size(least_units * UNIT_BYTES)
+        if segment_and_checkpoint_bytes > SAVE_BYTES_MAX:
             raise ConfigError(
                 f"a segment and a checkpoint of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
                 f"{SAVE_BYTES_MAX}; use more tensor parallel ranks"
             )
-        if half_bytes < least_bytes:
+        if half_bytes < segment_and_checkpoint_bytes:
             raise ConfigError(
-                f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
-                "segment and one checkpoint of this model; increase it"
+                f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * segment_and_checkpoint_bytes} to "
+                "load and to save one segment and one checkpoint of this model; increase it"
             )
 
         load_bytes = min(half_bytes, LOAD_BYTES_MAX)
@@ -76,7 +76,7 @@ class StagingSizes:
             save_bytes=min(half_bytes, SAVE_BYTES_MAX),
             load_batch_bytes=batch_bytes,
             save_batch_bytes=batch_bytes,
-            least_bytes=least_bytes,
+            segment_and_checkpoint_bytes=segment_and_checkpoint_bytes,
             part_bytes_max=part_bytes_max,
         )
 
@@ -120,7 +120,10 @@ class WorkerTransfers:
 
 
 def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, int] | None:
-    """Returns the sizes for a `DeviceTransport`. `step_bytes` is what the engine saves in its own stream after one step."""
+    """Returns the keyword arguments of `hearth.Gpu` for a `DeviceTransport`; `None` if the settings select the portable path.
+
+    `step_bytes` is the size of the blocks that the engine saves in its own stream after one step.
+    """
     if settings.gpu_transport == "portable":
         return None
     half_bytes = _half_of_staging(settings)
@@ -132,7 +135,7 @@ def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, 
 
 
 def pinned_size(size_bytes: int) -> int:
-    """Returns the next power of two, to which PyTorch rounds pinned memory."""
+    """Rounds a size up to a power of two, as PyTorch does when it allocates pinned memory."""
     return 1 << (size_bytes - 1).bit_length()
 
 

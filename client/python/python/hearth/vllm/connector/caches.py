@@ -20,7 +20,9 @@ WINDOW_TOKENS_MAX = 8_192
 
 @dataclass(frozen=True)
 class LayerGroups:
-    """The groups of layers that a request needs to continue a prompt, by vLLM's numbers. All processes derive the same."""
+    """The groups of layers that a request needs to continue a prompt, by vLLM's numbers. The scheduler and all workers derive
+    the same groups.
+    """
 
     in_segments: list[int]
     """The groups that attend to the most tokens, which usually is all of them."""
@@ -78,7 +80,9 @@ class LayerGroups:
         return self.block_tokens // self.page_tokens[group]
 
     def window_pages(self, group: int, end: int) -> range:
-        """Returns the positions of the pages that a group with a window needs after `end` blocks. It has at least one."""
+        """Returns the positions of the pages that a group with a window needs to continue after `end` blocks. The range is
+        never empty.
+        """
         end_page = end * self.pages_per_block(group)
         first_token = self.windows[group].first_token(end * self.block_tokens)
         first_page = first_token // self.page_tokens[group]
@@ -112,8 +116,10 @@ def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]
 
 
 def _divide(groups: Sequence[list[torch.Tensor]], page_counts: list[int]) -> list[list[list[torch.Tensor]]]:
-    """Divides the layers of some groups into pieces of at most `SEGMENT_BYTES_MAX`, or of one layer. A part has `page_counts`
-    pages of each group. Each piece lists its layers by group.
+    """Divides the layers of some groups into pieces. Returns the layers by piece, and then by group.
+
+    A piece is stored as one part, with `page_counts[i]` pages of each of its layers in group `i`. That part has at most
+    `SEGMENT_BYTES_MAX`, unless a single layer is larger.
     """
     pieces: list[list[list[torch.Tensor]]] = []
     free_bytes = 0

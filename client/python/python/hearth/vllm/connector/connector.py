@@ -61,7 +61,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         self._guard = Guard("vLLM", self.shutdown)
-        # The part of this role. It is `None` after an error.
+        # Only the one for `role` is set, and neither after an error.
         self._scheduler: Scheduler | None = None
         self._worker: Worker | None = None
         # The requests that wait for a load and are in no plan yet.
@@ -77,7 +77,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 engine_config = core.vllm_config if core else vllm_config
                 transfer = engine_config.kv_transfer_config
                 check_transfer_config(transfer)
-                self._has_neighbours = transfer.kv_connector == "MultiConnector"
+                self._is_in_multi_connector = transfer.kv_connector == "MultiConnector"
                 self._scheduler = Scheduler(vllm_config, kv_cache_config, settings)
             else:
                 self._failures = StepFailures(vllm_config)
@@ -118,8 +118,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         if self._scheduler:
             with self._guard:
-                # Another connector receives the whole prompt from a prefill engine, which keeps its blocks until then.
-                is_remote = self._has_neighbours and _has_remote_prefill(request)
+                # Nothing is loaded if another connector receives the whole prompt from a prefill engine, because that
+                # engine keeps its blocks until then.
+                is_remote = self._is_in_multi_connector and _has_remote_prefill(request)
                 tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
                 # Every load is asynchronous: its request waits while others run.
                 is_asynchronous = bool(tokens)

@@ -41,7 +41,7 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """The message of the workers after a step. A worker without a report has all of its staging memory free."""
 
     skipped: dict[tuple[str, int], int]
-    """The start of each run of segments that did not fit into the staging memory, by its request and its end."""
+    """The runs of segments that did not fit into the staging memory, as `{(request, end_segment): first_segment}`."""
     free_blocks: int
     """Number of the engine's blocks that can be saved with the free staging memory."""
     loads: list[LoadMeasurement] = field(default_factory=list)

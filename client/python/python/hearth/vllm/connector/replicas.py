@@ -49,7 +49,9 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
 
 
 def _kv_head_counts(config: VllmConfig) -> list[int]:
-    """Returns every number of KV heads that a layer may have. The number of ranks stands for an unknown one."""
+    """Returns every number of KV heads that a layer may have. An unknown number is given as the number of ranks, with which no
+    two ranks count as equal.
+    """
     unknown_count = config.parallel_config.tensor_parallel_size
     models = [config.model_config]
     if has_draft_model(config):

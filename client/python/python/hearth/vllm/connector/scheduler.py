@@ -30,7 +30,7 @@ from ..internals import (
     dropped_blocks,
     hash_tokens,
     hints_of,
-    reads_no_store,
+    must_skip_store,
     returns_routed_experts,
 )
 from ..kv_events import BlockGeometry, StoredBlockEvents
@@ -60,11 +60,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("hearth")
 
 RECENT_SAVE_SECONDS = 1
-"""Time for which other requests do not repeat the save of a checkpoint, or one from the engine's own cache."""
+"""Time for which other requests do not repeat a save that one request has started. It applies to checkpoints, and to blocks
+from the engine's own cache."""
 RECENT_SAVES_MAX = 1_024
-"""Limit of such saves that are remembered."""
+"""Limit of the saves that are remembered for `RECENT_SAVE_SECONDS`."""
 RETRIED_BYTES_MIN = 128 << 20
-"""Size of the skipped segments that even a short step may save."""
+"""The bytes of skipped segments that any step may save again, however short it is."""
 CHECKPOINTS_MAX = 8
 """Number of a prompt's last checkpoints of which all parts are looked up."""
 
@@ -103,7 +104,9 @@ class ScheduledRequests:
         return (sum(products) + step_tokens) // 2
 
     def indices_reaching(self, token_by_name: dict[str, float]) -> Iterator[int]:
-        """Returns the indices of the requests that reach their token in `token_by_name`, or have none there."""
+        """Returns the indices of the requests whose `end_tokens` are at least their entry in `token_by_name`. A request
+        without an entry is included.
+        """
         thresholds = map(token_by_name.get, self.names, repeat(0))
         has_reached = map(ge, self.end_tokens, thresholds)
         return compress(range(len(self.names)), has_reached)
@@ -176,7 +179,7 @@ class Scheduler:
             tracked.is_counted = True
         self._follow_weight_changes(tracked)
 
-        if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or reads_no_store(request):
+        if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or must_skip_store(request):
             return 0
         if self._format is None:
             # The workers register after the first step, which is empty if all requests wait here.
@@ -207,7 +210,7 @@ class Scheduler:
     def _decide_load(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
         """Returns the number of tokens to load of the blocks from `first` to `last`; `None` if the request has to wait."""
         if tracked.awaited_load and self._shared_loads.has_missed(tracked.awaited_load, tracked, first):
-            # Its own load would probably fail too, after a second deadline.
+            # The load for which the request has waited has failed. Its own would probably fail too, after a second deadline.
             tracked.has_failed = True
             return 0
 
@@ -234,8 +237,9 @@ class Scheduler:
         return (end - first) * self._block_tokens
 
     def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
-        """Starts the lookup of the blocks before `end`, which the engine has in its own cache. The store may have lost them,
-        and no later segment can be loaded without them.
+        """Starts the lookup of the blocks before `end`, which the engine has in its own cache.
+
+        Those that the store has lost are saved again, because no later segment can be loaded without them.
         """
         segment_count = end // self._segment_blocks
         if segment_count == 0:
@@ -250,13 +254,15 @@ class Scheduler:
         tracked.cached_lookup = lookup
 
         if self._chooses_checkpoints and end == self._prompt_end(tracked.request):
-            # The request computes no block after which it would save a checkpoint.
+            # The engine has cached the whole prompt, so the request saves its checkpoint only if the store lacks it.
             checkpoint_keys = self._transfers.checkpoint_keys(tracked, end - 1, end)
             lookup.checkpoint_ends = [end]
             lookup.checkpoints = self._look_up(self._checkpoints, checkpoint_keys, tracked)
 
     def _prompt_end(self, request: "Request") -> int:
-        """Returns the position of the checkpoint at the end of a prompt. The same prompt can continue there too."""
+        """Returns the position of the checkpoint at the end of a prompt. It precedes the last token, which is always computed,
+        so that a repetition of the prompt can load it too.
+        """
         valid_blocks = request.num_tokens // self._block_tokens - self._dropped_blocks
         return min(self._blocks_before_last_token(request), valid_blocks)
 
@@ -281,7 +287,7 @@ class Scheduler:
             if self._cost.is_lookup_late(lost_seconds, first, last, now):
                 return first
             return None
-        # If a step has run since the lookup began, the engine has noticed the result late.
+        # If a step has run since the lookup began, the wait includes that step and does not show the speed of the store.
         if lookup.planned_steps == self._steps.count:
             self._cost.record_lookup(waited_seconds, first, last, now)
         lookup.planned_steps = None
@@ -298,10 +304,11 @@ class Scheduler:
             if not may_start:
                 return None
         # Load only as much as saves time.
-        lookup.chosen_end = self._cost.worthwhile(lookup.first, lookup.tiers(loadable_end), ends, time.monotonic())
+        lookup.chosen_end = self._cost.choose_load_end(lookup.first, lookup.tiers(loadable_end), ends, time.monotonic())
         return lookup.chosen_end
 
-    def _report_missing_checkpoint(self, end: int, stored_end: int) -> None:
+    def _report_missing_checkpoint(self, checkpoint_end: int, stored_end: int) -> None:
+        """Logs once that the stored blocks of a prompt from `checkpoint_end` to `stored_end` lack a checkpoint."""
         if self._has_reported_missing_checkpoint:
             return
         self._has_reported_missing_checkpoint = True
@@ -309,7 +316,7 @@ class Scheduler:
             "Hearth has %d tokens of a prompt, but their last checkpoint is after %d, so the engine computes the rest. The "
             "prompt branches between two checkpoints, or one was evicted. This is logged only once",
             stored_end * self._block_tokens,
-            end * self._block_tokens,
+            checkpoint_end * self._block_tokens,
         )
 
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
@@ -319,8 +326,8 @@ class Scheduler:
         segments = self._look_up(self._segments, keys, tracked)
         lookup = RequestLookup(first, last, self._segment_blocks, segments, began=now, planned_steps=self._steps.count)
         if self._groups.has_checkpoints:
-            # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates. Only the one that is
-            # loaded counts as used, or those of all earlier turns would stay as long as their session.
+            # Few blocks have a checkpoint, and each has many parts, so only the first part is looked up at first. This does
+            # not count as a use, which would keep the checkpoints of all earlier turns of a conversation from being evicted.
             keys = self._transfers.checkpoint_keys(tracked, first, last)
             lookup.checkpoints = self._look_up(self._first_parts, keys, tracked, is_use=False)
         return lookup
@@ -366,7 +373,8 @@ class Scheduler:
         stored_segments = turn.stored
         has_new_checkpoint = False
         if self._groups.has_checkpoints:
-            # The last key is that of the checkpoint. The new segments may have earlier ones.
+            # The last key of the turn is that of the checkpoint. New segments matter without it too, because they may come
+            # with earlier checkpoints.
             stored_segments = min(turn.stored, len(turn.keys) - 1)
             are_all_stored = len(turn.keys) > 0 and turn.stored == len(turn.keys)
             has_new_checkpoint = are_all_stored and loadable_end < tracked.awaited_checkpoint
@@ -407,10 +415,11 @@ class Scheduler:
         self._idle_until_token.pop(request.request_id, None)
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
         lookup = tracked.lookup
-        # After a preemption, the request looks up what it has stored meanwhile.
+        # If the request is preempted, it needs a new lookup, which also finds the blocks that it has saved until then.
         tracked.lookup = None
 
-        # vLLM calls this method again when a loaded request starts. Listing the pages of a long prompt takes some time.
+        # vLLM calls this method again when a loaded request starts. Its pages are recorded already, and listing those of a
+        # long prompt takes some time.
         has_loaded = request.num_computed_tokens > 0 and self._admission.is_waiting(request.request_id)
         if has_loaded and not tokens:
             return
@@ -480,26 +489,31 @@ class Scheduler:
     def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
         """Returns the segments and the windows that all requests save in a step."""
         saves = []
-        free_segments = self._count_free_segments(step_tokens)
+        retried_segments_max = self._count_retried_segments_max(step_tokens)
         for index in scheduled.indices_reaching(self._idle_until_token):
             tracked = self._requests.get(scheduled.names[index])
             if tracked is None:
                 continue
-            transfers = self._plan_request(tracked, scheduled.first_tokens[index], scheduled.end_tokens[index], free_segments)
+            transfers = self._plan_request(
+                tracked, scheduled.first_tokens[index], scheduled.end_tokens[index], retried_segments_max
+            )
             planned_segments = sum(len(transfer.keys) for transfer in transfers if not transfer.is_checkpoint)
-            free_segments = max(0, free_segments - planned_segments)
+            retried_segments_max = max(0, retried_segments_max - planned_segments)
             saves += transfers
         return saves
 
-    def _count_free_segments(self, step_tokens: int) -> int:
-        """Returns how many skipped segments a step may save. They are limited by its size, so that they do not prolong it."""
+    def _count_retried_segments_max(self, step_tokens: int) -> int:
+        """Returns how many segments that the workers have skipped earlier may be saved in a step of `step_tokens` tokens.
+
+        The limits are the free staging memory and the size of the step, so that the copies do not prolong the step.
+        """
         if self._format is None:
             return 0
         retried_blocks = max(self._retried_blocks_min, step_tokens // self._block_tokens)
         return min(self._free_blocks, retried_blocks) // self._segment_blocks
 
     def _plan_request(
-        self, tracked: TrackedRequest, first_token: int, end_token: int, free_segments: int
+        self, tracked: TrackedRequest, first_token: int, end_token: int, retried_segments_max: int
     ) -> list[SegmentTransfer]:
         """Records that a step computes some tokens of a request. Returns the segments and the windows to save."""
         request = tracked.request
@@ -516,7 +530,7 @@ class Scheduler:
         is_awaited = self._claim_next_step(tracked, end_token)
         save_queue = self._prepare_queues(tracked, first_token)
         end = min(end_token // self._block_tokens, self._hashed_blocks(request))
-        transfers = self._plan_saves(tracked, save_queue, end, free_segments)
+        transfers = self._plan_saves(tracked, save_queue, end, retried_segments_max)
         if is_awaited:
             transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
 
@@ -546,7 +560,9 @@ class Scheduler:
                 tracked.is_stale = True
 
     def _claim_next_step(self, tracked: TrackedRequest, end_token: int) -> bool:
-        """Moves the claim of a request behind a step that ends at a token. Returns whether others may wait for this step."""
+        """Claims the first segment after a step that ends at `end_token`, if the request holds a claim. Returns whether other
+        engines may wait for the segments of this step.
+        """
         if tracked.turn is None:
             return False
         computed_keys = end_token // self._geometry.segment_tokens
@@ -556,8 +572,9 @@ class Scheduler:
         return self._shared_prefill.compute(tracked.turn, computed_keys)
 
     def _prepare_queues(self, tracked: TrackedRequest, first_token: int) -> SaveQueue:
-        """Creates the missing queues of a running request, and adds what the store lacks of its cached blocks once that is
-        known. Returns the queue of its segments.
+        """Creates the queues of a running request's saves if they are missing, and returns the queue of its segments.
+
+        Once the lookup of the blocks in the engine's own cache has finished, those that the store lacks are queued too.
         """
         is_first_step = tracked.save_queue is None
         if tracked.save_queue is None:
@@ -567,11 +584,11 @@ class Scheduler:
 
         lookup = tracked.cached_lookup
         if lookup is not None:
-            # A request of a prefill engine may have only this step.
+            # The wait is for the requests of a prefill engine, which may have no later step in which to save.
             self._wait_for_lookup(lookup, is_new=is_first_step)
             if lookup.is_finished():
                 tracked.cached_lookup = None
-                self._repair(tracked, tracked.save_queue, lookup)
+                self._queue_missing_saves(tracked, tracked.save_queue, lookup)
         return tracked.save_queue
 
     def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
@@ -788,13 +805,15 @@ class Scheduler:
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
         return self._is_producer and self._format is not None and is_current
 
-    def _plan_saves(self, tracked: TrackedRequest, save_queue: SaveQueue, end: int, free_segments: int) -> list[SegmentTransfer]:
+    def _plan_saves(
+        self, tracked: TrackedRequest, save_queue: SaveQueue, end: int, retried_segments_max: int
+    ) -> list[SegmentTransfer]:
         """Returns the segments of a request to save in a step after which the blocks up to `end` are computed.
-        `free_segments` limits the skipped segments that are passed to the workers again.
+        `retried_segments_max` limits the skipped segments that are passed to the workers again.
         """
         # Both limits keep each run within one call of the client.
         computed_segments = min(end // self._segment_blocks, save_queue.end + KEYS_MAX)
-        runs = save_queue.take(computed_segments, min(free_segments, KEYS_MAX))
+        runs = save_queue.take(computed_segments, min(retried_segments_max, KEYS_MAX))
 
         transfers = []
         for first_segment, end_segment in runs:
@@ -805,7 +824,11 @@ class Scheduler:
         return transfers
 
     def _without_released_pages(self, run: SegmentTransfer) -> list[SegmentTransfer]:
-        """Returns the runs of segments whose pages the engine still has. A model with only windows releases early ones."""
+        """Removes the segments whose pages vLLM has released from a run, and counts them as skipped. Returns the remaining
+        runs.
+
+        vLLM releases the pages behind a window while the request runs. This affects segments if their layers have a window.
+        """
         if run.has_all_pages():
             return [run]
         self._report_released_pages()
@@ -838,8 +861,8 @@ class Scheduler:
             self._stored_events.expect_segments(tracked.request, first, run.keys, parent_key)
         return transfers
 
-    def _repair(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
-        """Queues what the engine has in its own cache and the store lacks."""
+    def _queue_missing_saves(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
+        """Queues the saves of the checkpoints and segments that the engine has in its own cache and `lookup` has not found."""
         if tracked.checkpoint_queue:
             for end in lookup.missing_checkpoints():
                 tracked.checkpoint_queue.add(end)
@@ -850,7 +873,7 @@ class Scheduler:
         first = missing_runs[0].start
         first_segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
         if not first_segment.has_all_pages():
-            # A model with only windows has no pages behind them.
+            # The segment is behind the window of its layers, so the engine has no pages from which to save it.
             return
         if self._is_being_saved(first_segment.keys[0]):
             return
@@ -870,7 +893,9 @@ class Scheduler:
         self._recent_saves[key] = time.monotonic()
 
     def _plan_windows(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
-        """Returns the checkpoints of a model without states at some positions, which descend."""
+        """Returns the transfers that save a checkpoint at each of `ends`, which are in descending order. The model has windows
+        and no states.
+        """
         transfers = []
         for end in ends:
             checkpoint = self._plan_checkpoint(tracked, states={}, end=end)
@@ -901,8 +926,9 @@ class Scheduler:
             log.info("vLLM has released pages before they were saved to Hearth, so later prompts compute these tokens")
 
     def _plan_states(self, output: SchedulerOutput) -> list[SegmentTransfer]:
-        """Returns the checkpoints of a model with states to save in a step: those after blocks whose last token it computes.
-        The engine overwrites the other states.
+        """Returns the transfers that save the checkpoints of a model with states in a step.
+
+        Only a state at the end of a block whose last token this step computes is saved. The engine overwrites the others.
         """
         transfers = []
         for name, offered in output.kv_connector_block_state.boundary_state_offloads.items():
@@ -920,8 +946,8 @@ class Scheduler:
         return transfers
 
     def _states_to_save(self, tracked: TrackedRequest, offered: Sequence[tuple[int, int, int]]) -> dict[int, dict[int, int]]:
-        """Selects the new states at the ends of blocks among those that vLLM offers. Returns their pages by their position,
-        and then by their group.
+        """Selects the new states at the ends of blocks. vLLM offers each state as `(group, page, end_token)`. The result is
+        `{end: {group: page}}`, where `end` counts blocks.
         """
         states: dict[int, dict[int, int]] = {}
         for group, page, end_token in offered:
@@ -971,7 +997,7 @@ def _publishes_kv_events(config: VllmConfig) -> bool:
 
 
 def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:
-    """Removes the first segments of a load for which the request has no pages, because they are behind all its windows."""
+    """Removes the first segments of a load if the request has no pages for them, because they are behind all its windows."""
     first = 0
     # The last segment always stays.
     while first < len(load.keys) - 1:

@@ -38,7 +38,7 @@ class SegmentFormat:
     segment_parts: int
     """Number of the parts that a segment uses."""
     window_and_state_parts: int
-    """Number of the parts of a checkpoint with a window or a state. Those with the last blocks follow them."""
+    """Number of a checkpoint's parts that have a window or a state. The parts with the blocks of its last segment follow them."""
     parts: dict[tuple[WorkerRank, CacheId], WorkerPart]
     """The part of each cache of each worker."""
 

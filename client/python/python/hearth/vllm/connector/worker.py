@@ -30,8 +30,9 @@ from .segment_format import SegmentFormat
 STEPS_IN_FLIGHT = 3
 """The staging memory has space for the blocks of this many steps: one is queued, one is computed, and one is stored."""
 DEVICE_BUFFER_DIVISOR = 64
-"""The buffer in which the device gathers the blocks of a step is at most 1/N of the cache, where N is this value, because the
-engine uses nearly all of the device. A larger step takes several copies, between which the engine's stream waits for the bus."""
+"""The size of the cache divided by this is the limit of the buffer in which the device gathers the blocks of a step. The
+buffer is small, because the engine uses nearly all memory of the device. A larger step takes several copies, between which the
+engine's stream waits for the bus."""
 
 LayerCaches = dict[str, torch.Tensor | list[torch.Tensor]]
 
@@ -56,7 +57,7 @@ class Worker:
         # The loader's thread appends to this queue.
         self._load_results: deque[LoadResult] = deque()
         self._stored: list[StoredPart] = []
-        self._has_reported_idle = False
+        self._was_saver_idle = False
 
     def register(self, layers: LayerCaches) -> None:
         """Registers the cache after the engine has allocated it.
@@ -105,7 +106,7 @@ class Worker:
             registration.replicas = count_replicas(self._config, self._cache, [*groups.in_segments, *groups.windows])
 
     def _count_segment_blocks(self, groups: LayerGroups) -> int:
-        """Returns the length of the longest segment that suits this worker."""
+        """Returns the greatest number of blocks in a segment that this worker's block size and windows allow."""
         # Windows are also saved where a prompt leaves the stored segments, so longer segments would cost them hits.
         blocks = count_segment_blocks(
             groups.block_tokens, self.registration.block_bytes, self._settings.segment_tokens, has_checkpoints=bool(groups.states)
@@ -159,15 +160,17 @@ class Worker:
         self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
 
     def _fit_saves_to_steps(self, sizes: StagingSizes, block_tokens: int, cache_bytes: int) -> StagingSizes:
-        """Returns the sizes with which saves take only the memory that the engine's steps need, and one copy for each step."""
+        """Adapts the sizes for saves to the engine's steps: the staging memory shrinks to what `STEPS_IN_FLIGHT` steps need,
+        and one copy holds a whole step if possible.
+        """
         limits = self._config.scheduler_config
         step_blocks = ceil(limits.max_num_batched_tokens / block_tokens)
         step_bytes = step_blocks * self.registration.block_bytes
         # Besides, each running request may complete a segment and a checkpoint.
-        needed_bytes = STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * sizes.least_bytes
+        needed_bytes = STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * sizes.segment_and_checkpoint_bytes
         save_bytes = min(sizes.save_bytes, pinned_size(needed_bytes))
         # The worker saves only its share of a step.
-        own_step_bytes = step_bytes // self.registration.replicas + sizes.least_bytes
+        own_step_bytes = step_bytes // self.registration.replicas + sizes.segment_and_checkpoint_bytes
         batch_bytes = min(own_step_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)
         return replace(sizes, save_bytes=save_bytes, save_batch_bytes=max(sizes.part_bytes_max, batch_bytes))
 
@@ -218,11 +221,13 @@ class Worker:
             saver.save(self._own_transfers(plan.saves), client_for)
 
     def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
-        """Returns the requests whose loads have finished, and those among them that must be computed from the start. Cancels
-        the loads of `ended_requests`, whose pages the engine keeps until they are returned here.
+        """Returns the requests whose loads have finished, and those among them that must be computed from the start.
 
-        If all layers attend to all tokens, the engine receives the missing pages and computes only those. Layers with a
-        sliding window or a state have no pages for earlier tokens, so their requests cannot continue in the middle.
+        The loads of `ended_requests` are cancelled. The engine keeps their pages until this method returns them as finished.
+
+        If a load is incomplete and all layers attend to all tokens, `take_invalid_pages` reports the missing pages, and the
+        engine computes only those. Layers with a sliding window or a state have no pages for earlier tokens, so their
+        requests cannot continue in the middle.
         """
         aborted = self._loading_requests & ended_requests
         if aborted:
@@ -261,7 +266,9 @@ class Worker:
         return invalid_pages
 
     def take_report(self) -> WorkerReport | None:
-        """Returns what the scheduler has to know since the last call."""
+        """Returns the events since the last call and the free staging memory, for the scheduler; `None` if nothing has
+        changed.
+        """
         saver = self._transfers.saver
         skipped = saver.take_skipped()
         stored = self._stored
@@ -272,8 +279,8 @@ class Worker:
         self._needs_registration = False
 
         # The scheduler keeps the free memory of the last report, so an idle saver is reported only once.
-        is_still_idle = self._has_reported_idle and saver.is_idle
-        self._has_reported_idle = saver.is_idle
+        is_still_idle = self._was_saver_idle and saver.is_idle
+        self._was_saver_idle = saver.is_idle
         has_content = bool(skipped or stored or loads or registrations)
         if is_still_idle and not has_content and not self._is_empty_step:
             return None

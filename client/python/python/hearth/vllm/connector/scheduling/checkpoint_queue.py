@@ -11,8 +11,9 @@ from math import ceil
 INTERVAL_BYTES_FACTOR = 4
 """The segments between two periodic checkpoints have this many times the bytes of one checkpoint."""
 BRANCH_TOKENS_MIN = 1_024
-"""A branch that is closer to an earlier checkpoint gets its own only if that doubles the loaded tokens. Most of these are
-the end of the previous answer, where no other prompt continues."""
+"""The distance from the previous checkpoint from which a prompt always gets a checkpoint where it leaves the stored segments.
+A closer position gets one only if that doubles the loaded tokens. Most close positions are the end of the previous answer,
+where no other prompt continues."""
 
 
 def count_interval_blocks(window_bytes: int, block_bytes: int, segment_blocks: int) -> int:
@@ -29,7 +30,9 @@ def count_interval_blocks(window_bytes: int, block_bytes: int, segment_blocks: i
 
 
 def is_branch(checkpoint_end: int, stored_end: int, block_tokens: int) -> bool:
-    """Returns whether a prompt gets a checkpoint at the end of its stored segments, if it has one at `checkpoint_end`."""
+    """Returns whether a prompt should save a checkpoint at `stored_end`, where it leaves the stored segments. Its last stored
+    checkpoint is at `checkpoint_end`.
+    """
     gained_blocks = stored_end - checkpoint_end
     if gained_blocks <= 0:
         return False
@@ -41,8 +44,8 @@ class CheckpointQueue:
     """The checkpoints that a request has not saved yet."""
 
     def __init__(self, start: int, interval: int, positions: Iterable[int]) -> None:
-        """The request computes the blocks from `start` on. It saves a checkpoint at each multiple of `interval`, and at the
-        later ones of `positions`.
+        """Creates the queue of a request that computes the blocks from `start` on. The queue has all multiples of `interval`
+        and all `positions` that are greater than `start`.
         """
         self._interval = interval
         self._next_periodic = (start // interval + 1) * interval
@@ -54,11 +57,15 @@ class CheckpointQueue:
         return min(self._positions | {self._next_periodic})
 
     def add(self, position: int) -> None:
-        """Adds a position, which may be the start."""
+        """Adds a position. Unlike those of the constructor, it need not be greater than `start`."""
         self._positions.add(position)
 
     def take(self, end: int) -> list[int]:
-        """Returns the positions up to `end`. The last one is the most valuable, and comes first."""
+        """Removes the positions up to and including `end`, and returns them in descending order.
+
+        The latest checkpoint covers the most tokens. It comes first, because saves are skipped once the staging memory is
+        full.
+        """
         due = {position for position in self._positions if position <= end}
         self._positions -= due
         while self._next_periodic <= end:

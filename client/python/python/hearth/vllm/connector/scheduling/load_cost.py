@@ -10,18 +10,18 @@ from dataclasses import dataclass, field
 from math import inf
 
 STEP_TOKENS_MIN = 64
-"""Steps with fewer tokens only generate, and say little about prompts."""
-MEMORY = 0.9
-"""Weight of the earlier measurements after a new one."""
+"""Smallest step that is measured. Smaller steps only generate tokens, and do not show how fast prompts are computed."""
+STEP_DECAY = 0.9
+"""Factor by which each measured step reduces the weight of the earlier ones."""
 LOOKUP_SHARE = 0.03
-"""Part of the time to compute a prompt that its lookup may take. After two longer ones in a row, requests wait no longer
-than this for some time."""
+"""The time that a lookup may take, as a part of the time to compute its prompt. Two slower lookups in a row start a backoff,
+during which requests stop waiting after this time."""
 LOOKUP_SECONDS_MIN = 0.02
-"""Lookups of this duration are normal."""
+"""A lookup of up to this duration never counts as slow, however short its prompt is."""
 RETRY_SHARE = 0.1
 """Part of a prompt with which a tier that was too slow is tried again."""
-LOAD_MEMORY = 0.45
-"""Weight of the earlier loads after a new one."""
+LOAD_DECAY = 0.45
+"""Factor by which each measured load reduces the weight of the earlier ones."""
 LOAD_BLOCKS_MIN = 64
 """Smaller loads measure the latency of the store and not its bandwidth, and count as this many blocks."""
 BACKOFF_SECONDS_MIN = 0.25
@@ -65,11 +65,11 @@ class ComputeSpeed:
 
     def record(self, tokens: int, pairs: int, seconds: float) -> None:
         """Records a step of the engine."""
-        self._tokens_squared = MEMORY * self._tokens_squared + tokens * tokens
-        self._pairs_squared = MEMORY * self._pairs_squared + pairs * pairs
-        self._tokens_pairs = MEMORY * self._tokens_pairs + tokens * pairs
-        self._tokens_seconds = MEMORY * self._tokens_seconds + tokens * seconds
-        self._pairs_seconds = MEMORY * self._pairs_seconds + pairs * seconds
+        self._tokens_squared = STEP_DECAY * self._tokens_squared + tokens * tokens
+        self._pairs_squared = STEP_DECAY * self._pairs_squared + pairs * pairs
+        self._tokens_pairs = STEP_DECAY * self._tokens_pairs + tokens * pairs
+        self._tokens_seconds = STEP_DECAY * self._tokens_seconds + tokens * seconds
+        self._pairs_seconds = STEP_DECAY * self._pairs_seconds + pairs * seconds
 
     def seconds(self, first: int, last: int) -> float | None:
         """Returns the time to compute the tokens from `first` to `last` of a prompt; `None` before the first step."""
@@ -93,7 +93,7 @@ class ComputeSpeed:
 
 
 def count_pairs(first: int, last: int) -> int:
-    """Returns the number of pairs in the tokens from `first` to `last`."""
+    """Returns the number of pairs of a token and one that it attends to, for the tokens from `first` to `last` of a prompt."""
     return (last - first) * (first + last + 1) // 2
 
 
@@ -104,7 +104,7 @@ class TierSpeed:
     seconds: float = 0
     blocks: float = 0
     late_at: float | None = None
-    """End of the first load in a row that was slower than computing."""
+    """The end of the first load that was slower than computing since the last fast one; `None` if the last load was fast."""
     retries: Backoff = field(default_factory=Backoff)
     """The pause after which the tier is tried again while it is too slow."""
 
@@ -145,8 +145,8 @@ class LoadCost:
             speed.seconds = 0
             speed.blocks = 0
             speed.late_at = None
-        speed.seconds = LOAD_MEMORY * speed.seconds + seconds
-        speed.blocks = LOAD_MEMORY * speed.blocks + blocks
+        speed.seconds = LOAD_DECAY * speed.seconds + seconds
+        speed.blocks = LOAD_DECAY * speed.blocks + blocks
 
     def record_lookup(self, seconds: float, first: int, last: int, now: float) -> None:
         """Records the time that a request waited for the lookup of the blocks from `first` to `last`."""
@@ -170,12 +170,12 @@ class LoadCost:
             return inf
         return LOOKUP_SHARE * compute_seconds
 
-    def worthwhile(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
-        """Returns the end of the blocks to load, from `first` on.
+    def choose_load_end(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
+        """Returns the end of the load from block `first` on that saves the most time; `first` if no load saves any.
 
-        `runs` has the end of each run of stored blocks, with its tier. `ends` are the positions at which a request can continue,
-        in ascending order, up to the end of the last run. Later tokens take longer to compute, so only the last end within a
-        run can be the best.
+        `runs` has the end of each run of stored blocks, with its tier. `ends` are the positions at which a request can
+        continue, in ascending order, up to the end of the last run. Later tokens take longer to compute, so only the last end
+        within a run can be the best.
         """
         best_end = first
         best_saved_seconds = 0.0

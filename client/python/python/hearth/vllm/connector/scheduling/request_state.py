@@ -40,7 +40,7 @@ class RequestLookup:
     checkpoint_ends: list[int] | None = None
     began: float = 0
     planned_steps: int | None = None
-    """Number of steps of the engine before it; `None` once its duration is recorded."""
+    """Number of steps that the engine had planned when the lookup began; `None` once the lookup's duration is recorded."""
     chosen_end: int | None = None
     """The end of the blocks to load, once it is known."""
 
@@ -86,7 +86,8 @@ class RequestLookup:
             return [*range(first_segment_end, usable_end, self.segment_blocks), usable_end]
 
         if self.segment_blocks > 1:
-            # A checkpoint has the blocks of its own segment. If that is complete and missing, the request computes and stores it.
+            # A checkpoint has the blocks of its own segment, so it may lie within the first missing segment. One at the end
+            # of that segment is not used, so that the request computes and stores the segment.
             usable_end = stored_end + self.segment_blocks - 1
         else:
             usable_end = stored_end - dropped_blocks
@@ -95,7 +96,9 @@ class RequestLookup:
         return [end for end, status in results if status in TIERS_FASTEST_FIRST and end <= usable_end]
 
     def tiers(self, end: int) -> list[BlockRun]:
-        """Returns the runs of a load up to block `end`. A checkpoint behind the stored segments counts as in memory."""
+        """Returns the runs of blocks of a load up to `end`, each with its tier. Blocks after the stored segments come from a
+        checkpoint, and are assumed to be in host memory.
+        """
         runs = []
         covered_end = self.first
         for run in [*self.stored_runs(), BlockRun(end, "host")]:
@@ -176,9 +179,9 @@ class TrackedRequest:
     has_failed: bool = False
     """Whether a load failed. The request is then computed, even if the store has its blocks."""
     turn: PrefillTurn | None = None
-    """Its part in the computation of missing blocks."""
+    """Its claim to compute the missing blocks, or its wait for the engine that has claimed them."""
     awaited_checkpoint: int = 0
-    """The end of the blocks before the checkpoint that is the last key of its turn; 0 if there is none."""
+    """The position of the checkpoint whose key is the last one of `turn`; 0 if the turn has no checkpoint."""
     saved_checkpoint: list[bytes] = field(default_factory=list)
     """The key of the last checkpoint that it has saved, if any."""
     save_queue: SaveQueue | None = None
@@ -186,6 +189,6 @@ class TrackedRequest:
     checkpoint_queue: CheckpointQueue | None = None
     """For a model with windows and no states: the checkpoints to save, once the request runs."""
     branch: int = 0
-    """The end of its stored segments, if a checkpoint is missing there."""
+    """The position at which its prompt leaves the stored segments, if it is to save a checkpoint there; otherwise 0."""
     awaited_load: SharedLoad | None = None
     """The load of another request for which it has waited last."""

@@ -14,13 +14,14 @@ class SaveQueue:
     skipped: dict[int, int] = field(default_factory=dict)
     """The start of each run of skipped segments, by its end."""
 
-    def take(self, computed: int, free_segments: int) -> list[tuple[int, int]]:
-        """Returns the runs of segments to save in a step after which `computed` segments are computed.
+    def take(self, computed: int, retried_segments_max: int) -> list[tuple[int, int]]:
+        """Takes the runs of segments to save in a step after which `computed` segments are computed. Returns the start and the
+        end of each run.
 
-        Skipped segments come first, as far as `free_segments` allows, and new segments only after them, because a segment is
-        useless without those before it.
+        Up to `retried_segments_max` skipped segments come first. New segments follow only if no skipped ones remain, because a
+        segment is useless without those before it.
         """
-        runs = self._take_skipped(computed, free_segments)
+        runs = self._take_skipped(computed, retried_segments_max)
         if computed <= self.end:
             return runs
 
@@ -37,18 +38,18 @@ class SaveQueue:
         """Records a run that the workers skipped."""
         self.skipped[end] = min(first, self.skipped.get(end, first))
 
-    def _take_skipped(self, computed: int, free_segments: int) -> list[tuple[int, int]]:
-        """Takes up to `free_segments` of the skipped segments, the earliest first. Returns the start and the end of each run."""
+    def _take_skipped(self, computed: int, retried_segments_max: int) -> list[tuple[int, int]]:
+        """Takes up to `retried_segments_max` skipped segments, the earliest first. Returns the start and the end of each run."""
         runs = []
         for end, first in sorted(self.skipped.items()):
             # A preempted request is computed again, and has fewer pages until then.
             if end > computed:
                 continue
-            taken_end = min(end, first + free_segments)
+            taken_end = min(end, first + retried_segments_max)
             if taken_end <= first:
                 continue
             runs.append((first, taken_end))
-            free_segments -= taken_end - first
+            retried_segments_max -= taken_end - first
             del self.skipped[end]
             if taken_end < end:
                 self.skipped[end] = taken_end

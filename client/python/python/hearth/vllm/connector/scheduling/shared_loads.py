@@ -43,7 +43,7 @@ class SharedLoads:
             del self._loads[first_hash]
 
     def find(self, tracked: TrackedRequest, first: int, end: int) -> SharedLoad | None:
-        """Returns a load that is worth a wait for a request that would load the blocks from `first` to `end`."""
+        """Returns a running load for which a request should wait, rather than load the blocks from `first` to `end` itself."""
         if self._has_waited_without_result(tracked, first):
             return None
         first_hash = self._hash_before(tracked, first + 1)
@@ -66,7 +66,9 @@ class SharedLoads:
         return self._have_same_prefix(load, tracked, first + 1)
 
     def _has_waited_without_result(self, tracked: TrackedRequest, first: int) -> bool:
-        """Returns whether a load has ended without giving a request a block. Further waits would make all loads serial."""
+        """Returns whether a request has waited for a load that has ended without adding to its cached blocks. Such a request
+        does not wait again, because all loads would then run one after the other.
+        """
         awaited = tracked.awaited_load
         return awaited is not None and not is_loading(awaited.owner.request) and first <= awaited.first
 
@@ -75,7 +77,7 @@ class SharedLoads:
         if self._has_checkpoints:
             # The load has windows and states only for its own end.
             return load.end <= end and self._have_same_prefix(load, tracked, load.end)
-        # A wait is worthwhile if they have the length of a segment in common, or all that one of them loads.
+        # The two requests must have one segment's length of the load in common, or all blocks of the shorter load.
         needed_end = min(load.first + self._geometry.segment_blocks, load.end, end)
         return self._have_same_prefix(load, tracked, needed_end)
 
@@ -90,4 +92,5 @@ class SharedLoads:
 
 
 def _urgency_rank(tracked: TrackedRequest) -> int:
+    """Returns a number that is lower for a more urgent request."""
     return MOST_URGENT_FIRST.index(tracked.hints.urgency(tracked.request.priority))

@@ -15,18 +15,19 @@ from ....client import DEADLINE_MS_MAX, KEYS_MAX
 from ....engine.device.transfer import SETTLE_SECONDS
 from .load_cost import Backoff, LoadCost
 
-SECONDS_MIN = 0.2
+SHARED_SECONDS_MIN = 0.2
 """Prompts that take less time to compute are not shared, because a claim takes some milliseconds."""
 WAIT_STEPS = 4
 """A request waits for new blocks as long as this engine takes to compute this many steps. The other engine has to compute
 and to store them, and the measured speed may be that of shorter prompts."""
 CLAIM_SHARE = 0.1
-"""Part of the time to compute a prompt that the answer to a claim may take, and the blocks until all workers find them."""
+"""Limits two waits, as a part of the time to compute the blocks: that for the answer to a claim, and that for all workers of
+another engine to store their parts."""
 CLAIM_STEPS = 4
 """A claim ends after the time for this many steps."""
 CLAIM_SECONDS_MIN = 1.0
 """A claim lasts at least this long, however short the steps are."""
-SLACK = 2
+SLOWDOWN_MAX = 2
 """The engine that computes may take this many times as long as the one that waits would."""
 ABANDONED_MAX = 64
 """Limit of claims that are remembered for repeated requests."""
@@ -89,7 +90,7 @@ class SharedPrefill:
 
         compute_seconds = self._compute_seconds(first, len(keys))
         is_store_faster = self._cost.is_store_faster(first * self._segment_blocks, len(keys) * self._segment_blocks)
-        if compute_seconds >= SECONDS_MIN and now >= self._backoff.until and is_store_faster:
+        if compute_seconds >= SHARED_SECONDS_MIN and now >= self._backoff.until and is_store_faster:
             deadline_ms = max(self._timeout_ms, int(1_000 * CLAIM_SHARE * compute_seconds))
             turn.job = self._claim(turn, turn.keys, deadline_ms)
         return turn
@@ -107,7 +108,7 @@ class SharedPrefill:
         waited_seconds = now - turn.began
         new_blocks = statuses.count("stored")
         if turn.is_waiting:
-            is_other_fast = waited_seconds <= SLACK * self._compute_seconds(turn.first + turn.stored, new_blocks)
+            is_other_fast = waited_seconds <= SLOWDOWN_MAX * self._compute_seconds(turn.first + turn.stored, new_blocks)
         else:
             # The first job only claims a block, and is too short for new ones.
             is_other_fast = True
@@ -118,7 +119,8 @@ class SharedPrefill:
         # A claim concerns the first missing block.
         turn.claimed = turn.keys[min(turn.stored, len(turn.keys) - 1)]
         saved_seconds = self._compute_seconds(turn.first, turn.stored)
-        # Without a wait, the blocks are old, and what is missing of them will not be stored.
+        # If the request has hardly waited, the blocks were stored earlier, and their missing parts will not arrive. The
+        # lookup is then repeated only briefly.
         settle_seconds = max(waited_seconds, SETTLE_SECONDS)
         turn.load_by = now + min(CLAIM_SHARE * saved_seconds, settle_seconds)
 
@@ -130,8 +132,8 @@ class SharedPrefill:
         return True
 
     def compute(self, turn: PrefillTurn, end: int) -> bool:
-        """Claims the next block while a step computes the blocks up to `end`, before others can find these. Returns
-        whether others may wait for the blocks of this step.
+        """Records that a step computes the blocks up to `end`, and claims the next block. The claim thus exists before other
+        engines find the blocks of this step. Returns whether other engines may wait for these blocks.
         """
         if not turn.is_claimant:
             return False
@@ -158,7 +160,7 @@ class SharedPrefill:
     def _take_claimant(self, request: str, keys: list[bytes]) -> bytes:
         """Returns the name under which a request claims blocks."""
         if keys and keys[0] in self._abandoned:
-            # Only the claimant of the request that has ended receives its claim again.
+            # The claim of an ended request may still be valid, and the cluster grants it again only under the same name.
             return self._abandoned.pop(keys[0])
         return hashlib.sha256(self._engine + request.encode()).digest()
 

@@ -28,7 +28,9 @@ class Step:
 
 
 class EngineSteps:
-    """The steps without an output, and the durations of the last others. Times are those of `time.monotonic`."""
+    """The planned steps whose output has not arrived, and the durations of the last finished steps. Times are those of
+    `time.monotonic`.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -43,7 +45,7 @@ class EngineSteps:
     def add(self, step: Step) -> None:
         """Records a planned step, which may have no tokens."""
         self.is_idle = step.tokens == 0 and not self._steps
-        # The next step has a new time to wait.
+        # Each step has its own budget for waits, which starts with its first wait.
         self._wait_until = None
         if step.tokens:
             self.count += 1
