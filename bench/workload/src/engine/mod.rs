@@ -75,9 +75,9 @@ struct ReplayState<S> {
     /// The store of each worker.
     stores: Vec<Arc<S>>,
     settings: ReplaySettings,
-    /// Updated when a request is sent. Its hits are the upper bound.
+    /// The blocks of all requests that were sent. Its hits are the upper bound for those of a store.
     infinite_cache: Mutex<InfiniteCache>,
-    /// Updated when a request is done: the blocks that a lossless store has at that time.
+    /// The blocks of all requests that are done, which a store that loses nothing has.
     completed_cache: Mutex<InfiniteCache>,
     worker_metrics: Vec<Mutex<WorkerMetrics>>,
     get_clock: Mutex<BusyClock>,
@@ -175,7 +175,8 @@ async fn run_sessions<S: BlockStore>(shared: Arc<ReplayState<S>>) {
 }
 
 impl<S> ReplayState<S> {
-    /// Returns the recorded start of `session` at the speed of the replay, or the current time if either is missing.
+    /// Returns when `session` starts in the replay: at its recorded time, scaled by the speed. It starts now if it has
+    /// no recorded time, or if the replay runs without pauses.
     fn session_start(&self, session: &Session) -> Instant {
         match (session.start, self.settings.speed) {
             (Some(start), Some(speed)) => self.started + start.div_f64(speed),

@@ -65,7 +65,8 @@ struct PromptReuse {
     hit_blocks: u64,
     /// Blocks that an infinite cache would have hit.
     bound_blocks: u64,
-    /// Missed blocks of the bound that no request had finished computing when this one was sent.
+    /// Blocks that an infinite cache would have hit, but that another request was still computing when this one was
+    /// sent.
     raced_blocks: u64,
 }
 
@@ -129,14 +130,20 @@ impl<S: BlockStore> RequestHandler<S> {
         }
     }
 
-    /// Serves `request` through the store of `worker`. `due` is the time at which it should have been sent.
+    /// Serves `request` through the store of `worker`: gets the cached prefix of its prompt, puts the remaining blocks
+    /// of the prompt and the answer, and records the hits.
+    ///
+    /// Latencies are measured from `due`, the time at which the request should have been sent.
     pub(super) async fn serve(&mut self, worker: usize, request: &Request, due: Instant) {
         let shared = self.shared.clone();
         let tree = &shared.workload.tree;
         let prompt_blocks = tree.depth(request.prompt);
         tree.chain_into(request.output, &mut self.chain);
         let keys: Vec<BlockKey> = self.chain.iter().map(|block| shared.keys[block.index()]).collect();
+
+        // The upper bound of the hits: the blocks of all requests that were sent before this one.
         let bound_blocks = shared.infinite_cache.lock().observe(tree, request.prompt, request.output);
+        // A store can be expected to have only the blocks of the requests that are also done.
         let completed_blocks = shared.completed_cache.lock().held_prefix(tree, request.prompt);
 
         let lookups = self.lookup(worker, &keys[..prompt_blocks], due).await;
@@ -145,7 +152,8 @@ impl<S: BlockStore> RequestHandler<S> {
         self.put(worker, &keys, hit_blocks, request).await;
         shared.completed_cache.lock().observe(tree, request.prompt, request.output);
 
-        // A block can be a hit before the request that puts it is done.
+        // The rest of the bound has lost a race: another request was still computing it. Hits are not counted as such,
+        // although a block can be a hit before the request that puts it is done.
         let available_blocks = completed_blocks.max(hit_blocks);
         let reuse = PromptReuse {
             blocks: prompt_blocks as u64,

@@ -7,7 +7,7 @@ use crate::plot::{
 
 /// Minimum length of the last interval, in seconds. A shorter one is not drawn, because its rates are not
 /// meaningful.
-const STEP_S_MIN: f64 = 0.5;
+const DRAWN_INTERVAL_S_MIN: f64 = 0.5;
 /// Characters of the title that fit on the page.
 const TITLE_LETTERS: usize = 72;
 
@@ -46,8 +46,8 @@ impl ReplayReport {
     }
 
     fn hit_rate_panel(&self) -> Panel {
-        let bound = self.steps(|point| point.bound_percent);
-        let hit = self.steps(|point| point.hit_rate_percent);
+        let bound = self.step_curve(|point| point.bound_percent);
+        let hit = self.step_curve(|point| point.hit_rate_percent);
 
         // The y axis starts at a multiple of ten that is at least one percentage point below both curves.
         let lowest_percent = bound.iter().chain(&hit).map(|&(_, percent)| percent).fold(100.0, f64::min);
@@ -69,8 +69,8 @@ impl ReplayReport {
     }
 
     fn throughput_panel(&self) -> Panel {
-        let get = self.steps(|point| Some(point.get_gb_per_s));
-        let put = self.steps(|point| Some(point.put_gb_per_s));
+        let get = self.step_curve(|point| Some(point.get_gb_per_s));
+        let put = self.step_curve(|point| Some(point.put_gb_per_s));
         Panel {
             title: "Throughput".into(),
             x_label: "seconds since the start",
@@ -111,19 +111,22 @@ impl ReplayReport {
         }
     }
 
-    /// Returns the points of a step curve: two for each second that has a value, because the value applies to the
-    /// whole second.
-    fn steps(&self, value_of: impl Fn(&SeriesPoint) -> Option<f64>) -> Vec<(f64, f64)> {
+    /// Returns the points of a curve that is level during each second of the replay, at the value that `value_of`
+    /// selects. Seconds without a value are left out.
+    fn step_curve(&self, value_of: impl Fn(&SeriesPoint) -> Option<f64>) -> Vec<(f64, f64)> {
         let mut points = Vec::new();
         for (index, second) in self.series.iter().enumerate() {
             let start_s = index as f64;
-            // The first interval is always drawn, so that a very short replay has a curve too.
-            if index > 0 && second.at_s - start_s < STEP_S_MIN {
+            let end_s = second.at_s;
+            // The last interval ends with the replay, and may be too short for a meaningful rate. It is still drawn if it
+            // is the only one, so that a very short replay has a curve too.
+            let is_too_short = end_s - start_s < DRAWN_INTERVAL_S_MIN;
+            if is_too_short && index > 0 {
                 continue;
             }
             if let Some(value) = value_of(second) {
                 points.push((start_s, value));
-                points.push((second.at_s, value));
+                points.push((end_s, value));
             }
         }
         points

@@ -240,10 +240,7 @@ impl<'a> SessionGenerator<'a> {
         let block_tokens = u64::from(self.params.block_tokens);
         let setup_tokens = match role {
             AgentRole::Main => self.versions[version as usize].setup_tokens,
-            AgentRole::Subagent => {
-                let (tool_tokens, system_tokens) = self.params.subagent_setup_tokens;
-                tool_tokens + system_tokens
-            }
+            AgentRole::Subagent => self.params.subagent_tool_tokens + self.params.subagent_system_tokens,
         };
         let setup_tip = self.setup_chain(version, role, setup_tokens / block_tokens)?;
         let scope = IdScope::new(&[
@@ -328,10 +325,9 @@ impl<'a> SessionGenerator<'a> {
     /// Draws the tokens that tools or the user add after request `step` of a main agent.
     fn draw_result_tokens(&self, origin: SessionOrigin, step: u64, rng: &mut ChaCha12Rng) -> u64 {
         // An agent reads much at the start of a new session.
-        let (first_steps_factor, next_steps_factor) = self.params.early_result_factors;
         let factor = match (origin, step) {
-            (SessionOrigin::New, 0..=1) => first_steps_factor,
-            (SessionOrigin::New, 2..=4) => next_steps_factor,
+            (SessionOrigin::New, 0..=1) => self.params.first_steps_result_factor,
+            (SessionOrigin::New, 2..=4) => self.params.next_steps_result_factor,
             _ => 1.0,
         };
         (self.params.result_tokens.draw(rng) * factor) as u64

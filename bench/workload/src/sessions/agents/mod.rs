@@ -70,9 +70,11 @@ pub struct AgentParams {
     pub output_tokens: Quantiles,
     /// Tokens that tools or the user add between two requests.
     pub result_tokens: Quantiles,
-    /// Factors for `result_tokens` in the first two steps of a new session, and in the three steps after
-    /// them, because an agent reads much at the start.
-    pub early_result_factors: (f64, f64),
+    /// Factor for `result_tokens` in the first two steps of a new session, because an agent reads much at the
+    /// start.
+    pub first_steps_result_factor: f64,
+    /// Factor for `result_tokens` in the third to fifth step of a new session.
+    pub next_steps_result_factor: f64,
     /// Share of requests that start a new turn, which means that they contain new input of the user.
     pub turn_share: f64,
     /// Seconds from one request to the next within a turn: time of the model and of the tool.
@@ -85,8 +87,8 @@ pub struct AgentParams {
     pub compact_at_tokens: Quantiles,
     /// Context size at which a session with a large context window is compacted, in tokens.
     pub compact_at_tokens_large: Quantiles,
-    /// Share of sessions with a large context window, in addition to those that start with a context beyond a
-    /// small one.
+    /// Share of sessions that are given a large context window at random. A session whose first prompt exceeds the
+    /// small window always has a large one.
     pub large_window_share: f64,
     /// Tokens of the summary that replaces the conversation.
     pub summary_tokens: Quantiles,
@@ -106,9 +108,11 @@ pub struct AgentParams {
     pub subagents: Quantiles,
     /// Requests of a sub-agent.
     pub subagent_requests: Quantiles,
-    /// Tokens of the tool definitions and of the system prompt of a sub-agent. Sub-agents of a version share
-    /// them with each other, but not with their parents.
-    pub subagent_setup_tokens: (u64, u64),
+    /// Tokens of the tool definitions of a sub-agent. Sub-agents of a version share their setup with each
+    /// other, but not with their parents.
+    pub subagent_tool_tokens: u64,
+    /// Tokens of the system prompt of a sub-agent.
+    pub subagent_system_tokens: u64,
     /// Tokens after the setup in the first prompt of a sub-agent.
     pub subagent_opening_tokens: Quantiles,
     /// Factor for `result_tokens` in sub-agents, whose main task is reading.
@@ -124,7 +128,9 @@ pub struct AgentParams {
 }
 
 impl Default for AgentParams {
+    /// Returns the parameters of Claude Code. [`AgentParams`] names their source.
     fn default() -> Self {
+        // Each table has the values at 0, 1, 5, 10, 25, 50, 75, 90, 95, 99 and 100 percent.
         let table = Quantiles::from_percentiles;
         Self {
             name: "Claude Code",
@@ -149,7 +155,8 @@ impl Default for AgentParams {
             ]),
             output_tokens: table([20., 59., 90., 105., 139., 215., 423., 869., 1_510., 3_606., 16_000.]),
             result_tokens: table([4., 8., 12., 20., 50., 250., 1_000., 2_900., 5_600., 15_500., 60_000.]),
-            early_result_factors: (9.0, 4.0),
+            first_steps_result_factor: 9.0,
+            next_steps_result_factor: 4.0,
             turn_share: 0.16,
             tool_gap_s: table([3., 6., 7., 8., 11., 17., 34., 92., 165., 620., 4_000.]),
             pause_s: table([2., 5., 10., 19., 70., 222., 892., 2_795., 6_826., 46_359., 77_000.]),
@@ -173,7 +180,8 @@ impl Default for AgentParams {
             subagent_session_share: 0.03,
             subagents: table([1., 1., 1., 1., 2., 4., 5., 6., 8., 8., 8.]),
             subagent_requests: table([2., 2., 2., 4., 7., 11., 14., 22., 24., 38., 38.]),
-            subagent_setup_tokens: (7_771, 952),
+            subagent_tool_tokens: 7_771,
+            subagent_system_tokens: 952,
             subagent_opening_tokens: table([
                 100., 150., 200., 400., 800., 1_500., 3_000., 6_000., 8_000., 9_500., 10_000.,
             ]),
@@ -212,7 +220,8 @@ impl AgentParams {
             resumed_share_long: 0.0,
             output_tokens: table([20., 40., 70., 90., 150., 280., 530., 1_050., 1_600., 3_500., 7_000.]),
             result_tokens: table([10., 20., 40., 70., 150., 380., 850., 1_700., 2_600., 4_800., 8_000.]),
-            early_result_factors: (11.0, 8.0),
+            first_steps_result_factor: 11.0,
+            next_steps_result_factor: 8.0,
             turn_share: 0.0,
             tool_gap_s: table([1., 1.5, 2., 2.5, 3.5, 5.2, 10., 22., 35., 81.4, 200.]),
             pause_share: 0.0,

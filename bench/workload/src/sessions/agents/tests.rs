@@ -118,7 +118,7 @@ fn an_infinite_cache_has_the_measured_hit_rate() {
 fn subagents_send_the_measured_share_of_requests() {
     let params = AgentParams::default();
     let workload = generate(&params, 3_000, 3).unwrap();
-    let setup = params.subagent_setup_tokens.0 + params.subagent_setup_tokens.1;
+    let setup = params.subagent_tool_tokens + params.subagent_system_tokens;
     let is_subagent = |session: &&Session| session.requests[0].ranges[0].end_block == (setup / 64) as u32;
     let requests: usize =
         workload.sessions.iter().filter(is_subagent).map(|session| session.requests.len()).sum();
