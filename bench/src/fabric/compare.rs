@@ -17,7 +17,7 @@ pub(super) struct TransferPlan {
     pub(super) stored_blocks: usize,
     /// New blocks. Every round puts all of them.
     pub(super) new_blocks: usize,
-    /// Number of gets of single blocks. There are half as many puts of single blocks.
+    /// Number of gets of single blocks, whose latency is measured. A put of a single block follows every second get.
     pub(super) single_gets: usize,
     pub(super) block_bytes: usize,
 }
@@ -32,12 +32,13 @@ pub(super) enum TransferDirection {
 /// Results of one system for one direction and one block size.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct TransferResult {
+    /// Name of the system.
     pub(super) side: String,
     pub(super) direction: TransferDirection,
     pub(super) block_bytes: usize,
     /// Median of the rounds.
     pub(super) gb_per_s: f64,
-    /// Processor time includes client and server.
+    /// Gigabytes per second of processor time, of client and server together.
     pub(super) gb_per_cpu_s: f64,
     /// Processor seconds of the serving processes alone.
     pub(super) server_cpu_s_per_gb: f64,
@@ -93,7 +94,8 @@ impl DirectionSamples {
     }
 }
 
-/// Transfers the same blocks with every system, in turns.
+/// Measures gets and puts of the same blocks with each system in `sides`, which take turns. Returns a result for each
+/// system and each direction that it supports.
 pub(super) async fn compare(
     sides: &mut [Box<dyn BlockTransport + '_>],
     plan: &TransferPlan,

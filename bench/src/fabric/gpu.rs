@@ -1,6 +1,11 @@
-//! Every path between a node and the pages of an engine's cache on a GPU. Each is checked for the right bytes. Its rate is
-//! compared with `cudaMemcpy` or a bare RDMA write, and its CPU time with that of the portable path, on which a CPU copies.
-//! CPUs also copy a local load, which is therefore compared with `memcpy` by as many threads.
+//! Rates and CPU times of every path between a node and the pages of an engine's cache on a GPU.
+//!
+//! A *round* saves [`SEGMENTS`] segments, loads them again, and verifies their bytes. The rate of a path is compared with
+//! `cudaMemcpy` or a bare RDMA write. Its CPU time is compared with that of the *portable path*, which transfers blocks
+//! between the node and buffers in host memory.
+//!
+//! In a *local load*, from a node on the same host, threads copy the blocks from shared memory to pinned memory. It is
+//! therefore also compared with `memcpy` on the same number of threads.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -120,7 +125,7 @@ pub(super) async fn measure(
     };
     let mut bench = GpuBench::start(gpu, fake_cuda, args.rdma_address).await?;
 
-    // The node is on this host, so GPUDirect also stands for `loopback`.
+    // The node is on this host, so the measurement of GPUDirect already is one of the path `loopback`.
     for path in GpuPath::ALL.into_iter().filter(|path| *path != GpuPath::Loopback) {
         if path == GpuPath::RdmaHost {
             bench.gpu.paths().disable_gpudirect("the benchmark measures the next path");
@@ -251,7 +256,8 @@ impl GpuBench {
         Ok(figures)
     }
 
-    /// Runs a round with the pages on the GPU. Fails unless it has loaded all bytes by `path` and registered no memory.
+    /// Runs a round with the pages on the GPU. Fails if any loaded byte took another path than `path`, or if memory had
+    /// to be registered during the round.
     async fn run_direct_round(
         &mut self,
         path: GpuPath,
@@ -284,8 +290,12 @@ impl GpuBench {
         self.cache.write(&content)?;
 
         let save = match memory {
-            RoundMemory::Gpu => self.time(self.save_from_gpu(connection, &blocks, deadline)).await?,
-            RoundMemory::Host => self.time(save_from_host(connection, &blocks, &payloads, deadline)).await?,
+            RoundMemory::Gpu => {
+                self.measure_transfer(self.save_from_gpu(connection, &blocks, deadline)).await?
+            }
+            RoundMemory::Host => {
+                self.measure_transfer(save_from_host(connection, &blocks, &payloads, deadline)).await?
+            }
         };
 
         // With the saved bytes still in the cache, a load that writes nothing would pass the verification.
@@ -299,7 +309,9 @@ impl GpuBench {
             RoundMemory::Host => std::mem::take(&mut self.host_buffers),
         };
         let mut received = Vec::new();
-        let load = self.time(load_segments(connection, &blocks, buffers, deadline, &mut received)).await?;
+        let load = self
+            .measure_transfer(load_segments(connection, &blocks, buffers, deadline, &mut received))
+            .await?;
 
         match memory {
             RoundMemory::Gpu => {
@@ -351,17 +363,18 @@ impl GpuBench {
     /// Measures the physical limit without RDMA: one copy of pinned memory to the GPU, and one back.
     async fn measure_cuda_memcpy(&self) -> anyhow::Result<LoadAndSave> {
         let mut pinned = self.memory.staging_buf(ROUND_BYTES).context("no staging memory")?;
-        let load = self.time(async { Ok(self.cache.write(pinned.as_ref())?) }).await?;
-        let save = self.time(async { Ok(self.cache.read(pinned.as_mut())?) }).await?;
+        let load = self.measure_transfer(async { Ok(self.cache.write(pinned.as_ref())?) }).await?;
+        let save = self.measure_transfer(async { Ok(self.cache.read(pinned.as_mut())?) }).await?;
         Ok(LoadAndSave { load, save })
     }
 
-    /// Measures a plain copy of a round into pinned memory, by as many threads as copy a local load.
+    /// Measures the baseline for local loads: a `memcpy` of one round's bytes into pinned memory, divided among the
+    /// same number of threads that a local load uses.
     async fn measure_memcpy(&self) -> anyhow::Result<TransferSample> {
         let source = vec![7; ROUND_BYTES];
         let mut pinned = self.memory.staging_buf(ROUND_BYTES).context("no staging memory")?;
         let share_bytes = ROUND_BYTES.div_ceil(copy_thread_count());
-        self.time(async {
+        self.measure_transfer(async {
             std::thread::scope(|scope| {
                 for (to, from) in pinned.as_mut().chunks_mut(share_bytes).zip(source.chunks(share_bytes)) {
                     scope.spawn(|| to.copy_from_slice(from));
@@ -372,9 +385,11 @@ impl GpuBench {
         .await
     }
 
-    /// Measures the transfer of a round. The CPU time is that of this process without the fake driver, and of the node's
-    /// threads for blocks.
-    async fn time(
+    /// Awaits the transfer of one round's bytes, and returns its duration and CPU time.
+    ///
+    /// The CPU time includes this process and the node's data threads. It excludes the fake driver, which does a GPU's
+    /// work.
+    async fn measure_transfer(
         &self,
         transfer: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<TransferSample> {
@@ -388,7 +403,8 @@ impl GpuBench {
 
         let node_cpu_after = data_threads_time(node_process_id)?;
         let driver_cpu_after = self.fake_driver_cpu_time();
-        // All subtractions come last, because a duration cannot be negative.
+        // This is `sample.cpu + (node after - node before) - (driver after - driver before)`. The subtractions come last,
+        // because a duration cannot be negative.
         let added = sample.cpu + node_cpu_after + driver_cpu_before;
         let cpu = added.saturating_sub(node_cpu_before + driver_cpu_after);
         Ok(TransferSample { cpu, ..sample })
@@ -513,7 +529,7 @@ async fn load_segments(
 
 /// Measures the physical limit with RDMA. One bare write stands for both directions.
 async fn measure_bare_rdma(node_address: SocketAddr) -> anyhow::Result<LoadAndSave> {
-    // The node listens on the given port.
+    // The node already listens on its port, so the measurement uses the next one.
     let mut address = node_address;
     address.set_port(node_address.port().wrapping_add(1));
     let elapsed = measure_rdma_writes(address, SEGMENT_BYTES, SEGMENTS).await?;
@@ -555,7 +571,8 @@ fn cache_content(segments: &[Bytes]) -> Vec<u8> {
     content
 }
 
-/// Returns the CPU time of a node's threads that transfer blocks. Its other threads also work while the node is idle.
+/// Returns the CPU time of a node's threads that transfer blocks. The other threads are left out, because they also
+/// work while the node is idle.
 fn data_threads_time(process_id: u32) -> anyhow::Result<Duration> {
     let mut total_ns = 0;
     for thread in std::fs::read_dir(format!("/proc/{process_id}/task"))?.flatten() {

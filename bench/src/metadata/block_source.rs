@@ -66,8 +66,10 @@ struct AddRate {
 }
 
 impl NumberedBlockSource {
-    /// After each `turn_blocks` blocks the length changes. That ends a run in the directory, as the turn of another
-    /// session on another node does.
+    /// Creates an empty source for the node with the id `node`.
+    ///
+    /// The reported length of the blocks changes after every `turn_blocks` blocks. That ends a run of blocks in the
+    /// directory, as a turn of another session would in a real cluster.
     pub(crate) fn new(node: u64, turn_blocks: u64) -> Self {
         let state = SourceState {
             taken_blocks: 0,
@@ -144,7 +146,7 @@ impl BlockSource for NumberedBlockSource {
         let state = self.state.lock();
         let blocks = 0..state.added_blocks;
         let probes = FIRST_PROBE..FIRST_PROBE + state.added_probes;
-        // The visitor may take long.
+        // The lock is released first, because the visitor may take long.
         drop(state);
 
         for number in blocks.chain(probes) {

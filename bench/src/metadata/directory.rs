@@ -80,7 +80,7 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<Verdict> {
             "bytes per block",
             (full.resident_bytes - empty_bytes) / blocks as f64,
         ),
-        // The buffers of the log are full after the first half, so a larger directory grows by this figure.
+        // The first half also fills the buffers of the log. Only the second half shows what each further block costs.
         Figure::new(
             "additional memory for the second half of them",
             "bytes per block",
@@ -112,7 +112,7 @@ async fn fill(nodes: &mut [MetadataNode], blocks: Range<u64>) -> anyhow::Result<
     Ok(FilledDirectory { resident_bytes, snapshot_s: began.elapsed().as_secs_f64() })
 }
 
-/// Returns the command that waits until the first of `blocks` blocks have a replica on every node.
+/// Returns the command that waits until the first [`CHAIN_BLOCKS`] of `blocks` blocks have a replica on every node.
 fn wait_for_all_replicas(blocks: u64) -> NodeCommand {
     NodeCommand::WaitReplicas { chain_blocks: CHAIN_BLOCKS.min(blocks), replicas: NODES }
 }

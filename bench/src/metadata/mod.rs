@@ -168,7 +168,8 @@ async fn report_new_blocks(nodes: &mut [MetadataNode], count: u64, total: u64) -
     Ok(ChangeRate { per_s: changes / slowest_s, per_cpu_s: changes / cpu_s })
 }
 
-/// Measures `probes` changes without other changes, and as many beside a load of [`LOAD_SHARE`].
+/// Measures the latency of `probes` single changes twice: on idle nodes, and while the nodes report other blocks at
+/// [`LOAD_SHARE`] of the slowest round's rate.
 async fn measure_change_latencies(
     nodes: &mut [MetadataNode],
     round_rates: &[ChangeRate],
@@ -233,7 +234,8 @@ fn describe_size(report_size: u64) -> String {
     }
 }
 
-/// Measures `count` local lookups for each report size, as many memory reads, and a tenth as many linearizable lookups.
+/// Measures the latency of lookups: `count` local ones for each of the [`REPORT_SIZES`], `count` rounds of plain memory
+/// reads as their physical limit, and `count / 10` linearizable ones.
 async fn measure_lookups(
     nodes: &mut [MetadataNode],
     count: u32,
@@ -271,7 +273,8 @@ async fn measure_lookups(
     Ok(LookupLatencies { local, memory_reads, linearizable })
 }
 
-/// Sends every node the command for its index, all at the same time. Returns the results in the order of the nodes.
+/// Runs `command(index)` on the node with each index, all at the same time. Returns the results in the order of the
+/// nodes.
 async fn run_on_all(
     nodes: &mut [MetadataNode],
     command: impl Fn(usize) -> NodeCommand,

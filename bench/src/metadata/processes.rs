@@ -194,7 +194,11 @@ async fn count_nodes_up(client: &Client) -> usize {
     answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()
 }
 
-/// Connects all clients to the control leader at once. They stay connected until each has an answer to one lookup.
+/// Connects `count` clients to the control leader at once, and keeps them connected until each has had a lookup
+/// answered.
+///
+/// Returns the time for that, and whether the load has disturbed the cluster: the numbers of elections and of nodes
+/// that were declared down.
 async fn measure_simultaneous_clients(
     cluster: &mut TestCluster,
     count: usize,
@@ -204,7 +208,7 @@ async fn measure_simultaneous_clients(
     let terms_before = sum_terms(cluster).await?;
     let incarnations_before = sum_incarnations(cluster).await?;
 
-    // Each client needs a descriptor of this process.
+    // The limit of open files is raised, because each client has a socket in this process.
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
@@ -233,6 +237,7 @@ async fn measure_simultaneous_clients(
 
     tokio::time::sleep(SETTLE_TIME).await;
     let elections = sum_terms(cluster).await? - terms_before;
+    // A node that was declared down registers again, with a new incarnation.
     let declared_down = sum_incarnations(cluster).await? - incarnations_before;
     Ok([
         Figure::new(format!("{count} clients connect to the leader: all served"), "s", served_s),
@@ -251,7 +256,8 @@ async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {
 
 /// Measures a cluster without clients for `idle_time`.
 async fn measure_idle(cluster: &TestCluster, idle_time: Duration) -> anyhow::Result<IdleCosts> {
-    // With its first put, a storage node connects to all directory nodes. Before it, their number depends on chance.
+    // Each storage node puts one block, for which it connects to all directory nodes. Without that, the number of its
+    // sockets would depend on chance.
     for index in DIRECTORY_NODES..cluster.nodes.len() {
         cluster.put_on(index, &chain(index as u64, 1), BLOCK_BYTES, AckLevel::Host).await?;
     }

@@ -78,7 +78,8 @@ impl PoolComparison {
         let peer_name = format!("one {} node", self.reference_kind.name());
         let mut figures = Vec::new();
         for window in std::iter::once(&plan.steady).chain(&plan.after_events) {
-            let reference = self.reference(&plan.scenario, outcomes, window.reference_blocks).await?;
+            let reference =
+                self.single_node_outcomes(&plan.scenario, outcomes, window.reference_blocks).await?;
             let mut figure =
                 hit_rate(window, outcomes).with_peer(&peer_name, hit_percent(window, &reference));
             if let Some(loss_points_max) = window.loss_points_max {
@@ -89,8 +90,9 @@ impl PoolComparison {
         Ok(figures)
     }
 
-    /// Returns the outcomes of a single node of `capacity_blocks`. It skips the requests that the cluster has skipped.
-    async fn reference(
+    /// Runs the requests of a scenario on a single node of `capacity_blocks`, and returns their outcomes. Requests that
+    /// the cluster has skipped, because their node was down, are skipped too. The result is cached.
+    async fn single_node_outcomes(
         &mut self,
         scenario: &Scenario,
         cluster_outcomes: &[RequestOutcome],

@@ -29,12 +29,12 @@ impl IdealCache {
         for request in requests {
             let mut outcome =
                 RequestOutcome { requested_blocks: request.blocks.len() as u64, ..Default::default() };
-            // The deepest block is used first, so that it is evicted first.
+            // The chain is visited from its end, so that its last block is the least recently used, and is evicted first.
             for &block in request.blocks.iter().rev() {
                 let is_new = !memory.contains(block) && !disk.contains(block);
                 if is_new {
                     outcome.put_blocks += 1;
-                    // The hits so far are behind this block.
+                    // The blocks found so far come after this missing one in the chain, so they are orphans and no hits.
                     outcome.orphan_blocks += outcome.hit_blocks;
                     outcome.hit_blocks = 0;
                 } else {

@@ -29,7 +29,8 @@ const VERIFIED_BYTES: usize = SECTOR_BYTES;
 /// A node may exceed its write budget by the budget of this time, but at most by 1/[`BURST_DISK_DIVISOR`] of its disk.
 const BURST_SECONDS: f64 = 3_600.0;
 const BURST_DISK_DIVISOR: u64 = 8;
-/// Time between two questions whether a drain has ended. Each question counts blocks, so frequent ones would slow the nodes.
+/// Interval of the attempts to remove a draining node. Each attempt counts blocks, so frequent ones would slow the
+/// nodes.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of a scenario on real nodes.
@@ -37,7 +38,7 @@ pub(super) struct NodesReport {
     /// The counts that a simulation returns too. Moves and writes are counted only in a scenario without events, because a
     /// restart resets the counters of a node.
     pub(super) counts: SimulationReport,
-    /// For each request, the hits on blocks that were on no disk. Memory adds them to the capacity of the disks.
+    /// For each request, the hits on blocks that were in memory and on no disk. The disks alone would have missed them.
     pub(super) memory_only_hits: Vec<u64>,
     /// The largest share that a node has used of its write budget and its burst; `None` without a budget.
     pub(super) used_budget_share: Option<f64>,
@@ -58,12 +59,12 @@ struct EngineOutcome {
     memory_only_hits: u64,
 }
 
-/// What the requests and the events of a run know of each other.
+/// The state that the sender of the requests shares with the task that applies the events.
 struct ReplayState<'a> {
     scenario: &'a Scenario,
     /// Index of the request that has started last.
     started_request: watch::Sender<usize>,
-    /// Whether each of the first nodes serves requests.
+    /// Whether each node that the scenario starts with serves requests. Nodes that join later have no sessions.
     is_up: Vec<AtomicBool>,
 }
 
@@ -263,20 +264,23 @@ async fn drain_and_remove(cluster: &mut TestCluster, index: usize) -> anyhow::Re
 }
 
 impl EngineClient {
-    /// Looks a chain up, reads its stored prefix and puts the rest.
+    /// Serves one request as an engine does: looks its chain up, reads the stored prefix, and puts the remaining
+    /// blocks. Returns the counts of its hits and puts.
     async fn serve(&self, block_numbers: &[u32]) -> anyhow::Result<EngineOutcome> {
         let chain = Chain::from_keys(block_numbers.iter().copied().map(key_of).collect())?;
         let lookup = self.client.lookup(&chain, None).await;
-        let sources = self.read_prefix(&lookup).await?;
-        let (hit_replicas, later_replicas) = lookup.replicas().split_at(sources.len());
+        let serving_nodes = self.read_prefix(&lookup).await?;
+        let hit_blocks = serving_nodes.len();
+        let (hit_replicas, missed_replicas) = lookup.replicas().split_at(hit_blocks);
 
         let mut served = EngineOutcome::default();
         served.outcome.requested_blocks = chain.len() as u64;
-        served.outcome.hit_blocks = sources.len() as u64;
-        served.outcome.local_blocks = sources.iter().filter(|node| **node == self.home).count() as u64;
-        // The first of the later blocks is the hole.
+        served.outcome.hit_blocks = hit_blocks as u64;
+        served.outcome.local_blocks = serving_nodes.iter().filter(|node| **node == self.home).count() as u64;
+        // An orphan is stored but useless, because it comes after the first block that could not be read.
+        let after_first_miss = missed_replicas.iter().skip(1);
         served.outcome.orphan_blocks =
-            later_replicas.iter().skip(1).filter(|replicas| !replicas.is_empty()).count() as u64;
+            after_first_miss.filter(|replicas| !replicas.is_empty()).count() as u64;
         for replicas in hit_replicas {
             if replicas.iter().all(|replica| replica.tier != Tier::Nvme) {
                 served.memory_only_hits += 1;
@@ -284,7 +288,7 @@ impl EngineClient {
         }
 
         let mut new_blocks = Vec::new();
-        for (index, key) in chain.keys().iter().enumerate().skip(sources.len()) {
+        for (index, key) in chain.keys().iter().enumerate().skip(hit_blocks) {
             let mut payload = vec![0; self.block_bytes];
             content::fill(key, &mut payload[..VERIFIED_BYTES]);
             new_blocks.push(PutBlock::new(index, payload));
@@ -330,7 +334,7 @@ impl EngineClient {
         let bytes = hit.buffer.as_slice();
         let is_correct = bytes.len() == self.block_bytes
             && content::verify(key, VERIFIED_BYTES, &bytes[..VERIFIED_BYTES]).is_ok();
-        // A node that stops ends its leases, and the bytes in its memory are invalid then.
+        // Wrong bytes are no violation once the buffer reports them as invalid, as it does when their node stops.
         ensure!(is_correct || !hit.buffer.is_current(), "INV-BYTES: block {key} has wrong bytes");
         Ok(())
     }

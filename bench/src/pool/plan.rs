@@ -1,7 +1,8 @@
 //! The scenarios of the pool's benchmark: the nodes, their requests and events, and the requests that are measured.
 //!
 //! A plan is the same for simulated and for real nodes. Its length, its rates and the times of its events follow from an
-//! ideal LRU cache with the capacity of the cluster.
+//! ideal LRU cache with the capacity of the cluster. The *eviction age* is the time after which that cache evicts an unused
+//! block.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,13 +20,14 @@ pub(super) const NODE_COUNT: usize = 4;
 const LEAVING_NODE: usize = NODE_COUNT - 1;
 /// Number of requests at a time.
 const CONCURRENCY: usize = 8;
-/// Capacities that the ideal cache writes in a run: three, and a margin for nodes that find more blocks.
+/// The blocks that the ideal cache writes in a run, as a multiple of its capacity. The tenth above three is a margin
+/// for nodes that have more hits, and so write less.
 const WRITTEN_CAPACITIES: f64 = 3.1;
 /// Rate of a simulated link, which is about that of loopback.
 const LINK_BYTES_PER_SECOND: u64 = 1_250_000_000;
 /// Goal for a cluster without events: maximum points of the hit rate below that of one node.
 const STEADY_LOSS_POINTS_MAX: f64 = 2.0;
-/// Goal for the eviction age after an event: maximum points of the hit rate below that of one node.
+/// Goal for the measured window after an event: maximum points of the hit rate below that of one node.
 const EVENT_LOSS_POINTS_MAX: f64 = 3.0;
 /// Slow moves have this share of the rate of puts.
 const SLOW_MOVES_SHARE: f64 = 0.1;
@@ -155,7 +157,8 @@ impl PlannedChange {
         }
     }
 
-    /// Returns the number of eviction ages that are measured. A rolling restart itself takes the first of its two.
+    /// Returns the length of the measured window, in eviction ages. A rolling restart has two, and itself takes the
+    /// first.
     fn eviction_ages(self) -> usize {
         if self == Self::RollingRestart { 2 } else { 1 }
     }
@@ -195,13 +198,15 @@ impl ScenarioPlan {
             requests.push(SimulatedRequest { home, blocks: turn.blocks.clone() });
         }
 
-        // The cache is full at the request `filled_at`, and has written its capacities at the request `written_at`.
+        // The ideal cache is full at the request `filled_at`. At `written_at` it has written `WRITTEN_CAPACITIES` times its
+        // capacity.
         let ideal = IdealCache::lru(available_blocks).replay(&requests, seed);
         let filled_at =
             count_requests_using(requests.iter(), available_blocks).context(WORKLOAD_TOO_SHORT)?;
         let written_blocks = (WRITTEN_CAPACITIES * available_blocks as f64) as u64;
         let written_at = count_requests_putting(&ideal, written_blocks).context(WORKLOAD_TOO_SHORT)?;
-        // An eviction age consists of the last requests whose blocks together fill the cache.
+        // The requests of one eviction age together use as many blocks as the cache holds. They are counted backwards from
+        // `written_at`.
         let age_requests = count_requests_using(requests[..written_at].iter().rev(), available_blocks)
             .context(WORKLOAD_TOO_SHORT)?;
         // The changes are at the end of the run. Before them, the cache is full for at least half an eviction age.

@@ -12,7 +12,7 @@ use clap::Args;
 use hearth_workload::{Figure, Goal};
 
 use self::device::fio::Fio;
-use self::device::{DeviceCell, DeviceOperation};
+use self::device::{DeviceCase, DeviceOperation};
 use crate::measure::{TransferSample, median_pair};
 use crate::{ReportArgs, Verdict, temporary_folder};
 
@@ -60,8 +60,8 @@ pub(crate) async fn run(args: StoreArgs) -> anyhow::Result<Verdict> {
     let measured = device::measure(&plan, fio.as_ref().ok()).await?;
 
     let mut figures = vec![Figure::new("blocks compared byte by byte", "blocks", measured.compared as f64)];
-    figures.extend(measured.cells.iter().flat_map(|cell| cell_figures(cell, &fio)));
-    args.report.conclude(figures, measured.wrong, Some(detail(&measured.cells)))
+    figures.extend(measured.cases.iter().flat_map(|case| case_figures(case, &fio)));
+    args.report.conclude(figures, measured.wrong, Some(detail(&measured.cases)))
 }
 
 impl StoreArgs {
@@ -96,32 +96,33 @@ impl StoreArgs {
     }
 }
 
-/// Returns the figures of one cell: throughput with its goal, and processor time.
-fn cell_figures(cell: &DeviceCell, fio: &Result<Fio, String>) -> Vec<Figure> {
-    let goal = match cell.operation {
+/// Returns the figures of one case: throughput with its goal, and processor time.
+fn case_figures(case: &DeviceCase, fio: &Result<Fio, String>) -> Vec<Figure> {
+    let goal = match case.operation {
         DeviceOperation::Get => GET_GOAL,
         DeviceOperation::Put | DeviceOperation::Stream => PUT_GOAL,
     };
-    let speed = compare_with_fio(cell.name(), "GB/s", TransferSample::gb_per_s, cell, fio);
-    let processor_name = format!("{}, processor time", cell.name());
-    let processor = compare_with_fio(processor_name, "s per GB", TransferSample::cpu_s_per_gb, cell, fio);
+    let speed = compare_with_fio(case.name(), "GB/s", TransferSample::gb_per_s, case, fio);
+    let processor_name = format!("{}, processor time", case.name());
+    let processor = compare_with_fio(processor_name, "s per GB", TransferSample::cpu_s_per_gb, case, fio);
     vec![speed.with_goal(Goal::RatioAtLeast(goal)), processor]
 }
 
-/// Returns the `rate` of Hearth and fio in the round with the median quotient. Without fio, returns Hearth's first round.
+/// Returns a figure with the `rate` of Hearth and of fio, from the round in which the ratio of the two is the median.
+/// Without fio, the figure has the rate of Hearth's first round.
 fn compare_with_fio(
     name: String,
     unit: &str,
     rate: fn(&TransferSample) -> f64,
-    cell: &DeviceCell,
+    case: &DeviceCase,
     fio: &Result<Fio, String>,
 ) -> Figure {
-    let first_round = cell.ours.first().map(rate);
+    let first_round = case.ours.first().map(rate);
     let fio = match fio {
         Ok(fio) => fio,
         Err(reason) => return Figure::new(name, unit, first_round).with_absent_peer("fio", reason),
     };
-    match median_pair(&cell.pairs(), rate) {
+    match median_pair(&case.pairs(), rate) {
         Some((ours, fio_sample)) => {
             Figure::new(name, unit, rate(&ours)).with_peer(&fio.version, rate(&fio_sample))
         }
@@ -130,18 +131,18 @@ fn compare_with_fio(
 }
 
 /// Returns the results of all rounds, from which their variance can be derived.
-fn detail(cells: &[DeviceCell]) -> serde_json::Value {
-    let mut cell_details = Vec::new();
-    for cell in cells {
-        cell_details.push(serde_json::json!({
-            "cell": cell.name(),
-            "block_bytes": cell.block_bytes,
-            "fio_block_bytes": cell.record_bytes,
-            "ours_gb_per_s_and_cpu_s_per_gb": rates_and_costs(&cell.ours),
-            "fio_gb_per_s_and_cpu_s_per_gb": rates_and_costs(&cell.fio),
+fn detail(cases: &[DeviceCase]) -> serde_json::Value {
+    let mut case_details = Vec::new();
+    for case in cases {
+        case_details.push(serde_json::json!({
+            "cell": case.name(),
+            "block_bytes": case.block_bytes,
+            "fio_block_bytes": case.record_bytes,
+            "ours_gb_per_s_and_cpu_s_per_gb": rates_and_costs(&case.ours),
+            "fio_gb_per_s_and_cpu_s_per_gb": rates_and_costs(&case.fio),
         }));
     }
-    serde_json::json!({ "cells": cell_details })
+    serde_json::json!({ "cells": case_details })
 }
 
 /// Returns the GB per second and the processor seconds per GB of each sample.

@@ -98,7 +98,8 @@ impl HearthTransport {
             self.connection.get(items, Incarnation(0), Urgency::Normal, Instant::now() + TIMEOUT);
         while let Some(answer) = answers.next().await {
             answer.result.map_err(|status| anyhow!("a block is missing: {status:?}"))?;
-            // Nothing has copied the bytes of such a block, so reading them is part of the measurement.
+            // A block in place is still in the node's memory, and nothing has read it yet. Reading it is therefore part
+            // of the measurement.
             if answer.buffer.is_in_place() {
                 self.xor ^= xor_bytes(answer.buffer.as_slice());
             }

@@ -31,7 +31,7 @@ impl BareTcpStream {
         })
     }
 
-    /// Measures the transfer of as many blocks as `numbers` has. The peer sends arbitrary bytes, which are not verified.
+    /// Measures the receipt of `numbers.len()` blocks. The peer sends arbitrary bytes, which are not verified.
     fn receive(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         while self.buffers.len() < numbers.len() {
             self.buffers.push(vec![0; self.blocks.block_bytes]);
@@ -42,7 +42,8 @@ impl BareTcpStream {
         self.connection.get(buffers)?;
         let client_time = clock.stop(0);
 
-        // The received bytes are read, as in the other systems, because this affects the caches.
+        // The other systems read the received bytes to verify them. That affects the processor's caches, so this one reads
+        // them too.
         for buffer in buffers {
             self.xor ^= xor_bytes(buffer);
         }

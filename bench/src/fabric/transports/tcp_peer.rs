@@ -101,7 +101,7 @@ impl TcpPeer {
 }
 
 impl TcpPeerConnection {
-    /// Receives bytes until all buffers are full.
+    /// Requests the total length of `buffers` from the peer, and receives the bytes into them.
     pub(crate) fn get(&mut self, buffers: &mut [Vec<u8>]) -> std::io::Result<()> {
         let total_bytes: usize = buffers.iter().map(Vec::len).sum();
         self.stream.write_all(&(total_bytes as u64).to_le_bytes())?;

@@ -1,5 +1,8 @@
 //! Gets from NVMe and durable puts, compared with fio on the same file system.
 //!
+//! A *case* is one operation with one block size and one *depth*, which is the number of transfers in flight. The *slab* is
+//! the file in which the store keeps its blocks.
+//!
 //! *Gets*: fio reads the slab of the store while the store is idle. Unlike the store, it verifies no
 //! checksums.
 //!
@@ -53,7 +56,7 @@ pub(crate) struct DevicePlan {
     pub(crate) file_bytes: u64,
     pub(crate) block_bytes: Vec<usize>,
     pub(crate) depths: Vec<usize>,
-    /// Rounds for each system and cell.
+    /// Rounds for each system and case.
     pub(crate) rounds: usize,
     /// Duration of a round.
     pub(crate) round_time: Duration,
@@ -61,7 +64,7 @@ pub(crate) struct DevicePlan {
     pub(crate) put_bytes: u64,
 }
 
-/// The measured operation of a cell.
+/// The measured operation of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeviceOperation {
     Get,
@@ -73,26 +76,27 @@ pub(crate) enum DeviceOperation {
 
 /// Measurements of one operation with one block size and depth.
 #[derive(Clone, Debug)]
-pub(crate) struct DeviceCell {
+pub(crate) struct DeviceCase {
     pub(crate) operation: DeviceOperation,
     pub(crate) block_bytes: usize,
     pub(crate) record_bytes: u64,
     pub(crate) depth: usize,
+    /// The sample of Hearth in each round.
     pub(crate) ours: Vec<TransferSample>,
-    /// Measurements of fio, as many as in `ours`; empty without fio.
+    /// The sample of fio in each round; empty if fio is not installed.
     pub(crate) fio: Vec<TransferSample>,
 }
 
-/// All cells, and the results of verification.
+/// All cases, and the results of verification.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceResults {
-    pub(crate) cells: Vec<DeviceCell>,
+    pub(crate) cases: Vec<DeviceCase>,
     /// Number of blocks whose bytes were all compared, outside the measured time.
     pub(crate) compared: u64,
     pub(crate) wrong: u64,
 }
 
-/// Measures all cells of a plan.
+/// Measures all cases of a plan.
 pub(crate) async fn measure(plan: &DevicePlan, fio: Option<&Fio>) -> anyhow::Result<DeviceResults> {
     let mut results = DeviceResults::default();
     let fio_file = plan.dir.join("fio.data");
@@ -123,8 +127,8 @@ pub(crate) async fn measure(plan: &DevicePlan, fio: Option<&Fio>) -> anyhow::Res
             record_bytes: 0,
             next_number: 0,
         };
-        let held = bench.fill(&mut results).await?;
-        bench.measure_gets(held, &mut results).await?;
+        let stored_blocks = bench.fill(&mut results).await?;
+        bench.measure_gets(stored_blocks, &mut results).await?;
         bench.measure_puts(&mut results).await?;
         std::fs::remove_dir_all(&dir)?;
     }
@@ -189,15 +193,15 @@ impl DeviceBench<'_> {
         // A reopened store has an empty arena, so the verification reads the device.
         let mut payload = vec![0; self.block_bytes];
         let store = self.open(GET_ARENA_BYTES).await?;
-        let mut held = Vec::new();
+        let mut stored_blocks = Vec::new();
         for number in 0..self.next_number {
             if store.contains(&blocks::block_id(number)).nvme {
-                held.push(NumberedBlock::generate(number, &mut payload));
+                stored_blocks.push(NumberedBlock::generate(number, &mut payload));
             }
         }
         self.compare_all(&store, results).await?;
         store.close().await;
-        Ok(held)
+        Ok(stored_blocks)
     }
 
     /// Returns the number of blocks that are prepared for a round of puts.
@@ -227,21 +231,22 @@ impl DeviceBench<'_> {
         Ok(())
     }
 
-    /// Measures a cell for each depth, with gets of the blocks `held`.
+    /// Compares random gets of `stored_blocks` from NVMe with fio's random reads of the slab, at each depth of the
+    /// plan. Adds a case for each depth to `results`.
     async fn measure_gets(
         &self,
-        held: Vec<NumberedBlock>,
+        stored_blocks: Vec<NumberedBlock>,
         results: &mut DeviceResults,
     ) -> anyhow::Result<()> {
         let store = self.open(GET_ARENA_BYTES).await?;
         let (slab, slab_bytes) = blocks::find_slab(self.dir)?;
-        let shuffled_blocks = Arc::new(ShuffledBlocks::shuffled(held));
+        let shuffled_blocks = Arc::new(ShuffledBlocks::shuffled(stored_blocks));
         let round_time = self.plan.round_time;
         let warm_up_time = round_time.min(WARM_UP_TIME_MAX);
         self.get_round(&store, &shuffled_blocks, WARM_UP_DEPTH, warm_up_time, results).await?;
 
         for &depth in &self.plan.depths {
-            let mut cell = self.cell(DeviceOperation::Get, depth);
+            let mut case = self.case(DeviceOperation::Get, depth);
             let fio_job = FioJob {
                 file_bytes: slab_bytes.min(self.plan.file_bytes),
                 ..self.fio_job(&slab, depth, FioWork::Read(round_time))
@@ -251,13 +256,13 @@ impl DeviceBench<'_> {
                     DeviceSide::Hearth => {
                         let sample =
                             self.get_round(&store, &shuffled_blocks, depth, round_time, results).await?;
-                        cell.ours.push(sample);
+                        case.ours.push(sample);
                     }
-                    DeviceSide::Fio => cell.fio.extend(self.run_fio(fio_job).await?),
+                    DeviceSide::Fio => case.fio.extend(self.run_fio(fio_job).await?),
                 }
             }
-            cell.print_rates();
-            results.cells.push(cell);
+            case.print_rates();
+            results.cases.push(case);
         }
         store.close().await;
         Ok(())
@@ -294,7 +299,8 @@ impl DeviceBench<'_> {
         Ok(sample)
     }
 
-    /// Measures a cell for each depth and one without a limit, and then verifies all blocks on the device.
+    /// Compares durable puts with fio's writes, at each depth of the plan and without a limit, and adds these cases to
+    /// `results`. Afterwards verifies all blocks on the device.
     async fn measure_puts(&mut self, results: &mut DeviceResults) -> anyhow::Result<()> {
         let plan = self.plan;
         // The prepared blocks take half of the arena, because the store may keep the other half for reads.
@@ -303,12 +309,12 @@ impl DeviceBench<'_> {
 
         for &depth in &plan.depths {
             let fio_job = self.fio_job(self.fio_file, depth, FioWork::WriteGroups(plan.round_time));
-            let cell = self.measure_put_cell(&store, DeviceOperation::Put, depth, fio_job).await?;
-            results.cells.push(cell);
+            let case = self.measure_put_case(&store, DeviceOperation::Put, depth, fio_job).await?;
+            results.cases.push(case);
         }
         let fio_job = self.fio_job(self.fio_file, STREAM_FIO_DEPTH, FioWork::Write(plan.round_time));
-        let cell = self.measure_put_cell(&store, DeviceOperation::Stream, STREAM_IN_FLIGHT, fio_job).await?;
-        results.cells.push(cell);
+        let case = self.measure_put_case(&store, DeviceOperation::Stream, STREAM_IN_FLIGHT, fio_job).await?;
+        results.cases.push(case);
         store.close().await;
         drop(store);
 
@@ -319,22 +325,22 @@ impl DeviceBench<'_> {
     }
 
     /// Measures all rounds of puts with `depth` in flight, in turns with `fio_job`.
-    async fn measure_put_cell(
+    async fn measure_put_case(
         &mut self,
         store: &Store,
         operation: DeviceOperation,
         depth: usize,
         fio_job: FioJob<'_>,
-    ) -> anyhow::Result<DeviceCell> {
-        let mut cell = self.cell(operation, depth);
+    ) -> anyhow::Result<DeviceCase> {
+        let mut case = self.case(operation, depth);
         for side in turns(self.plan.rounds) {
             match side {
-                DeviceSide::Hearth => cell.ours.push(self.put_round(store, depth).await?),
-                DeviceSide::Fio => cell.fio.extend(self.run_fio(fio_job).await?),
+                DeviceSide::Hearth => case.ours.push(self.put_round(store, depth).await?),
+                DeviceSide::Fio => case.fio.extend(self.run_fio(fio_job).await?),
             }
         }
-        cell.print_rates();
-        Ok(cell)
+        case.print_rates();
+        Ok(case)
     }
 
     /// Runs durable puts of new blocks, `depth` in flight, until the time is up or no prepared block is left.
@@ -373,9 +379,9 @@ impl DeviceBench<'_> {
         Ok(Some(fio.run(job).await?))
     }
 
-    /// Returns a cell without measurements.
-    fn cell(&self, operation: DeviceOperation, depth: usize) -> DeviceCell {
-        DeviceCell {
+    /// Returns a case without measurements.
+    fn case(&self, operation: DeviceOperation, depth: usize) -> DeviceCase {
+        DeviceCase {
             operation,
             block_bytes: self.block_bytes,
             record_bytes: self.record_bytes,
@@ -444,14 +450,14 @@ async fn put_until(
     }
 }
 
-impl DeviceCell {
+impl DeviceCase {
     /// Returns the measurements of Hearth and fio in pairs.
     pub(crate) fn pairs(&self) -> Vec<(TransferSample, TransferSample)> {
         self.ours.iter().copied().zip(self.fio.iter().copied()).collect()
     }
 
     /// Returns a name such as `get, 64 KiB`.
-    fn kind(&self) -> String {
+    fn name_without_depth(&self) -> String {
         let operation = match self.operation {
             DeviceOperation::Get => "get",
             DeviceOperation::Put => "durable put",
@@ -463,8 +469,10 @@ impl DeviceCell {
     /// Returns a name such as `get, 64 KiB, depth 8`.
     pub(crate) fn name(&self) -> String {
         match self.operation {
-            DeviceOperation::Get | DeviceOperation::Put => format!("{}, depth {}", self.kind(), self.depth),
-            DeviceOperation::Stream => self.kind(),
+            DeviceOperation::Get | DeviceOperation::Put => {
+                format!("{}, depth {}", self.name_without_depth(), self.depth)
+            }
+            DeviceOperation::Stream => self.name_without_depth(),
         }
     }
 
@@ -506,7 +514,7 @@ mod tests {
 
     /// Runs the complete benchmark with a small file.
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_cells_are_measured_and_all_blocks_compared() {
+    async fn all_cases_are_measured_and_all_blocks_compared() {
         let dir = tempfile::tempdir().unwrap();
         let plan = DevicePlan {
             dir: dir.path().to_owned(),
@@ -518,9 +526,9 @@ mod tests {
             put_bytes: 16 << 20,
         };
         let results = measure(&plan, None).await.unwrap();
-        let cells: Vec<String> = results.cells.iter().map(DeviceCell::name).collect();
+        let cases: Vec<String> = results.cases.iter().map(DeviceCase::name).collect();
         assert_eq!(
-            cells,
+            cases,
             [
                 "get, 1 MiB, depth 1",
                 "get, 1 MiB, depth 4",
@@ -529,10 +537,10 @@ mod tests {
                 "durable put unbounded, 1 MiB"
             ]
         );
-        for cell in &results.cells {
-            assert_eq!((cell.ours.len(), cell.fio.len()), (1, 0));
-            assert_eq!(cell.record_bytes, (1 << 20) + 4_096);
-            assert!(cell.ours[0].bytes >= 1 << 20 && cell.ours[0].gb_per_s() > 0.0);
+        for case in &results.cases {
+            assert_eq!((case.ours.len(), case.fio.len()), (1, 0));
+            assert_eq!(case.record_bytes, (1 << 20) + 4_096);
+            assert!(case.ours[0].bytes >= 1 << 20 && case.ours[0].gb_per_s() > 0.0);
         }
         assert_eq!(results.wrong, 0);
         assert!(results.compared > 2 * 300, "{} blocks were compared", results.compared);
