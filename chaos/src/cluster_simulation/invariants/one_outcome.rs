@@ -14,6 +14,8 @@ pub(super) struct OneOutcome {
 }
 
 impl OneOutcome {
+    /// Checks that the newly applied entries in `events` have the outcome of their first application, and that each
+    /// acknowledged write had the outcome of its entry. A write whose entry is not applied yet waits for a later call.
     pub(super) fn check(
         &mut self,
         world: &World,

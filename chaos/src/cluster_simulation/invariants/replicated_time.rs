@@ -29,6 +29,8 @@ struct GroupProgress {
 }
 
 impl ReplicatedTime {
+    /// Checks that all nodes agree on the time after each entry in `events`, and that the time has gone back neither in
+    /// a log nor on a node.
     pub(super) fn check(
         &mut self,
         world: &World,

@@ -279,7 +279,8 @@ impl<'a> Order<'a> {
         self.placed_answered.contains(index) || self.placed_unknown.contains(index)
     }
 
-    /// Returns the operations that can be next: no other unordered operation ended before they began.
+    /// Returns the operations that real time allows to be next: the unplaced ones that began before any unplaced one
+    /// ended.
     fn candidates(&self) -> Vec<usize> {
         let mut candidates = Vec::new();
         let mut first_end_ns = u64::MAX;
@@ -330,9 +331,9 @@ impl<'a> Order<'a> {
         false
     }
 
-    /// Appends an operation to the order.
+    /// Appends the operation `entries[index]` to the order that the search is building.
     fn place(&mut self, index: usize) {
-        debug_assert!(!self.is_placed(index), "successors are not in the order");
+        debug_assert!(!self.is_placed(index), "an operation is placed at most once");
         if self.entries[index].reply.is_some() {
             self.placed_answered.insert(index);
             self.unplaced_answered_count -= 1;
@@ -346,7 +347,7 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// Takes the last operation back out of the order.
+    /// Removes the operation `entries[index]`, which was placed last, from the order when the search backtracks.
     fn unplace(&mut self, index: usize) {
         debug_assert!(self.is_placed(index), "the search takes back only what it has placed");
         if self.entries[index].reply.is_some() {
@@ -359,8 +360,11 @@ impl<'a> Order<'a> {
         self.first_unplaced = self.first_unplaced.min(index);
     }
 
-    /// Whether a searched state covers `state` after the current order: it had the same operations with a reply, used no
-    /// other operation without a reply, and had time bounds at least as wide.
+    /// Whether the search can skip `state`, because it has already searched a state that allows at least the same
+    /// continuations.
+    ///
+    /// Such a state has the same object and the same placed operations with a reply. Its placed operations without a
+    /// reply are a subset of the current ones, and its time bounds are at least as wide.
     fn is_covered(&self, state: &Model) -> bool {
         let Some(similar_states) = self.searched.get(&self.cache_key(state)) else { return false };
         similar_states.iter().any(|searched| {

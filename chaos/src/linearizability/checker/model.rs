@@ -1,7 +1,9 @@
 //! Sequential model of an object: its possible states after one operation at a time.
 //!
-//! An object of the directory consists of a reporter, whose blocks encode the number of its last report, and a block
-//! that every second report adds and that clients claim while it is absent. An object of the control group is a pin.
+//! There are two kinds of objects. An object of the control group is a pin. An object of the directory has two parts:
+//!
+//! - A reporter, whose blocks encode the number of its last report, so that a read reveals that number.
+//! - One block, which every second report adds. Clients claim it while it is absent.
 //!
 //! The methods of [`Model`] return all states that are possible after an operation with its `reply`. An empty list means
 //! that the reply is impossible. `to_ms` is the latest replicated time at which the operation can have been applied.
@@ -67,7 +69,9 @@ impl Model {
         }
     }
 
-    /// Applies a report. Its stamp may expire a claim, but only a later command with a later stamp can observe that, so the
+    /// Applies a block report.
+    ///
+    /// The report's timestamp may expire a claim. Only a later command with a later timestamp can observe that, so the
     /// model leaves the expiry to that command.
     fn report(&self, report: NumberedReport, reply: Option<&Reply>) -> Vec<Self> {
         let mut after = self.clone();
@@ -133,7 +137,8 @@ impl Model {
         }
     }
 
-    /// Returns the unchanged state if the reply matches. Without a reply the operation changed nothing.
+    /// Returns the result of an operation that changes nothing and is answered with `answer`: the unchanged state if
+    /// `reply` is that answer, and otherwise no state. Without a reply, the search need not place such an operation.
     fn expect_reply(self, reply: Option<&Reply>, answer: &Reply) -> Vec<Self> {
         if reply == Some(answer) { vec![self] } else { Vec::new() }
     }
@@ -215,7 +220,8 @@ impl Model {
         self.with_reply(reply)
     }
 
-    /// Restricts the expiry to the one in the reply.
+    /// Returns the state after a granted claim or pin, with its expiry narrowed to the one in `reply`. Returns no state
+    /// if the reply is no grant.
     fn with_reply(self, reply: Option<&Reply>) -> Vec<Self> {
         match reply {
             Some(Reply::Granted { end_ms, .. } | Reply::Pinned { end_ms }) => self.expiring_at(*end_ms),

@@ -12,7 +12,8 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// No bounds: clocks jump.
+    /// The window of every operation in a history with clock jumps, where the clients' times do not bound the
+    /// timestamps.
     pub(super) const ANY: Self = Self { from_ms: 0, to_ms: u64::MAX };
 }
 
@@ -59,7 +60,7 @@ impl LeaseBounds {
     pub(super) fn advance_to(mut self, window: Window) -> Option<Self> {
         self.time_min_ms = self.time_min_ms.max(window.from_ms);
         if let Some(expiry) = &mut self.expiry {
-            // The last operation was not later than the end of this one.
+            // The expiry is at most `ahead_ms` after the previous timestamp, which is not after the end of this window.
             expiry.max_ms = expiry.max_ms.min(window.to_ms.saturating_add(expiry.ahead_ms));
             self.time_min_ms = self.time_min_ms.max(expiry.min_ms.saturating_sub(expiry.ahead_ms));
         }

@@ -12,16 +12,20 @@ use crate::world::World;
 use crate::world::block_source::{BLOCKS, block};
 use crate::world::machine::Machine;
 
-/// The boot number of each incarnation of each node.
+/// The state of the check of lookups.
 #[derive(Default)]
 pub(in crate::invariants) struct FencedLookups {
+    /// The number of the boot in which each node had each of its incarnations.
     boots: BTreeMap<(NodeId, u64), u8>,
     /// The number of lookups until now, which selects the next node.
     lookup_count: usize,
 }
 
 impl FencedLookups {
+    /// Checks that a lookup on one of `nodes` returns only replicas that their nodes have stored. Each call takes the
+    /// next node.
     pub(in crate::invariants) fn check(&mut self, world: &World, nodes: &[NodeView]) -> Result<(), String> {
+        // A machine knows only the blocks of its current boot, so `check_lookup` needs the boot of each incarnation.
         for node in nodes {
             let Some(node_id) = node.machine.node_id() else { continue };
             let Some(incarnation) = node.cluster.incarnation() else { continue };
@@ -31,7 +35,7 @@ impl FencedLookups {
             return Ok(());
         }
 
-        // One node at a time, in turn: a lookup costs more than the other checks.
+        // Only one node is checked, because a lookup costs more than the other checks.
         self.lookup_count += 1;
         self.check_lookup(world, &nodes[self.lookup_count % nodes.len()])
     }

@@ -26,6 +26,7 @@ struct RegisteredStart {
 }
 
 impl IncarnationsGrow {
+    /// Checks that no incarnation has decreased since the last call, and that no node reuses one from an earlier boot.
     pub(in crate::invariants) fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             self.check_control_state(node)?;

@@ -24,8 +24,8 @@ struct ExpectedClaim {
     claimant: Bytes,
     token: u64,
     expires_at_ms: u64,
-    /// A report may have added the block, which ends the claim. This model does not decide whether the report was
-    /// accepted.
+    /// Whether a report may have added the block, which ends the claim. The model does not know whether the directory
+    /// has accepted that report, so it allows both outcomes.
     may_have_ended: bool,
 }
 
@@ -46,6 +46,8 @@ pub(in crate::invariants) struct OneClaimant {
 }
 
 impl OneClaimant {
+    /// Applies the new entries of the directory's log to the model, checking the outcome of each. Then compares the
+    /// claims on each node with the model.
     pub(in crate::invariants) fn check(
         &mut self,
         nodes: &[NodeView],

@@ -19,7 +19,7 @@ use crate::world::machine::Boot;
 
 /// Bytes before the fingerprints of a run: namespace, tier, added, payload length, block count.
 const RUN_HEADER_BYTES: usize = 14;
-/// Ranges of hashes, and the largest number of parts of a range.
+/// Number of the ranges into which a resync divides the hashes of blocks. A range has at most this many parts too.
 const RANGES: usize = 256;
 /// Every n-th entry compares the whole directory, the others only the blocks that they changed.
 const FULL_COMPARE_EVERY: u64 = 16;
@@ -129,7 +129,8 @@ impl ReportsAppliedOnce {
         Ok(())
     }
 
-    /// Applies a report that resets its node or is the next one of a node in sync. Ignores all other reports.
+    /// Applies a report to the model if it is a reset, or if it is the next report of a node whose ranges are all in
+    /// sync. Ignores all other reports.
     fn apply_report(&mut self, report: &v1::BlockReport) {
         let replicas = self.replicas_by_node.entry(NodeId(report.node_id)).or_default();
         if replicas.is_outdated(report.incarnation, report.sequence) {

@@ -14,6 +14,8 @@ pub(in crate::invariants) struct WriteDurability {
 }
 
 impl WriteDurability {
+    /// Checks that the committed entry of each acknowledged write has the write's command. A write whose entry was not
+    /// observed yet waits for a later call.
     pub(in crate::invariants) fn check(
         &mut self,
         acknowledged: &[AcknowledgedWrite],

@@ -22,6 +22,8 @@ pub(in crate::invariants) struct CommittedLog {
 }
 
 impl CommittedLog {
+    /// Records the entries that the nodes have applied since the last call, and checks that no two differ at the same
+    /// index.
     pub(in crate::invariants) fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             for view in &node.groups {

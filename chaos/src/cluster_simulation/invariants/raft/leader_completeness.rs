@@ -17,6 +17,7 @@ pub(in crate::invariants) struct LeaderCompleteness {
 }
 
 impl LeaderCompleteness {
+    /// Checks that each new leader has the last committed entry of its group.
     pub(in crate::invariants) fn check(
         &mut self,
         nodes: &[NodeView],

@@ -52,6 +52,7 @@ struct LogTail {
 }
 
 impl LogMatching {
+    /// Checks that the new entries in the logs on all disks match the entries with the same id in all other logs.
     pub(in crate::invariants) fn check(&mut self, world: &World) -> Result<(), String> {
         for machine in world.directory_machines() {
             for group in GROUPS {

@@ -26,6 +26,7 @@ struct FirstState {
 }
 
 impl StateMachineSafety {
+    /// Checks that each node's state of each group equals that of all nodes that were observed after the same entry.
     pub(in crate::invariants) fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes {
             for view in &node.groups {

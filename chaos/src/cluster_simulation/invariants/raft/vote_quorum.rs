@@ -28,6 +28,7 @@ enum CountedWrites {
 }
 
 impl VoteQuorum {
+    /// Checks that a majority of each group's voters has the vote for its latest leader, or a later vote, on disk.
     pub(in crate::invariants) fn check(&mut self, world: &World, nodes: &[NodeView]) -> Result<(), String> {
         let groups_with_new_leader = self.record_leaderships(world, nodes);
         for group in GROUPS {

@@ -23,6 +23,8 @@ pub(in crate::invariants) struct PinQuota {
 }
 
 impl PinQuota {
+    /// Checks the outcome of each new entry of the control log against the quotas. Then compares the pinned bytes and
+    /// quotas on each node with the model `namespaces`.
     pub(in crate::invariants) fn check(
         &mut self,
         nodes: &[NodeView],

@@ -25,6 +25,8 @@ pub(in crate::invariants) struct PinLifetimes {
 }
 
 impl PinLifetimes {
+    /// Checks the outcome of each new entry of the control log against the pins before it, and that the log has created
+    /// all `received_pins` of the clients. Then compares the pins on each node with the model `namespaces`.
     pub(in crate::invariants) fn check(
         &mut self,
         nodes: &[NodeView],
