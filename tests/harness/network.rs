@@ -128,7 +128,7 @@ impl Network {
         run_command("tc", &arguments)
     }
 
-    /// Restores all links that were cut.
+    /// Undoes [`Self::cut_off`], [`Self::isolate`] and [`Self::drop_packets`] for all nodes. Limits of rates stay.
     ///
     /// # Errors
     /// The command `ip`, `bridge` or `nft` fails.
