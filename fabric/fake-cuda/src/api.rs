@@ -28,13 +28,16 @@ use crate::device::{
 };
 use crate::{BlockedTime, DriverFault};
 
-/// The context of a device has this number plus that of the device.
+/// The handle of a device's context is this number plus the number of the device.
 const FIRST_CONTEXT: usize = 0xc0de;
-/// The capture mode of threads whose calls are unrelated to captures.
+/// `CU_STREAM_CAPTURE_MODE_RELAXED`: a thread in this mode may call the driver while another thread captures a graph.
 const RELAXED: u32 = 2;
 /// Size of the largest allocation.
 const BYTES_MAX: usize = 1 << 30;
+/// Size of a page of memory.
 const PAGE_BYTES: usize = 4_096;
+/// Unused bytes that are mapped after each allocation, so that no two allocations are adjacent.
+const GAP_BYTES: usize = PAGE_BYTES;
 
 /// The CPU time that all threads have spent in functions that need a context.
 static CPU_NANOSECONDS: AtomicU64 = AtomicU64::new(0);
@@ -122,7 +125,10 @@ pub extern "C" fn hearth_fake_cuda_try_pinning(address: u64, len: usize, is_writ
     SUCCESS
 }
 
-/// Executes a function that needs a context in its thread, with the number of its device. An error is the driver's result.
+/// Runs the body of an API function that needs a current context, and returns the function's result code.
+///
+/// `call` gets the locked driver and the device of the calling thread's context. It is skipped if that context has
+/// failed, or if a capture forbids the call.
 fn in_context(call: impl FnOnce(&mut Driver, usize) -> Result<(), u32>) -> u32 {
     let began = thread_cpu_time();
     let device =
@@ -152,13 +158,13 @@ fn thread_cpu_time() -> Duration {
 
 /// Where the memory of an allocation is.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Side {
+enum MemoryLocation {
     Device,
     Host,
 }
 
 /// Maps new shared memory, and returns its address.
-fn allocate(driver: &mut Driver, device: usize, len: usize, side: Side) -> Result<u64, u32> {
+fn allocate(driver: &mut Driver, device: usize, len: usize, location: MemoryLocation) -> Result<u64, u32> {
     if len == 0 {
         return Err(INVALID_VALUE);
     }
@@ -168,29 +174,29 @@ fn allocate(driver: &mut Driver, device: usize, len: usize, side: Side) -> Resul
 
     let file = memfd_create("fake-cuda", MemfdFlags::CLOEXEC).expect("there is memory");
     ftruncate(&file, len as u64).expect("there is memory");
-    // The page behind the memory keeps it apart from the next allocation.
-    let mapped_bytes = len + PAGE_BYTES;
+    let mapped_bytes = len + GAP_BYTES;
     let protection = ProtFlags::READ | ProtFlags::WRITE;
     let start = unsafe { mmap(ptr::null_mut(), mapped_bytes, protection, MapFlags::SHARED, &file, 0) };
     let address = start.expect("there is memory").expose_provenance() as u64;
 
-    let kind = match side {
-        Side::Device => MemoryKind::Device(file),
-        Side::Host => MemoryKind::Allocated { _file: file },
+    let kind = match location {
+        MemoryLocation::Device => MemoryKind::Device(file),
+        MemoryLocation::Host => MemoryKind::Allocated { _file: file },
     };
     driver.memories.insert(address, Memory { device, len, kind });
     Ok(address)
 }
 
-/// Unmaps an allocation, which must be of the current device and on this side.
-fn free(address: u64, side: Side) -> u32 {
+/// Unmaps memory that [`allocate`] has returned. Panics unless it belongs to the current context and is at `location`.
+fn free(address: u64, location: MemoryLocation) -> u32 {
     in_context(|driver, device| {
         let memory = driver.memories.remove(address).expect("memory is freed that is not allocated");
-        let actual_side = if memory.is_on_device() { Side::Device } else { Side::Host };
-        assert!(memory.device == device && actual_side == side, "the memory is of another kind");
+        let actual_location =
+            if memory.is_on_device() { MemoryLocation::Device } else { MemoryLocation::Host };
+        assert!(memory.device == device && actual_location == location, "the memory is of another kind");
 
         let start = ptr::with_exposed_provenance_mut(address as usize);
-        unsafe { munmap(start, memory.len + PAGE_BYTES) }.map_err(|_| INVALID_VALUE)
+        unsafe { munmap(start, memory.len + GAP_BYTES) }.map_err(|_| INVALID_VALUE)
     })
 }
 
@@ -207,7 +213,7 @@ fn destroy(handle: usize) -> u32 {
     })
 }
 
-/// Returns the point that an event has recorded.
+/// Returns the vector clock of an event, which counts the operations that the event follows in each stream.
 fn event_clock(driver: &mut Driver, device: usize, event: usize) -> &mut Clock {
     let Object::Event(clock) = driver.object(device, event) else { panic!("the handle is no event") };
     clock
@@ -334,7 +340,7 @@ pub unsafe extern "C" fn cuMemAlloc_v2(address: *mut u64, len: usize) -> u32 {
         if len > driver.free_bytes(device) {
             return Err(OUT_OF_MEMORY);
         }
-        let start = allocate(driver, device, len, Side::Device)?;
+        let start = allocate(driver, device, len, MemoryLocation::Device)?;
         unsafe { address.write(start) };
         Ok(())
     })
@@ -342,14 +348,14 @@ pub unsafe extern "C" fn cuMemAlloc_v2(address: *mut u64, len: usize) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemFree_v2(address: u64) -> u32 {
-    free(address, Side::Device)
+    free(address, MemoryLocation::Device)
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemHostAlloc(address: *mut u64, len: usize, _: c_uint) -> u32 {
     in_context(|driver, device| {
         driver.pay_for_pinning(device, len)?;
-        let start = allocate(driver, device, len, Side::Host)?;
+        let start = allocate(driver, device, len, MemoryLocation::Host)?;
         unsafe { address.write(start) };
         Ok(())
     })
@@ -357,7 +363,7 @@ pub unsafe extern "C" fn cuMemHostAlloc(address: *mut u64, len: usize, _: c_uint
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemFreeHost(address: u64) -> u32 {
-    free(address, Side::Host)
+    free(address, MemoryLocation::Host)
 }
 
 #[unsafe(no_mangle)]

@@ -35,7 +35,8 @@ pub(crate) const DEVICE_COUNT: usize = 8;
 pub(crate) const DEVICE_BYTES: usize = 80 << 30;
 /// The handles up to this one name the default stream of the current device.
 const DEFAULT_STREAM_MAX: usize = 2;
-/// The default stream of a device has this number plus that of the device. Handles of objects follow.
+/// The number of a device's default stream is this number plus the number of the device. The handles of objects are
+/// higher.
 const FIRST_STREAM: usize = 16;
 /// The shortest copy that [`DriverFault::FlippedBit`] damages.
 const FLIPPED_COPY_BYTES_MIN: usize = 64 << 10;
@@ -204,7 +205,8 @@ impl Driver {
         objects.map(|(handle, _)| *handle).collect()
     }
 
-    /// Releases a context once. It must be empty at the last release. Retaining it again creates a new one.
+    /// Drops one reference to the context of a device. The last release destroys the context, and panics unless it is
+    /// empty.
     pub(crate) fn release(&mut self, device: usize) {
         self.context_references[device] -= 1;
         if self.context_references[device] > 0 {
@@ -257,12 +259,13 @@ impl Driver {
     /// Executes all operations of the stream that a handle names, as [`Driver::run_until`] does.
     pub(crate) fn synchronize(&mut self, device: usize, handle: usize) -> Result<(), u32> {
         let stream = self.stream(device, handle);
-        let point = self.streams.clock(stream);
-        self.run_until(device, &point)
+        let target_clock = self.streams.clock(stream);
+        self.run_until(device, &target_clock)
     }
 
-    /// Executes operations until a point is reached, and returns the result for the context of a device.
-    pub(crate) fn run_until(&mut self, device: usize, point: &Clock) -> Result<(), u32> {
+    /// Executes pending operations until all that `target_clock` counts are complete. Fails if the context of
+    /// `device` has failed by then.
+    pub(crate) fn run_until(&mut self, device: usize, target_clock: &Clock) -> Result<(), u32> {
         let mut executor = Executor {
             are_kernels_faulting: self.has(DriverFault::KernelFaults),
             are_kernels_misplacing: self.has(DriverFault::KernelMisplaces),
@@ -271,7 +274,7 @@ impl Driver {
             last_kernel: &mut self.last_kernel,
             faulted_device: None,
         };
-        self.streams.run_until(point, |operation| executor.execute(operation));
+        self.streams.run_until(target_clock, |operation| executor.execute(operation));
         if let Some(faulted_device) = executor.faulted_device {
             self.fail_context(faulted_device, ILLEGAL_ADDRESS);
         }
@@ -394,7 +397,8 @@ impl Memories {
         self.find(address).is_some_and(|(_, memory)| !memory.is_on_device())
     }
 
-    /// Returns the addresses around `address` to which a device has this access. The process ends if it has none.
+    /// Returns the addresses of the allocation or pinned range that contains `address`. Panics unless `device` may
+    /// access it in this way.
     pub(crate) fn accessible(&self, device: usize, address: u64, access: Access) -> Range<u64> {
         let Some((addresses, memory)) = self.find(address) else {
             panic!("a device accesses {address:#x}, which is neither allocated nor pinned");

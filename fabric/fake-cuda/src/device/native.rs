@@ -1,5 +1,7 @@
-//! The effect of the kernel on an intact block, computed by plain copies without any checks. Benchmarks use it, because
-//! during the much slower run of 16,000 checked threads the idle work of a node would outweigh that for the blocks.
+//! The effect of the kernel on an intact block, computed by plain copies without any checks.
+//!
+//! Benchmarks use it. The checked kernel with its 16,000 threads is so slow that a node would meanwhile spend more CPU
+//! time on its idle work than on the blocks.
 
 use std::ptr::with_exposed_provenance_mut;
 use std::slice::from_raw_parts_mut;

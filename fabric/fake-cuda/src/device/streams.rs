@@ -1,4 +1,4 @@
-//! The order of operations in streams, and the detection of accesses without one. Pure.
+//! The order of operations in streams, and the detection of data races between streams. Pure.
 //!
 //! Each operation has a vector clock with the operations that it follows: those of its stream, of the events that the
 //! stream has waited for, and of the events that the host had seen complete when it submitted the operation. The host
@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// The number of operations of each stream that precede some point.
+/// A vector clock: for each stream, the number of its operations that happen before some moment.
 pub(crate) type Clock = BTreeMap<usize, u64>;
 
 /// The addresses that an operation has read and written, each sorted and without overlaps.
@@ -22,23 +22,23 @@ pub(crate) struct Accesses {
 /// The streams of all devices.
 pub(crate) struct Streams<O> {
     streams: BTreeMap<usize, Stream<O>>,
-    /// What the host has seen complete.
+    /// The operations whose completion the host has waited for. Everything that it submits later follows them.
     host: Clock,
-    /// Executed operations that a pending or a future one may not follow.
+    /// The executed operations that may still race with a pending or a future one.
     executed: Vec<ExecutedOperation>,
     /// The state of the random number generator. A test sets it to its seed.
     pub(crate) random: u64,
 }
 
 struct Stream<O> {
-    /// What the next operation follows.
+    /// The operations that the stream's next operation follows.
     clock: Clock,
     pending: VecDeque<PendingOperation<O>>,
     executed_count: u64,
 }
 
 struct PendingOperation<O> {
-    /// The point right after the operation.
+    /// The operations that this one follows, and itself.
     clock: Clock,
     operation: O,
 }
@@ -80,26 +80,30 @@ impl<O> Streams<O> {
         stream.pending.push_back(PendingOperation { clock, operation });
     }
 
-    /// Returns the point after the work of a stream so far, which an event records.
+    /// Returns the clock that an event records in a stream now: all work of the stream so far, and all that the host
+    /// has waited for.
     pub(crate) fn clock(&self, stream: usize) -> Clock {
         let mut clock = self.streams[&stream].clock.clone();
         join(&mut clock, &self.host);
         clock
     }
 
-    /// Makes the later operations of a stream follow the point of an event.
+    /// Makes the later operations of a stream follow all operations that the clock `event` counts.
     pub(crate) fn wait(&mut self, stream: usize, event: &Clock) {
         let stream = self.streams.get_mut(&stream).expect("the stream exists");
         join(&mut stream.clock, event);
     }
 
-    /// Executes operations until a point is reached. The seed decides the order, and which unrelated operations run too.
+    /// Executes pending operations until all that the clock `target` counts are complete, as when the host waits for an
+    /// event.
+    ///
+    /// The seed decides how the streams interleave, and whether operations that `target` does not need run too.
     ///
     /// # Panics
-    /// If two operations without an order access the same memory, and one of them writes.
-    pub(crate) fn run_until(&mut self, point: &Clock, mut execute: impl FnMut(O) -> Accesses) {
-        while !self.has_reached(point) {
-            let number = self.choose_stream(point);
+    /// On a data race: two operations access the same memory, one of them writes, and neither follows the other.
+    pub(crate) fn run_until(&mut self, target: &Clock, mut execute: impl FnMut(O) -> Accesses) {
+        while !self.has_reached(target) {
+            let number = self.choose_stream(target);
             let stream = self.streams.get_mut(&number).expect("the stream exists");
             let PendingOperation { clock, operation } =
                 stream.pending.pop_front().expect("the stream is ready");
@@ -109,12 +113,13 @@ impl<O> Streams<O> {
             self.check_order(number, &clock, &accesses);
             self.executed.push(ExecutedOperation { stream: number, position: clock[&number], accesses });
         }
-        join(&mut self.host, point);
+        join(&mut self.host, target);
         self.forget_ordered_operations();
     }
 
-    /// Draws the stream whose next operation runs on the way to a point.
-    fn choose_stream(&mut self, point: &Clock) -> usize {
+    /// Draws the stream that executes its next operation. Half of the draws consider only the streams that `target`
+    /// still needs.
+    fn choose_stream(&mut self, target: &Clock) -> usize {
         // A linear congruential generator, of which only the high bits are used.
         self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let allows_unrelated = self.random >> 63 == 1;
@@ -122,7 +127,7 @@ impl<O> Streams<O> {
 
         let mut candidates = Vec::new();
         for (&number, stream) in &self.streams {
-            let is_needed = point.get(&number).is_some_and(|count| *count > stream.executed_count);
+            let is_needed = target.get(&number).is_some_and(|count| *count > stream.executed_count);
             if (is_needed || allows_unrelated) && self.is_ready(number) {
                 candidates.push(number);
             }
@@ -136,9 +141,9 @@ impl<O> Streams<O> {
         next.clock.iter().all(|(other, count)| *other == stream || self.has_executed(*other, *count))
     }
 
-    /// Whether all operations before a point were executed.
-    fn has_reached(&self, point: &Clock) -> bool {
-        point.iter().all(|(stream, count)| self.has_executed(*stream, *count))
+    /// Whether all operations that the clock `target` counts were executed.
+    fn has_reached(&self, target: &Clock) -> bool {
+        target.iter().all(|(stream, count)| self.has_executed(*stream, *count))
     }
 
     /// Whether a stream has executed `count` operations, or was destroyed.
@@ -161,7 +166,8 @@ impl<O> Streams<O> {
 
     /// Drops the executed operations that every pending and every future operation follows, because none can conflict with them.
     fn forget_ordered_operations(&mut self) {
-        // Future operations follow the host, and the pending ones of a stream follow its first.
+        // These clocks are enough: future operations follow the host's clock, and all pending operations of a stream follow
+        // the first of them.
         let mut clocks = vec![&self.host];
         for stream in self.streams.values() {
             if let Some(next) = stream.pending.front() {
@@ -173,8 +179,9 @@ impl<O> Streams<O> {
 }
 
 impl ExecutedOperation {
-    fn precedes(&self, point: &Clock) -> bool {
-        point.get(&self.stream).is_some_and(|count| *count >= self.position)
+    /// Whether `clock` counts this operation.
+    fn precedes(&self, clock: &Clock) -> bool {
+        clock.get(&self.stream).is_some_and(|count| *count >= self.position)
     }
 }
 
