@@ -50,7 +50,7 @@ pub unsafe extern "C" fn rdma_create_event_channel() -> *mut sys::rdma_event_cha
 pub extern "C" fn rdma_destroy_event_channel(channel: Handle) {
     let mut library = Library::lock();
     let notifier = library.event_channels.remove(&channel).expect("the event channel exists");
-    // The caller has never seen the ids of these requests.
+    // The caller has not taken these requests from the channel, so it cannot destroy their ids itself.
     for request in notifier.items.iter().filter(|item| item.kind == event::RDMA_CM_EVENT_CONNECT_REQUEST) {
         library.ids.remove(&request.id);
     }
@@ -160,7 +160,7 @@ fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
 #[unsafe(no_mangle)]
 pub extern "C" fn rdma_listen(handle: Handle, _: c_int) -> c_int {
     let address = Library::lock().id(handle).local.expect("a listener is bound");
-    // No peer knows the port that the kernel would choose.
+    // With port 0 the kernel would choose a port that no peer knows, so nothing has to listen.
     if address.port() == 0 {
         return 0;
     }
@@ -208,7 +208,7 @@ unsafe fn resolve_address(
     id.peer = Some(target);
     publish_addresses(handle, id);
 
-    // Only an IP address needs an answer of the peer.
+    // Resolving an IP address needs an answer of the peer, and so a working cable. Resolving a GID does not.
     if target.is_ipv4() && Cable::working(id).is_none() {
         library.report(handle, event::RDMA_CM_EVENT_ADDR_ERROR, -libc::ETIMEDOUT, Vec::new());
         return Ok(());
@@ -266,7 +266,8 @@ pub unsafe extern "C" fn rdma_set_option(
             if id.nic.is_some_and(|nic| nic_at(nic).refusals.contains(&Refusal::TrafficClass)) {
                 return fail(libc::EINVAL);
             }
-            // The class is a part of the route, so a later change has no effect. Neither has one for a GID.
+            // The class is a part of the route, so it has no effect once the route is resolved. It never has an effect on
+            // a connection between GIDs.
             let has_no_route = matches!(id.phase, Phase::Idle | Phase::AddressResolved);
             let uses_gids = id.local.is_some_and(|local| local.is_ipv6());
             if has_no_route && !uses_gids {
@@ -396,7 +397,8 @@ pub unsafe extern "C" fn rdma_reject(handle: Handle, private_data: *const c_void
     answer_request(handle, Packet::Reject(private_data))
 }
 
-/// Sends the answer to the peer that has requested the connection of an id.
+/// Sends an acceptance or a rejection to the peer that has requested the connection `handle`. Fails with `EINVAL` if
+/// that connection has no open request.
 fn answer_request(handle: Handle, answer: Packet) -> c_int {
     let mut library = Library::lock();
     let id = library.id(handle);
@@ -404,7 +406,8 @@ fn answer_request(handle: Handle, answer: Packet) -> c_int {
         return fail(libc::EINVAL);
     }
     let Some(outgoing) = &id.outgoing else { return fail(libc::EINVAL) };
-    let _has_ended = outgoing.send(Outgoing::Packet(answer));
+    // This fails only if the connection has ended, and the answer is then lost.
+    let _ = outgoing.send(Outgoing::Packet(answer));
     0
 }
 

@@ -1,4 +1,4 @@
-//! The structures that the caller has of its ids.
+//! The `rdma_cm_id` structures, in which the caller of the library reads the device and the addresses of its ids.
 
 use std::ptr::{self, null_mut};
 
@@ -29,7 +29,7 @@ pub(crate) fn publish_addresses(handle: Handle, id: &Id) {
     }
 }
 
-/// Returns the structure that the caller has of an id.
+/// Returns the C structure of an id.
 pub(crate) fn raw_id(handle: Handle) -> *mut sys::rdma_cm_id {
     ptr::with_exposed_provenance_mut(handle)
 }

@@ -49,13 +49,13 @@ fn nic_with_address(address: IpAddr) -> Option<usize> {
     HOST.description.nics.iter().position(|nic| nic.address() == Some(address))
 }
 
-/// Sets `errno`, and returns the result of a function that has failed.
+/// Sets `errno`, and returns -1, with which a function of the C interface reports a failure.
 fn fail(errno: c_int) -> c_int {
     unsafe { libc::__errno_location().write(errno) };
     -1
 }
 
-/// Sets `errno`, and returns the result of a function that has failed to create an object.
+/// Sets `errno`, and returns null, with which a function of the C interface reports that it has not created an object.
 fn fail_with_null<T>(errno: c_int) -> *mut T {
     fail(errno);
     std::ptr::null_mut()

@@ -21,7 +21,8 @@ use sys::ibv_wc_status as status;
 use crate::packet::{Outgoing, PacketClass, ReceiveRequest, SendRequest, Span};
 use crate::{HOST, gpu, nic_at};
 
-/// The address of the structure that the caller has of an object.
+/// Identifies an object of the library. It is the address of the C structure that the library has returned for the
+/// object.
 pub(crate) type Handle = usize;
 
 static LIBRARY: LazyLock<Mutex<Library>> = LazyLock::new(Mutex::default);
@@ -53,7 +54,8 @@ pub(crate) struct CmEvent {
     pub(crate) private_data: Vec<u8>,
 }
 
-/// A listener, or one end of a connection.
+/// The state of an `rdma_cm_id`, called an *id* in this crate. Like a socket, it is a listener or one end of a
+/// connection.
 #[derive(Default)]
 pub(crate) struct Id {
     pub(crate) channel: Handle,
@@ -186,8 +188,8 @@ impl Library {
         }
     }
 
-    /// Moves the queue pair of an id to the error state. Its oldest request to send completes with `cause`, and all other
-    /// requests as flushed.
+    /// Moves the queue pair of an id to the error state. The oldest work request in its send queue completes with the
+    /// status `cause`, and all other requests complete as flushed.
     pub(crate) fn fail_pair(&mut self, id: Handle, cause: status::Type) {
         let Some(pair) = self.ids.get_mut(&id).and_then(|id| id.pair.as_mut()) else { return };
         pair.has_failed = true;
@@ -307,7 +309,8 @@ impl<T> Notifier<T> {
         let item = self.items.pop_front();
         if self.items.is_empty() {
             // Reading resets the counter of an eventfd, so that it is no longer readable.
-            let _was_readable = self.descriptor.read(&mut [0; 8]);
+            // The read fails if the counter is zero already.
+            let _ = self.descriptor.read(&mut [0; 8]);
         }
         item
     }

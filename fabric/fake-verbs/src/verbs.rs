@@ -295,7 +295,7 @@ unsafe extern "C" fn post_send(
         library.fail_pair(id, status::IBV_WC_WR_FLUSH_ERR);
     } else if let Some(outgoing) = &end.outgoing {
         // If the connection has ended, the request stays until the queue pair is flushed.
-        let _has_ended = outgoing.send(Outgoing::Request(request));
+        let _ = outgoing.send(Outgoing::Request(request));
     }
     0
 }

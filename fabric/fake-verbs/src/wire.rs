@@ -152,10 +152,12 @@ impl ConnectionEnd {
             let Some(packet) = packet else { continue };
             let Ok(()) = write_packet(&self.stream, &packet) else { break };
         }
-        let _has_ended = self.stream.shutdown(Shutdown::Both);
+        // An error is ignored, because the peer may have closed the socket already.
+        let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    /// Returns the packet of a work request, after the time that it needs; `None` if the queue pair has failed.
+    /// Sleeps for the transmission time of a work request, and returns its packet. Returns `None` if the queue pair has
+    /// failed, or fails now because the cable is cut or the local memory is not registered.
     fn packet_of(&self, request: SendRequest) -> Option<Packet> {
         Library::lock().working_pair(self.id)?;
         if !self.cable.is_up() {
@@ -199,7 +201,7 @@ impl ConnectionEnd {
                 Packet::Acknowledge { status, bytes } => self.complete_request(status, &bytes),
             }
         }
-        // The end of a connection is a packet too, which a cut cable loses.
+        // A real NIC learns of the end of a connection from a packet, so nothing is reported while the cable is cut.
         if self.cable.is_up() {
             self.close(Vec::new());
         }
@@ -212,7 +214,8 @@ impl ConnectionEnd {
         if id.phase == Phase::Connecting
             && let Some(outgoing) = &id.outgoing
         {
-            let _has_ended = outgoing.send(Outgoing::Packet(Packet::Ready));
+            // This fails only if the connection has ended, and the packet is then lost.
+            let _ = outgoing.send(Outgoing::Packet(Packet::Ready));
         }
         id.phase = Phase::Connected;
         let PacketClass { traffic_class, service_level } = id.class;
@@ -247,11 +250,13 @@ impl ConnectionEnd {
             }
         };
         if let Some(outgoing) = library.ids.get(&self.id).and_then(|id| id.outgoing.as_ref()) {
-            let _has_ended = outgoing.send(Outgoing::Packet(packet));
+            // This fails only if the connection has ended, and the packet is then lost.
+            let _ = outgoing.send(Outgoing::Packet(packet));
         }
     }
 
-    /// Writes a message to the memory of the oldest request to receive, and waits for such a request if there is none.
+    /// Writes a message to the memory of the oldest work request in the receive queue, and waits for a request if the
+    /// queue is empty. The acknowledgement has no bytes.
     fn receive_message(&self, immediate: u32, bytes: &[u8]) -> Result<Vec<u8>, status::Type> {
         loop {
             let mut library = Library::lock();
