@@ -189,15 +189,16 @@ impl FakeHost {
         folders.flatten().filter_map(|folder| Self::read(folder.path())).collect()
     }
 
-    /// Records an operation of a NIC for this process.
+    /// Appends an operation of a NIC to the events that [`FakeFabric::events`] returns. Received bytes are also added
+    /// to the NIC's counter in sysfs.
     pub fn record(&self, nic: &Nic, activity: NicActivity) {
         let event =
             NicEvent { host: self.name(), process_id: std::process::id(), nic: nic.name.clone(), activity };
         let line = serde_json::to_string(&event).expect("an event is valid JSON") + "\n";
 
-        // The files may be missing, because a process may outlive its fabric by a moment.
+        // Failures to open the two files are ignored: a process may outlive its fabric, which deletes them, by a moment.
         if let NicActivity::Received { bytes, .. } = activity {
-            let _is_deleted = sysfs::count_received(&self.sysfs(), nic, bytes);
+            let _ = sysfs::count_received(&self.sysfs(), nic, bytes);
         }
         let events_path = self.fabric_folder().join(EVENTS_FILE);
         if let Ok(mut file) = File::options().create(true).append(true).open(events_path) {

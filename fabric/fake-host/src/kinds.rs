@@ -24,17 +24,26 @@ pub enum HostKind {
     Gb200,
 }
 
-/// The `member` of [`HostKind::place`] for a GPU.
-const GPU: u8 = 0;
-/// The `member` of [`HostKind::place`] for the NIC of a GPU.
-const NIC: u8 = 1;
+/// The number of the first root complex's bus. The bus 0 has the devices for management.
+const FIRST_ROOT_BUS: u8 = 0x10;
+/// The bus numbers that are reserved for a root complex and everything below it.
+const BUSES_PER_ROOT: u8 = 0x18;
+/// The bus numbers that are reserved for the switch at a port of a root complex, and for its devices.
+const BUSES_PER_PORT: u8 = 8;
+
+/// One of the two devices that a host has at each position.
+#[derive(Clone, Copy)]
+enum DeviceKind {
+    Gpu,
+    Nic,
+}
 
 impl HostKind {
     /// Describes a host of this kind. `number` distinguishes its addresses from those of other hosts, and is not 0.
     pub fn describe(self, number: u8) -> HostDescription {
         let count = if self == Self::Gb200 { 4 } else { 8 };
         let mut host = HostDescription {
-            gpus: (0..count).map(|position| self.place(position, GPU)).collect(),
+            gpus: (0..count).map(|position| self.pci_device(position, DeviceKind::Gpu)).collect(),
             visible_gpus: (0..count.into()).collect(),
             nics: (0..count).map(|position| self.nic(number, position)).collect(),
             driver_faults: Vec::new(),
@@ -58,34 +67,50 @@ impl HostKind {
         host
     }
 
-    /// Returns the place of the [`GPU`] at a position, or of its [`NIC`].
-    fn place(self, position: u8, member: u8) -> PciDevice {
+    /// Returns where the GPU or the NIC with the index `position` is in the PCI tree of this kind of host.
+    fn pci_device(self, position: u8, device: DeviceKind) -> PciDevice {
         let numa_node = i32::from(position / 4);
         // Several kinds have their GPUs in groups of two.
         let group = position / 2;
         let in_group = position % 2;
+        // The slots on a switch that has only one GPU and its NIC.
+        let slot_in_pair = match device {
+            DeviceKind::Gpu => 0,
+            DeviceKind::Nic => 1,
+        };
+
         match self {
             Self::H100InfiniBand | Self::B300 => {
-                let slot = SwitchSlot { root: position, port: 0, slot: member };
+                let slot = SwitchSlot { root: position, port: 0, slot: slot_in_pair };
                 PciDevice { path: slot.path(), numa_node }
             }
             Self::RoceRails => {
-                let slot = SwitchSlot { root: group, port: in_group, slot: member };
+                let slot = SwitchSlot { root: group, port: in_group, slot: slot_in_pair };
                 PciDevice { path: slot.path(), numa_node }
             }
             Self::RoceOneSubnet | Self::Pod => {
-                // The two GPUs have the first slots, and their NICs the next.
-                let slot = SwitchSlot { root: group, port: 0, slot: 2 * member + in_group };
+                // The switch has the two GPUs of a group, and then their two NICs.
+                let first_slot = match device {
+                    DeviceKind::Gpu => 0,
+                    DeviceKind::Nic => 2,
+                };
+                let slot = SwitchSlot { root: group, port: 0, slot: first_slot + in_group };
                 PciDevice { path: slot.path(), numa_node }
             }
             Self::FlatVm => {
-                let first_slot = if member == GPU { 4 } else { 12 };
+                let first_slot = match device {
+                    DeviceKind::Gpu => 4,
+                    DeviceKind::Nic => 12,
+                };
                 let slot = first_slot + position;
                 PciDevice { path: format!("pci0000:00/0000:00:{slot:02x}.0"), numa_node: -1 }
             }
             Self::Gb200 => {
                 // Each group has 16 domains, in which the NICs precede the GPUs.
-                let first_domain = if member == NIC { 1 } else { 9 };
+                let first_domain = match device {
+                    DeviceKind::Nic => 1,
+                    DeviceKind::Gpu => 9,
+                };
                 let domain = format!("{:04x}", 16 * group + first_domain + in_group);
                 let path = format!("pci{domain}:00/{domain}:00:00.0/{domain}:01:00.0");
                 PciDevice { path, numa_node: i32::from(group) }
@@ -97,7 +122,7 @@ impl HostKind {
     fn nic(self, number: u8, position: u8) -> Nic {
         let link = match self {
             Self::H100InfiniBand | Self::Gb200 => {
-                // The identifiers of real ports follow neither the order of the bus nor have short forms.
+                // As on real hosts, the GIDs are not in the order of the bus, and their groups have no leading zeros to omit.
                 let host = 0x1000 + u16::from(number);
                 let port = 0xf000 - u16::from(position);
                 Link::InfiniBand { gid: Ipv6Addr::new(0xfe80, 0, 0, 0, 0xa088, 0xc203, host, port) }
@@ -109,12 +134,12 @@ impl HostKind {
         };
         Nic {
             name: format!("mlx5_{position}"),
-            pci: self.place(position, NIC),
+            pci: self.pci_device(position, DeviceKind::Nic),
             link,
             rate_gbit_per_s: if self == Self::B300 { 800 } else { 400 },
             gpu_rate_mb_per_s: None,
             region_bytes_max: None,
-            // Grace routes between its root complexes.
+            // Only the Grace CPU of a GB200 lets a NIC reach the memory of a GPU below another root complex.
             refusals: if self == Self::Gb200 { Vec::new() } else { vec![Refusal::DistantGpuMemory] },
         }
     }
@@ -141,11 +166,12 @@ struct SwitchSlot {
 }
 
 impl SwitchSlot {
-    /// Returns the path of the device in the slot.
+    /// Returns the path below `/sys/devices` of the device in the slot. Its five parts are the root complex, the root
+    /// port, the switch's upstream port, the switch's downstream port, and the device.
     fn path(self) -> String {
         let Self { root, port, slot } = self;
-        let root_bus = 0x10 + 0x18 * root;
-        let upstream_bus = root_bus + 1 + 8 * port;
+        let root_bus = FIRST_ROOT_BUS + BUSES_PER_ROOT * root;
+        let upstream_bus = root_bus + 1 + BUSES_PER_PORT * port;
         let downstream_bus = upstream_bus + 1;
         let device_bus = downstream_bus + 1 + slot;
         format!(
