@@ -47,7 +47,8 @@ impl ControlState {
         self.node
     }
 
-    /// Whether the state lists other nodes as the directory nodes.
+    /// Whether the control state shows that this node is no member of the control group. The result is false while the
+    /// state is still empty.
     pub(crate) fn is_storage_node(&self) -> bool {
         let control = self.read();
         // An empty state lists no members, and says nothing about the role of this node.
@@ -64,7 +65,8 @@ impl ControlState {
         ids
     }
 
-    /// The interval at which each node may send a message, so that all nodes together send `per_second` of them.
+    /// The interval at which each serving node may send a message, so that all of them together send `per_second`
+    /// messages per second. The load on a leader then does not grow with the cluster.
     pub(crate) fn paced_interval(&self, per_second: u32) -> Duration {
         let node_count = self.read().serving_count() as u64;
         Duration::from_secs(node_count) / per_second
@@ -101,7 +103,8 @@ impl ControlState {
         true
     }
 
-    /// Returns the directory groups. A new node waits until it has received the state.
+    /// Returns how blocks are divided among the directory groups. A new node waits, without a timeout, until it has
+    /// received the control state.
     pub(crate) async fn wait_for_partitioning(&self) -> DirectoryGroups {
         let mut changed = self.subscribe();
         loop {
@@ -112,7 +115,8 @@ impl ControlState {
         }
     }
 
-    /// Replaces the relayed copy by a state that a directory node has encoded.
+    /// Replaces the relayed copy of the control state by a whole state that a directory node has encoded, and notifies
+    /// all subscribers.
     ///
     /// # Errors
     /// `InvalidData` if the bytes are damaged. The copy is unchanged then.

@@ -154,7 +154,8 @@ impl LocalGroups {
         groups[0].clone()
     }
 
-    /// The directory groups if they run. A node that joins or leaves them has only a part of the directory.
+    /// The directory groups, if they run on this node. While the node joins or leaves them, they have only a part of the
+    /// directory, which [`GroupSet::is_whole`] detects.
     pub(crate) fn directory(&self) -> Option<Arc<GroupSet>> {
         self.directory.borrow().clone()
     }
@@ -187,7 +188,8 @@ impl LocalGroups {
         }
     }
 
-    /// Why the groups no longer work, without details such as file names. `None` while they work.
+    /// Why the groups on this node no longer work, or `None` while they work. The text has no details such as file names,
+    /// so it may be sent to other machines.
     pub(crate) fn failure(&self) -> Option<String> {
         if self.has_failed_update.load(Ordering::Relaxed) {
             return Some("the Raft groups cannot start; this node's log has the cause".into());
@@ -217,7 +219,8 @@ impl LocalGroups {
         self.is_directory_full.load(Ordering::Relaxed)
     }
 
-    /// Compares the memory of the directory with its limit.
+    /// Updates [`Self::is_directory_full`] from the memory that the directory groups use on this node. Logs a warning
+    /// when the directory becomes full.
     pub(crate) fn check_directory_memory(&self) {
         let used_bytes: u64 = self.all().iter().map(|group| group.memory_bytes()).sum();
         let limit_bytes = self.config.directory_memory_bytes;
@@ -232,7 +235,10 @@ impl LocalGroups {
         }
     }
 
-    /// Saves the relayed control state. Returns false if the folder is closed or groups are starting.
+    /// Saves the control state in the metadata folder, so that a storage node still knows its cluster after a restart.
+    ///
+    /// Returns false if no write was attempted, because the folder is closed or groups are starting or stopping. The
+    /// caller then tries again later. A failed write is only logged, and the result is true.
     pub(crate) async fn save_relayed_control(&self) -> bool {
         let storage = match self.storage.try_lock() {
             Ok(storage) => storage.clone(),
@@ -256,7 +262,8 @@ impl LocalGroups {
         self.control.loaded().was_stored()
     }
 
-    /// Resolves after a Raft message has arrived while no group ran.
+    /// Resolves after a Raft message has arrived while no group ran. The sender takes this node for a member, so the
+    /// caller starts the control group.
     pub(crate) async fn needed(&self) {
         self.needed.notified().await;
     }
@@ -281,7 +288,10 @@ impl LocalGroups {
         Ok(())
     }
 
-    /// Adapts the groups to the control state: starts the directory groups, or stops all groups on a storage node.
+    /// Adapts the running groups to the control state. Starts the directory groups once their number is known. On a node
+    /// that has become a storage node, discards the copies of the groups that it has left, and then stops all groups.
+    ///
+    /// Does nothing while the folder is closed or the control group does not run.
     ///
     /// # Errors
     /// [`StartError`] if a log cannot be read or discarded. The call may be repeated.
@@ -322,12 +332,13 @@ impl LocalGroups {
         join_all(self.all().iter().map(|group| group.shutdown())).await;
     }
 
-    /// Restarts the groups after one of them has stopped, once their files can be opened and written again. The groups
-    /// share a disk, so none of them leads on this node until all run again.
+    /// Recovers from the failure of a group: stops all groups, and tries to restart them, with growing pauses, until
+    /// their files can be opened and written again. The groups share a disk, so none of them leads on this node until all
+    /// run again.
     ///
     /// # Errors
-    /// Returns the argument `stopped` if the cause is permanent or the node is being shut down, or
-    /// [`MemberError::Damaged`].
+    /// Returns `stopped`, the error with which the group has failed, if the cause is permanent or the node is being shut
+    /// down. Returns [`MemberError::Damaged`] if the folder is damaged.
     pub(crate) async fn restart(&self, stopped: MemberError) -> Result<(), MemberError> {
         // The reasons are read first, because every group reports a shutdown after `stop`.
         let is_permanent =
@@ -417,7 +428,8 @@ impl LocalGroups {
         Ok(())
     }
 
-    /// Frees the directory on a node that has become a storage node. Its small copy of the control group remains.
+    /// Discards this storage node's copies of the directory groups in `left_groups`, to free their memory and files. A
+    /// copy is kept if its log may belong to a later membership. The small copy of the control group always remains.
     async fn discard_former_copies(
         &self,
         storage: &MetadataStorage,
@@ -437,7 +449,8 @@ impl LocalGroups {
         Ok(())
     }
 
-    /// Whether this storage node may stop its groups: it has no log that could belong to a membership.
+    /// Whether this storage node may stop its groups. They must have run for [`RUNNING_TIME_MIN`], none may have failed,
+    /// and no log may have an entry that could make this node a member again.
     fn may_retire(&self) -> bool {
         if self.started_at.lock().elapsed() < RUNNING_TIME_MIN {
             return false;
@@ -450,7 +463,8 @@ impl LocalGroups {
         })
     }
 
-    /// Stops the groups of a storage node. To the other members that is like a restart: a message starts them again.
+    /// Stops all groups of a storage node, and removes them from the running ones. The next Raft message starts them
+    /// again, so other members notice no more than a restart.
     async fn retire(&self) {
         self.directory.send_replace(None);
         let groups = self.running.send_replace(Vec::new());

@@ -47,7 +47,8 @@ impl Leaders {
         Self { control, groups, peers, relayed: watch::Sender::default(), named_members: Mutex::default() }
     }
 
-    /// The leader of a group.
+    /// The leader of a group: the one that a directory node has relayed, or else the one that Raft knows on this node.
+    /// Returns `None` if no leader is known, or if the relayed leader was not confirmed recently.
     pub(crate) fn leader(&self, group: GroupId) -> Option<NodeId> {
         match self.relayed_leader(group) {
             Some(relayed) => relayed.recent_leader(),
@@ -99,8 +100,11 @@ impl Leaders {
         }
     }
 
-    /// Resolves once this node knows that `leader` no longer leads. If only another node named that leader, this node
-    /// cannot observe it, and the future never resolves.
+    /// Resolves once this node knows that `leader` no longer leads the group, so that the caller can abandon a call to
+    /// it.
+    ///
+    /// The future never resolves if `leader` is not the leader that this node knows now. That leader was then named by
+    /// another node, and this node cannot observe its loss.
     pub(crate) async fn leader_lost(&self, group: GroupId, leader: NodeId) {
         if self.leader(group) == Some(leader) {
             self.leader_changed(group, Some(leader)).await;
@@ -109,8 +113,9 @@ impl Leaders {
         }
     }
 
-    /// Waits before a call to the leader of a group is repeated. The wait grows with the cluster, and ends early once
-    /// `tried` no longer leads.
+    /// Waits before a failed call to the leader of a group is repeated. The wait grows with the cluster, so that the
+    /// retries of all nodes do not overload the leader. After a minimum pause, it ends as soon as the known leader is no
+    /// longer `tried`.
     pub(crate) async fn back_off(&self, group: GroupId, tried: Option<NodeId>) {
         let pause_min = Duration::from_millis(PROPOSE_RETRY_MS);
         tokio::time::sleep(pause_min).await;
@@ -121,7 +126,8 @@ impl Leaders {
         }
     }
 
-    /// Replaces the leaders that a directory node has named. For the other groups, this node relies on its Raft messages.
+    /// Replaces the leaders that a directory node has relayed. For the groups that are not in `leaders`, this node relies
+    /// on its Raft messages. Waiting callers are woken only if a leader has changed, not for a newer confirmation.
     pub(crate) fn set_relayed(&self, leaders: BTreeMap<GroupId, RelayedLeader>) {
         self.relayed.send_if_modified(|known| {
             let before = known.iter().map(|(group, relayed)| (group, relayed.leader));
@@ -150,7 +156,9 @@ impl Leaders {
         UnreachableVoters(unreachable)
     }
 
-    /// Records the directory nodes that other nodes have named in a round of introductions.
+    /// Records the directory nodes that other nodes have named in the last round of introductions, up to
+    /// `INTRODUCED_NODES_MAX`. A storage node that knows no leader tries them too, because its control state may be
+    /// outdated.
     pub(crate) fn set_named_members(&self, named: impl IntoIterator<Item = NodeId>) {
         let mut members = BTreeSet::new();
         for node in named {
@@ -161,7 +169,9 @@ impl Leaders {
         *self.named_members.lock() = members;
     }
 
-    /// Returns the other directory nodes. A new node knows them only from introductions.
+    /// Returns the nodes that this node can ask as directory nodes, without itself. These are the members of the control
+    /// group. A node that is no member and knows no leader adds the nodes from introductions, because its control state
+    /// may be empty or outdated.
     pub(crate) fn other_directory_nodes(&self) -> BTreeSet<NodeId> {
         let own_id = self.control.node_id();
         let mut nodes: BTreeSet<NodeId> = self.control.read().members().all().collect();

@@ -103,7 +103,8 @@ impl NodeParts {
     }
 }
 
-/// Runs `work` with the current value of a channel. After each change, drops that work and starts it with the new value.
+/// Runs `work` with the current value of a channel, and never returns. When the value changes, cancels that work and
+/// starts it again with the new value. Work that has finished is not repeated before the next change.
 pub(crate) async fn restart_on_change<T: Clone, F: Future<Output = ()>>(
     mut values: watch::Receiver<T>,
     work: impl Fn(T) -> F,

@@ -98,7 +98,8 @@ impl Reads {
         Box::pin(self.confirm(GroupId::CONTROL, deadline))
     }
 
-    /// Like [`Self::refresh_control`], and also for the directory if this node has all of it.
+    /// Waits until this node's copies of all groups contain everything that was acknowledged before this call. A node
+    /// without the whole directory refreshes only the control state.
     pub(crate) async fn refresh_all(&self, deadline: Instant) -> Result<(), ReadError> {
         if !self.groups.has_whole_directory() {
             return self.refresh_control(deadline).await;
@@ -106,7 +107,8 @@ impl Reads {
         self.wait_until_fresh(&self.control.group_ids(), &Freshness::Linearizable, deadline).await
     }
 
-    /// Waits until this node's copies of `groups` are as new as required.
+    /// Waits until this node's state is as new as `freshness` requires. A linearizable read confirms each of `groups`
+    /// with its leader. `AtLeast` waits for the groups that it names itself, and ignores `groups`.
     pub(crate) async fn wait_until_fresh(
         &self,
         groups: &[GroupId],
@@ -147,7 +149,8 @@ impl Reads {
         }
     }
 
-    /// Waits until either copy of the control state reflects the log up to `wanted`.
+    /// Waits until this node's control state reflects the log up to `wanted`, whether Raft or a directory node's relay
+    /// delivers the entries. On a directory node, the wait also ends if the control group stops.
     async fn wait_for_control(&self, wanted: LogIndex, deadline: Instant) -> ApplyWaitResult {
         // The entry may arrive through Raft or through the relay. Only the group can end the wait by stopping.
         let local = self.groups.control();
@@ -174,7 +177,8 @@ impl Reads {
         self.wait_applied(group, index, deadline).await
     }
 
-    /// Asks one leader after the other until one of them confirms the end of its log with a quorum.
+    /// Returns the log index that this node must apply before a linearizable read of a group. Asks one presumed leader
+    /// after the other, until one has confirmed its leadership with a quorum, or until the deadline.
     async fn read_index(&self, group: GroupId, deadline: Instant) -> Result<LogIndex, ReadError> {
         let started = Instant::now();
         // The leader that another member has named. It takes precedence for one attempt.
@@ -241,7 +245,9 @@ impl Reads {
         }
     }
 
-    /// Asks the next known member which node leads a group. The call changes nothing on that member.
+    /// Asks another directory node which node leads a group, by requesting a read index, which changes nothing there. The
+    /// caller keeps `member_position` between calls, so that each call asks the next node. Returns `None` if that node
+    /// knows no leader or does not answer.
     pub(super) async fn query_leader(
         &self,
         group: GroupId,

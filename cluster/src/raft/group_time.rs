@@ -65,13 +65,17 @@ impl GroupTime {
         Self::start(own, now_ms(), Instant::now())
     }
 
+    /// Creates the time of a node that knows only its own clock, which shows `clock_ms` at `now`.
     fn start(own: NodeId, clock_ms: u64, now: Instant) -> Self {
         let clocks = BTreeMap::from([(own, TimeObservation { time_ms: clock_ms, observed_at: now })]);
         Self(Arc::new(Mutex::new(TimeState { latest: None, clocks, doubted: None })))
     }
 
-    /// Returns the time with which this node stamps a command. `replicated_ms` is the time of the state. Only a leader
-    /// keeps the result, so that a node that soon follows another leader does not spread the time of its own clock.
+    /// Returns the time with which this node stamps a command: the known time of the group, or else the median of the
+    /// known clocks. The stamp is never before `replicated_ms`, the stamp of the last applied command.
+    ///
+    /// Only a leader records the stamp as the time of the group. Another node may soon follow a leader, and must not
+    /// spread the time of its own clock.
     pub(super) fn stamp_ms(&self, replicated_ms: u64, is_leader: bool, now: Instant) -> u64 {
         planted_bug!(TimeGoesBack => return now_ms());
         let mut state = self.0.lock();
@@ -91,8 +95,12 @@ impl GroupTime {
         self.0.lock().latest.map(|latest| latest.continued_ms(now))
     }
 
-    /// The latest stamp that an entry may have. `replicated_ms` is the time of the state. The machine's clock counts too,
-    /// because the monotonic clock stands still while the machine is suspended.
+    /// The latest stamp that this node accepts in an entry from a leader. The limit is a fixed lead over the latest of
+    /// three times: the known time of the group, `replicated_ms` (the stamp of the last applied command), and the
+    /// machine's clock.
+    ///
+    /// The machine's clock counts because the monotonic clock, which advances the known time, stands still during a
+    /// suspension.
     pub(super) fn stamp_ms_max(&self, replicated_ms: u64, now: Instant) -> u64 {
         let known_ms = self.known_ms(now);
         let lead_ms = if known_ms.is_some() { STAMP_LEAD_MS_MAX } else { FIRST_STEP_MS_MAX };
@@ -112,8 +120,11 @@ impl GroupTime {
         }
     }
 
-    /// Records the time in an append, which may still be refused. Adopts an implausible time that one leader reports
-    /// consistently, because a node whose own time is wrong would otherwise refuse all entries (INV-RECOVER).
+    /// Lets this node adopt a leader's time that is implausibly far ahead, which [`Self::observe`] ignores. A node whose
+    /// own time is wrong would otherwise refuse all entries (INV-RECOVER).
+    ///
+    /// `time_ms` is the time in an append, which may still be refused. It is adopted once the same leader has reported a
+    /// steadily advancing time for `ADOPT_AFTER_MS`. A plausible time only ends that observation.
     pub(super) fn record_leader_time(&self, leader: Vote, time_ms: u64, now: Instant) {
         let mut state = self.0.lock();
         if time_ms <= state.plausible_ms_max(now) {
@@ -135,7 +146,8 @@ impl GroupTime {
         }
     }
 
-    /// Records the clock of a voter that has answered this candidate. Zero stands for none.
+    /// Records the machine clock of a voter that has answered this candidate. If the candidate wins without knowing the
+    /// time of the group, it starts from the median of these clocks. Zero means that the voter has sent no clock.
     pub(super) fn record_clock(&self, voter: NodeId, clock_ms: u64, now: Instant) {
         if clock_ms > 0 {
             self.0.lock().clocks.insert(voter, TimeObservation { time_ms: clock_ms, observed_at: now });
@@ -144,8 +156,8 @@ impl GroupTime {
 }
 
 impl TimeState {
-    /// Continues from a later time. An equal time is not adopted, because each adoption rounds to whole milliseconds
-    /// and would slow the time down.
+    /// Sets the time of the group to `time_ms`, if that is later than the known time. An equal time is not adopted,
+    /// because each adoption rounds to whole milliseconds and would slow the time down.
     fn advance(&mut self, time_ms: u64, now: Instant) {
         if self.latest.is_none_or(|latest| latest.continued_ms(now) < time_ms) {
             self.latest = Some(TimeObservation { time_ms, observed_at: now });
@@ -181,7 +193,8 @@ impl TimeObservation {
 }
 
 impl DoubtedTime {
-    /// Whether the same leader has sent `reported`, and its time has advanced like this node's monotonic clock.
+    /// Whether `reported` continues the doubted time: it comes from the same leader, and has advanced since the first
+    /// report as far as this node's monotonic clock, within [`DRIFT_MS_MAX`].
     fn is_continued_by(self, leader: Vote, reported: TimeObservation) -> bool {
         let reported_progress_ms = reported.time_ms.saturating_sub(self.first.time_ms);
         let own_progress_ms = self.first.age_ms(reported.observed_at);

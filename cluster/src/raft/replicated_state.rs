@@ -99,7 +99,8 @@ impl ReplicatedState {
         Self { applied, membership, required_version, restored_index, ..Self::new(group) }
     }
 
-    /// Records that an entry was applied. `command` is `None` for the entries of Raft itself.
+    /// Records that an entry was applied, and advances [`Self::nodes_revision`] if the entry may have changed a node or
+    /// the members. `command` is `None` for the entries of Raft itself.
     pub(super) fn set_applied(&mut self, log_id: LogId, command: Option<&v1::Command>) {
         self.applied = Some(log_id);
 
@@ -122,7 +123,8 @@ impl ReplicatedState {
         }
     }
 
-    /// A number that changes whenever a node or the members of the control group change.
+    /// A number that changes whenever a node or the members of the control group change, so that callers can cache what
+    /// they derive from the nodes. It may also change without such a cause.
     pub(crate) fn nodes_revision(&self) -> u64 {
         self.nodes_changed_index.max(self.restored_index)
     }

@@ -51,10 +51,11 @@ struct StoredGroup {
 }
 
 impl StoredGroups {
-    /// Opens the metadata folder, and applies the whole log of the control group.
+    /// Opens the metadata folder of a directory node that does not run, and finds the last entry and the members of each
+    /// group. The control state includes the whole log, also entries that may not be committed.
     ///
     /// # Errors
-    /// [`StoredGroupsError`], also while a process has the folder open.
+    /// [`StoredGroupsError`], also while a process has the folder open, and if the node is no directory node.
     pub(crate) fn open(dir: &Path, identity: Identity) -> Result<Self, StoredGroupsError> {
         let database = Arc::new(Database::open(dir, identity)?);
         let sync = WalSync::start(database.clone()).map_err(OpenError::Io)?;
@@ -122,8 +123,9 @@ impl StoredGroups {
         self.database.epoch()
     }
 
-    /// Begins an epoch in which `node` is the only voter of every group, and appends `command` to the log of the control
-    /// group. Entries that are in the logs remain, although some may never have been committed.
+    /// Rewrites the logs to recover a cluster that has lost its majority. One atomic write stores `epoch`, appends a
+    /// membership with `node` as the only voter to every log, and appends `command` to the log of the control group.
+    /// Existing entries remain, although some may never have been committed.
     ///
     /// # Errors
     /// An error of the disk. Nothing has changed then.

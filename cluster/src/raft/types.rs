@@ -121,7 +121,8 @@ pub(super) fn decode_shared<T: DeserializeOwned>(message: &Bytes) -> postcard::R
     decoded
 }
 
-/// Returns `bytes` as a shared part of the message that is being decoded, or `None` if they have to be copied.
+/// Returns `bytes` without a copy, as a slice of the message that [`decode_shared`] is decoding on this thread. Returns
+/// `None` if the bytes are few or lie outside such a message, and the caller then copies them.
 fn slice_of_message(bytes: &[u8]) -> Option<Bytes> {
     // A small command must not keep a large message in memory.
     if bytes.len() < SHARED_BYTES_MIN {

@@ -21,10 +21,13 @@ pub(crate) struct FingerprintDelta {
     pub(crate) payload_len: u32,
 }
 
-/// Packs deltas for the field `runs` of a block report, in the order given.
+/// Encodes changes of a node's blocks for the field `runs` of a block report, in the order given. Consecutive changes
+/// with the same namespace, tier, direction and payload length form a run, which has one header and a fingerprint for
+/// each block.
 pub fn pack_runs(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
     // The capacity assumes few runs, which is usual. Even if each run has only one delta, the buffer grows only once.
     let mut out: Vec<u8> = Vec::with_capacity(deltas.len() * Fingerprint::BYTES + 8 * RUN_HEADER_BYTES);
+    // The number of blocks in a run is known only at its end, so `finish` writes it into the header afterwards.
     let mut open_run: Option<OpenRun> = None;
     for delta in deltas {
         let header = RunHeader::of(&delta);

@@ -116,7 +116,8 @@ impl State {
         hasher.finish()
     }
 
-    /// Returns the effects since the last call.
+    /// Takes the blocks whose claims have ended or whose pins have changed since the last call, so that the caller can
+    /// notify the waiting calls and the store.
     pub(crate) fn take_effects(&mut self) -> ApplyEffects {
         match self {
             Self::Control(control) => ApplyEffects {
@@ -130,9 +131,11 @@ impl State {
         }
     }
 
-    /// Begins a snapshot of the current state. Returns its first records, and a cursor for the blocks, which are
-    /// written while further commands are applied. Every snapshot needs a new number. An earlier snapshot that is
-    /// unfinished cannot be continued.
+    /// Begins a snapshot of the current state. Returns all records except the blocks, and in a directory group a cursor
+    /// with which [`Self::write_snapshot`] writes the blocks while further commands are applied.
+    ///
+    /// `number` must differ from that of every earlier snapshot. An earlier snapshot that is unfinished cannot be
+    /// continued.
     pub(crate) fn begin_snapshot(
         &mut self,
         number: u64,
@@ -148,8 +151,8 @@ impl State {
         (records, cursor)
     }
 
-    /// Appends the next part of the snapshot to `out`: the value of one record of [`RecordKey::Blocks`], from up to
-    /// `slots_max` slots. Returns false if it was the last part.
+    /// Appends the next blocks of the snapshot to `out`, from about `slots_max` slots. The bytes are the value of one
+    /// [`RecordKey::Blocks`] record, and may be empty. Returns whether further slots remain.
     ///
     /// # Errors
     /// [`SnapshotSuperseded`] if another snapshot was begun.

@@ -46,6 +46,7 @@ pub(super) fn registered(incarnation: u64) -> v1::Outcome {
     outcome(Kind::Registered(v1::NodeRegistered { incarnation }))
 }
 
+/// The sender's process or incarnation is outdated. `incarnation` is the newest one that the group knows for the node.
 pub(super) fn superseded(incarnation: Incarnation) -> v1::Outcome {
     outcome(Kind::Superseded(v1::NodeSuperseded { incarnation: incarnation.0 }))
 }
@@ -63,6 +64,8 @@ pub(super) fn report_applied(applied: v1::ReportApplied) -> v1::Outcome {
     outcome(Kind::ReportApplied(applied))
 }
 
+/// A report or a resync was not applied, because an earlier one is missing. `next_sequence` is the expected sequence
+/// number, or zero if the node must begin a resync.
 pub(super) fn report_gap(next_sequence: u64) -> v1::Outcome {
     outcome(Kind::ReportGap(v1::ReportGap { next_sequence }))
 }

@@ -1,4 +1,4 @@
-//! Keys of the records of a state. Their encodings sort like the keys.
+//! Keys of the records of a state. Within one group, their encodings sort like the keys.
 
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use prost::Message;

@@ -36,7 +36,9 @@ impl NamespaceCounts {
         self.counts.is_empty() && self.total == 0
     }
 
-    /// Whether a namespace may add `count` entries to a table with a capacity of `entries_max` entries.
+    /// Whether a namespace may add `count` entries to a table with a capacity of `entries_max` entries. The namespace's
+    /// entries, including the new ones, must not exceed the table's free entries. That always leaves space for other
+    /// namespaces.
     pub(crate) fn may_add(&self, namespace: NamespaceId, count: usize, entries_max: usize) -> bool {
         let namespace_entries = self.counts.get(&namespace).copied().unwrap_or(0);
         let free_entries = entries_max.saturating_sub(self.total);

@@ -39,8 +39,11 @@ impl ProposalGate {
         Self { control, groups, reads, command_version, admission: Semaphore::new(1) }
     }
 
-    /// Proposes a command to a group on this node. The command is never forwarded, so that it cannot circulate between
-    /// nodes. A refusal is returned as an outcome with the log index zero.
+    /// Checks a command, and proposes it to a group on this node. A command that fails a check does not enter the log,
+    /// and its refusal is returned as an outcome with the log index zero. If the commit takes longer than `limit`, the
+    /// result is `Unknown`.
+    ///
+    /// The command is never forwarded to another leader, so that it cannot circulate between nodes.
     pub(crate) async fn propose(
         &self,
         group: &Group,
@@ -61,10 +64,11 @@ impl ProposalGate {
         proposed.unwrap_or(ProposalResult::Unknown)
     }
 
-    /// Returns why the version of a command forbids proposing it, if it does.
+    /// Returns the refusal of a command whose version the cluster does not allow, or `None` if the command may be
+    /// proposed.
     ///
     /// # Errors
-    /// [`ReadError`] within `limit`. The answer is unknown, and the caller may retry.
+    /// [`ReadError`] if the control state cannot be refreshed within `limit` to confirm a refusal. The caller may retry.
     pub(crate) async fn version_refusal(
         &self,
         command: &v1::Command,
@@ -79,7 +83,8 @@ impl ProposalGate {
         Ok(self.check_version(command))
     }
 
-    /// The finalized version of the cluster, also if this node's copy of the control state is outdated.
+    /// Returns the current finalized version of the cluster: the newest command version that may be proposed. First
+    /// refreshes this node's control state, unless that state has the newest version that this node knows.
     ///
     /// # Errors
     /// [`ReadError`], at the latest at the deadline.
@@ -102,8 +107,8 @@ impl ProposalGate {
         check.refusal(command)
     }
 
-    /// Returns the refusal of a command that removes a node which a group cannot lose. Only the leader checks this,
-    /// because it knows the members of the groups.
+    /// Refuses the removal of a node if a group would lose its majority without it. Returns `None` for other commands,
+    /// and if this node does not lead, because only the leader knows the members of the groups.
     fn removal_refusal(&self, group: &Group, command: &v1::Command) -> Option<v1::CommandRefused> {
         let Some(Body::RemoveNode(remove)) = &command.body else { return None };
         if !group.is_leader() {
@@ -114,7 +119,8 @@ impl ProposalGate {
         Some(v1::CommandRefused { reason: RefusalReason::LastVoter.into(), detail })
     }
 
-    /// Proposes a command, unless it admits a node while too many admitted nodes have not registered.
+    /// Proposes a command. The admission of a new node is refused while too many admitted nodes have not registered.
+    /// Admissions are proposed one at a time, so that concurrent ones cannot exceed that limit.
     async fn propose_within_limits(&self, group: &Group, command: &v1::Command) -> ProposalResult {
         let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
         let _permit = self.admission.acquire().await;

@@ -87,8 +87,9 @@ impl Proposer {
         Box::pin(self.try_leaders(group, command, deadline))
     }
 
-    /// Commits a command of a client to the control group, and waits until this node has applied it. Returns whether
-    /// the command has changed anything.
+    /// Commits a command of a client to the control group, and returns whether it has changed anything. Waits until this
+    /// node has applied the command, so that later reads here reflect it. If the deadline ends only that wait, the call
+    /// still succeeds.
     pub(crate) async fn change_control(&self, body: Body, deadline: Instant) -> Result<bool, CommandError> {
         let (index, kind) = self.commit(GroupId::CONTROL, command::new(body), deadline).await?;
         let Kind::Done(done) = kind else { return Err(CommandError::unexpected(&kind)) };
@@ -109,7 +110,8 @@ impl Proposer {
         Ok(done.changed)
     }
 
-    /// Returns the directory groups, which a new node knows only after it has received the control state.
+    /// Returns how blocks are divided among the directory groups, which a caller needs to choose the group for a command.
+    /// A new node waits for the control state, and fails with `Unknown` at the deadline.
     pub(crate) async fn wait_for_partitioning(
         &self,
         deadline: Instant,
@@ -120,7 +122,11 @@ impl Proposer {
         }
     }
 
-    /// Sends a command to one leader after the other, until one returns its outcome or the deadline has passed.
+    /// Sends a command to the presumed leader of a group, and repeats it with the next presumed leader until one returns
+    /// its outcome.
+    ///
+    /// At the deadline, the error is `Unknown` if an attempt may have committed the command, and otherwise `NoLeader`.
+    /// The attempts also end if the group has stopped on this node.
     async fn try_leaders(
         &self,
         group: GroupId,
@@ -175,7 +181,8 @@ impl Proposer {
         ProposeError::Unknown { group, unreachable: self.leaders.unreachable_voters(group) }
     }
 
-    /// Sends a command once to the node that is believed to lead.
+    /// Sends a command once to `leader`, which may be this node, and waits for the result for about `limit`. Without a
+    /// leader nothing is sent, and the result shows whether the group has stopped on this node.
     async fn attempt(
         &self,
         group: GroupId,
@@ -202,7 +209,8 @@ impl Proposer {
         }
     }
 
-    /// Sends a command to a leader on another node.
+    /// Sends a command to a leader on another node, and waits at most `limit`. The result is `NotLeader` if the command
+    /// has certainly not entered the log, and `Unknown` if it may have.
     async fn propose_to(
         &self,
         group: GroupId,
@@ -251,7 +259,8 @@ fn result_from_wire(reply: ProposeReply) -> ProposalResult {
     }
 }
 
-/// Returns the kind of an outcome. A kind that only a newer build knows is decoded as none, and becomes an error.
+/// Extracts the kind from the outcome of a committed command, and returns it with the log index. Protobuf decodes a kind
+/// that only a newer build knows as `None`, which becomes an error.
 fn outcome_kind(index: LogIndex, outcome: v1::Outcome) -> Result<(LogIndex, Kind), ProposeError> {
     match outcome.kind {
         Some(kind) => Ok((index, kind)),
@@ -262,7 +271,8 @@ fn outcome_kind(index: LogIndex, outcome: v1::Outcome) -> Result<(LogIndex, Kind
     }
 }
 
-/// Whether a receiver returns this code before the request has any effect.
+/// Whether a leader returns this gRPC code only before it proposes a command, so that the command is certainly not
+/// committed.
 fn is_refusal(code: Code) -> bool {
     matches!(
         code,

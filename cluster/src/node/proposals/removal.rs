@@ -7,8 +7,11 @@ use hearth_proto::NodeId;
 use crate::raft::Group;
 use crate::state::Control;
 
-/// Returns why a group cannot lose this node, if that is so: too few of its other voters are up, and no other node can
-/// replace the node. A leader never takes such a step; this check reports it before the removal is committed.
+/// Explains why `node` cannot be removed from the cluster, or returns `None` if it can. The removal is unsafe if the node
+/// votes in a group in which no majority of the other voters is up, and no other node can replace it.
+///
+/// A leader would never take such a voter out of its group. This check reports the problem before the removal is
+/// committed.
 pub(crate) fn removal_risk(control: &Control, groups: &[Arc<Group>], node: NodeId) -> Option<String> {
     if control.is_removed(node) {
         return None;
@@ -16,7 +19,8 @@ pub(crate) fn removal_risk(control: &Control, groups: &[Arc<Group>], node: NodeI
     groups.iter().find_map(|group| risk_in_group(control, group, node))
 }
 
-/// Returns why one group cannot lose a node, if it cannot.
+/// Explains to the operator why one group would have no majority without `node`. Returns `None` if the node does not vote
+/// in the group, if another node can replace it, or if a majority of the other voters is up.
 fn risk_in_group(control: &Control, group: &Group, node: NodeId) -> Option<String> {
     let voters = group.membership().voters;
     if !voters.contains(&node) || has_replacement(control, &voters) {

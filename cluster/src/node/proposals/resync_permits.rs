@@ -13,8 +13,11 @@ use crate::config::{RESYNC_LEASE, RESYNCS_MAX};
 pub(crate) type ResyncPermit = Streaming<v1::AdmitResyncResponse>;
 
 impl Proposer {
-    /// Waits until this node may report its inventory to a group. Returns `None` if it continues without a permit: as the
-    /// leader, in a small cluster, or after a longer wait than all other nodes together can cause.
+    /// Waits until the leader of a group lets this node report its inventory. The caller keeps the permit while it
+    /// reports.
+    ///
+    /// `None` means that the caller reports without a permit: this node leads, the cluster is too small to need a queue,
+    /// or the wait was longer than all other nodes together can cause.
     pub(crate) async fn await_resync_permit(&self, group: GroupId) -> Option<ResyncPermit> {
         let node_count = self.control.read().node_count();
         if node_count <= RESYNCS_MAX {

@@ -44,7 +44,8 @@ impl ProposalTarget {
 }
 
 impl ProposalStream {
-    /// Sends an encoded command. At most `PROPOSALS_IN_FLIGHT_MAX` commands may wait for an answer.
+    /// Sends an encoded command without waiting for its result, which [`Self::next`] returns later. The caller must keep
+    /// at most `PROPOSALS_IN_FLIGHT_MAX` commands without a result.
     pub(crate) async fn send(&mut self, command: Bytes) {
         match self {
             Self::Local { group, outcomes } => {
@@ -74,7 +75,8 @@ impl ProposalStream {
 }
 
 impl Proposer {
-    /// Opens a stream to the leader that this node knows. Returns `None` if there is none, or if it cannot be reached.
+    /// Opens a stream of ordered proposals to the known leader of a group, which may be this node. Returns `None` if no
+    /// leader is known, if the leader cannot be reached, or if it changes meanwhile.
     pub(crate) async fn open_stream(&self, group: GroupId) -> Option<ProposalStream> {
         let leader = self.leaders.leader_with_address(group)?;
         if leader.node == self.control.node_id() {

@@ -21,7 +21,9 @@ pub(super) struct VersionCheck<'a> {
 }
 
 impl VersionCheck<'_> {
-    /// Returns why the leader must not propose a command, if it must not.
+    /// Returns the refusal of a command that the leader must not propose, or `None` if it may. Three kinds are refused: a
+    /// recovery, the finalization of a version that some node does not know, and a command that is newer than the
+    /// finalized version.
     pub(super) fn refusal(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
         if let Some(Body::RecoverCluster(_)) = &command.body {
             let detail = "only `hearth recover` may append this command, while the node does not run".into();
@@ -62,7 +64,8 @@ impl VersionCheck<'_> {
         refused(RefusalReason::Version, detail)
     }
 
-    /// Lists the nodes that do not know a version; `None` if all do. Removed and replaced nodes do not count.
+    /// Lists the nodes that do not know the command version `wanted`, as text for a refusal. Returns `None` if all nodes
+    /// know it. Removed and replaced nodes do not count.
     fn nodes_below_version(&self, wanted: u32) -> Option<String> {
         let mut outdated = Vec::new();
         for node in self.control.nodes() {
@@ -91,7 +94,8 @@ fn refused(reason: RefusalReason, detail: String) -> v1::CommandRefused {
     v1::CommandRefused { reason: reason.into(), detail }
 }
 
-/// Returns why a build that knows only version `known` cannot join a cluster at version `finalized`, if it cannot.
+/// Returns the message for a build that is too old for its cluster, or `None` if it is new enough. `known` is the newest
+/// command version of the build, and `finalized` the version at which the cluster runs.
 pub(crate) fn outdated_build(known: u32, finalized: u32) -> Option<String> {
     if known >= finalized {
         return None;

@@ -91,7 +91,8 @@ impl ChainReplicas {
         self.ends.push(self.locations.len() as u32);
     }
 
-    /// Adds a replica to the open block: the one that follows the complete blocks. [`Self::close_until`] completes it.
+    /// Adds a replica to the open block, which is the block at position [`Self::len`]. That block becomes a part of the
+    /// chain when [`Self::close_until`] completes it.
     #[inline]
     pub(crate) fn add_to_open_block(&mut self, replica: ReplicaLocation) {
         self.locations.push(replica);
@@ -127,7 +128,7 @@ pub struct LookupResult {
     /// Upper bound on the age of the result: it reflects everything that was committed that long ago, in the groups
     /// that were searched. `None` if one of these groups has had no contact with a leader since this node started.
     pub staleness: Option<Duration>,
-    /// Whether a node that is down has the first block without replicas.
+    /// Whether the first block without a valid replica is stored on a node that is down.
     pub is_miss_offline: bool,
 }
 
@@ -148,7 +149,8 @@ impl LookupResult {
 pub(crate) struct ReplicaQuery<'a> {
     pub(crate) fingerprints: &'a [Fingerprint],
     pub(crate) freshness: &'a Freshness,
-    /// If set, the result includes the blocks that other nodes than this one have announced.
+    /// If set, the result also includes announced blocks, except those that the given node, the caller, has announced
+    /// itself.
     pub(crate) announced_except: Option<NodeId>,
 }
 

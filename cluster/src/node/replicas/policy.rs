@@ -83,7 +83,8 @@ pub(crate) fn assignment_of(
     ReplicaAssignment::new(&nodes, ramp_ms)
 }
 
-/// Whether one of the copies is on another node that is up and not draining, and is as durable as one of this node.
+/// Whether another node has a replica of a block that is at least as durable as a replica on this node could be. Only
+/// nodes that are up and not draining count. `copies` are the block's replicas by node.
 pub(crate) fn has_durable_copy(control: &ControlState, copies: &[NodeReplica]) -> bool {
     let own_id = control.node_id();
     let control = control.read();

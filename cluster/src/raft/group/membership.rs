@@ -62,7 +62,8 @@ impl Group {
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.0]))).await
     }
 
-    /// Transfers leadership to another voter, if its log is as long as this node's.
+    /// Starts a transfer of the leadership to the voter `to`, and returns without waiting for it. That voter becomes the
+    /// leader only if its log is as long as this node's.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), GroupError> {
         self.raft().trigger().transfer_leader(to.0).await.map_err(|error| self.raft_error(&error))
     }
@@ -72,7 +73,8 @@ impl Group {
         self.log_state().last_index
     }
 
-    /// Stops a group in which this node is no member. That is no failure, so the group does not count as stopped.
+    /// Shuts down a group in which this node is no member. That is no failure, so [`Self::stopped`] keeps returning
+    /// `None`.
     pub(crate) async fn retire(&self) {
         *self.discard.write() = Discard::Retired;
         self.shutdown().await;
@@ -85,8 +87,11 @@ impl Group {
         last_index > 0 && last_index <= left_at
     }
 
-    /// Frees the memory and the files of a [former copy](Self::is_former_copy). The group continues empty, and does not
-    /// count as stopped meanwhile.
+    /// Frees the memory and the files of a [former copy](Self::is_former_copy): shuts the group down, deletes its log and
+    /// its snapshot, and runs it again with an empty state. [`Self::stopped`] reports no failure meanwhile.
+    ///
+    /// `left_at` is the index of a committed entry at which this node was no member. If the log reaches beyond that index
+    /// after the shutdown, nothing is deleted.
     ///
     /// # Errors
     /// As for [`Self::restart`]. The group has stopped then, until it is restarted.

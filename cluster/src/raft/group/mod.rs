@@ -87,7 +87,7 @@ pub(crate) struct PendingProposal(Result<WriteResults, Fatal<TypeConfig>>);
 type WriteResults = BoxStream<'static, Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>>;
 
 impl PendingProposal {
-    /// Waits for the result.
+    /// Waits until this node has applied the proposal, or until the proposal has failed. The wait has no timeout.
     pub(crate) async fn outcome(self) -> ProposalResult {
         let mut results = match self.0 {
             Ok(results) => results,
@@ -225,6 +225,7 @@ impl LoadedGroup {
         Self::read_folder(id, node, database, sync).map_err(|source| GroupError::Store { group: id, source })
     }
 
+    /// Does the work of [`Self::load`], which adds the id of the group to an error.
     fn read_folder(id: GroupId, node: NodeId, database: &Arc<Database>, sync: &WalSync) -> io::Result<Self> {
         let machine = StateMachine::open(id, database)?;
         let log = LogStore::new(id, database.clone(), sync.clone());
@@ -259,7 +260,8 @@ impl LoadedGroup {
         self.time.observe(time_ms, Instant::now());
     }
 
-    /// The time of the group as this node knows it, whether the group runs or not.
+    /// The current time of the group in milliseconds since 1970, as far as this node knows it: the later of the running
+    /// time and the stamp of the last applied command. The group need not run on this node.
     pub(crate) fn known_time_ms(&self) -> u64 {
         let replicated_ms = self.machine.time_ms().load(Ordering::Relaxed);
         self.time.known_ms(Instant::now()).unwrap_or(0).max(replicated_ms)
@@ -369,16 +371,20 @@ impl Group {
         self.raft().metrics().borrow_watched().to_string()
     }
 
-    /// Allows this node to vote and to start elections, or forbids both. Both stay forbidden until the node has applied
-    /// again the entries that it has discarded.
+    /// Allows this node to vote and to start elections, or forbids both.
+    ///
+    /// A node that has discarded its log gets no permission until it has applied the discarded entries again, because its
+    /// vote could elect a leader that lacks them. The caller must repeat the call after that.
     pub(crate) fn set_may_vote(&self, is_allowed: bool) {
         let may_vote = is_allowed && self.applied_index() >= self.discarded_index.load(Ordering::Relaxed);
         self.raft().runtime_config().elect(may_vote);
         self.may_vote.store(may_vote, Ordering::Relaxed);
     }
 
-    /// Compares the states of the members, if this node leads. Returns the log index at which the state of this node
-    /// differs from that of the majority, if it does.
+    /// Returns the log index at which the digest of this node's state differs from the digest of the majority, which
+    /// shows that the state is damaged. Returns `None` if no difference is known.
+    ///
+    /// On a leader, the call first determines the digest of the majority, which later appends send to the other members.
     pub(crate) fn diverged_at(&self) -> Option<u64> {
         if self.is_leader() {
             let member_count = self.membership().all().count();
@@ -387,8 +393,9 @@ impl Group {
         self.state_check.diverged_at()
     }
 
-    /// Begins the next comparison of the members' states if it is due. If the result is true, this leader appends the
-    /// command at which the states are compared.
+    /// Returns whether the members should compare their states: `interval` has passed, and entries were applied since the
+    /// last comparison. If so, the next interval begins, and the caller must propose a `CheckState` command, at which
+    /// each member computes its digest.
     pub(crate) fn begin_state_check_if_due(&self, interval: Duration) -> bool {
         self.state_check.begin_if_due(interval, self.applied_index(), Instant::now())
     }
@@ -422,6 +429,8 @@ impl Group {
         &self.apply_events
     }
 
+    /// A handle to openraft for the current run of the group. The handle does not follow a restart, so callers do not
+    /// keep it.
     pub(super) fn raft(&self) -> Raft<TypeConfig, StateMachine> {
         self.raft.read().clone()
     }
@@ -430,7 +439,8 @@ impl Group {
         &self.snapshot_receiver
     }
 
-    /// Records the time and the commit index that a leader sent with an append, unless the append was refused.
+    /// Records what a leader has sent with an append: the time of the group, the state digest of the majority, and the
+    /// commit index, from which [`Self::staleness`] follows. Does nothing unless this node has accepted the append.
     pub(super) fn record_append(&self, answer: AppendAnswer, report: CommitReport) {
         if answer != AppendAnswer::Accepted {
             return;
@@ -441,8 +451,11 @@ impl Group {
         self.staleness.lock().record_report(report, applied);
     }
 
-    /// How old the applied state may be: the time since a leader, or a quorum if this node leads, last confirmed that
-    /// the state was complete. `None` if that has not happened since the start.
+    /// How outdated a state may be that reflects the log up to the index `applied`.
+    ///
+    /// On a leader, this is the time since a quorum last acknowledged it. On other members, it is the age of the last
+    /// commit index from a leader that the state is known to have reached. Returns `None` if there was no such
+    /// confirmation since the start.
     pub(crate) fn staleness(&self, applied: u64) -> Option<Duration> {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
@@ -477,8 +490,8 @@ impl Group {
         metrics.current_leader.map(NodeId)
     }
 
-    /// Whether a leader, or a quorum if this node leads, has confirmed the state recently. After a restart a leader is
-    /// known from the stored vote although it may be gone.
+    /// Whether this node knows a leader, and its state was confirmed within [`QUORUM_LOST_AFTER`]. Knowing a leader is
+    /// not enough, because after a restart the stored vote names a leader that may be gone.
     pub(crate) fn has_leader(&self) -> bool {
         self.leader().is_some() && self.own_staleness().is_some_and(|age| age < QUORUM_LOST_AFTER)
     }
@@ -561,7 +574,7 @@ impl Group {
         PendingProposal(self.raft().client_write_many([proposal], WriteOption::default()).await)
     }
 
-    /// Adds a member that receives the log but does not vote.
+    /// Adds a member that receives the log but does not vote. Returns without waiting until the new member has caught up.
     pub(crate) async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), GroupError> {
         let waits_until_caught_up = false;
         let added = self.raft().add_learner(node.0, BasicNode::new(address), waits_until_caught_up).await;
@@ -569,7 +582,8 @@ impl Group {
         Ok(())
     }
 
-    /// Starts a snapshot if one is due.
+    /// Requests a snapshot if the log has grown enough since the last one. openraft writes the snapshot in the
+    /// background.
     pub(crate) async fn snapshot_if_due(&self) {
         if !self.snapshot_trigger.is_due() {
             return;
@@ -579,7 +593,8 @@ impl Group {
         }
     }
 
-    /// Writes a snapshot of the current state.
+    /// Waits until the group has a snapshot with all entries that are applied now, and requests one if necessary. Fails
+    /// if the group has stopped.
     ///
     /// # Cancel safety
     /// Dropping the future does not stop the write.
@@ -621,7 +636,8 @@ impl Group {
         }
     }
 
-    /// Whether a member's log is close enough to the leader's for the member to vote. Only the leader knows this.
+    /// Whether a member's log is close enough to the leader's for the member to become a voter. The result is always
+    /// false unless this node leads, because only the leader knows the progress of the members.
     pub(crate) fn is_caught_up(&self, node: NodeId) -> bool {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
@@ -660,8 +676,8 @@ impl Group {
         }
     }
 
-    /// Why the group no longer runs on this node, for other machines: without details such as file names. `None` if it
-    /// runs.
+    /// Why the group no longer runs on this node. The reason contains no details such as file names, so it may be sent to
+    /// other machines. Returns `None` if the group runs, is discarding its copy, or was retired.
     pub(crate) fn stopped(&self) -> Option<StopReason> {
         // The lock is held to the end, so that no discard can begin and shut the group down before its metrics are read.
         let discard = self.discard.read();
@@ -747,6 +763,8 @@ async fn run_raft(
     started.map_err(|error| GroupError::Raft { group, detail: error.to_string() })
 }
 
+/// Builds openraft's configuration for a group. The error is openraft's explanation of an invalid combination of
+/// settings.
 fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
     let config = Config {
         cluster_name: format!("group-{id}"),

@@ -39,7 +39,8 @@ pub(crate) enum ApplyWaitResult {
 }
 
 impl Group {
-    /// Confirms with a quorum that this node leads, and returns the log index that a reader must have applied.
+    /// Confirms with a quorum that this node leads, and returns the log index that a reader must have applied. Waits at
+    /// most `limit` for the quorum.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the read and has no other effect.

@@ -39,7 +39,8 @@ pub(super) struct StalenessTracker {
 }
 
 impl StalenessTracker {
-    /// Records a commit index from a leader, and the last index that this node has applied.
+    /// Records the commit index that a leader has sent. Once this node has applied the log up to that index, its state
+    /// counts as current at the arrival of the report. `applied` is the last index that this node has applied so far.
     pub(super) fn record_report(&mut self, report: CommitReport, applied: u64) {
         self.advance(applied);
         // The older report is kept until its index is applied. If each report replaced the previous one, none would

@@ -29,6 +29,8 @@ impl LogBatch<'_> {
         }
     }
 
+    /// Adds a write to the column family `vote`, which has the votes, the pointers of the logs and the relayed control
+    /// state.
     pub(super) fn put_vote(&mut self, key: &[u8], value: Vec<u8>) {
         match &self.database.backend {
             LogBackend::Rocks(_) => self.rocks.put_cf(self.database.vote(), key, value),
@@ -45,7 +47,8 @@ impl LogBatch<'_> {
         }
     }
 
-    /// Begins an epoch, and drops the relayed control state of the previous one. Only while the node does not run.
+    /// Adds the writes that begin a new epoch of the cluster: stores the epoch, and drops the relayed control state of
+    /// the previous one. The node must not be running.
     pub(in crate::raft) fn put_epoch(&mut self, epoch: ClusterEpoch) {
         self.rocks.put(EPOCH_KEY, epoch.0);
         self.put_vote(RELAYED_CONTROL_KEY, Vec::new());
@@ -69,7 +72,8 @@ impl Database {
         Ok(state.filter(|state| !state.is_empty()))
     }
 
-    /// Saves the relayed control state. A crash may restore the previous one.
+    /// Saves the control state that a directory node has relayed to this storage node. The write is not synced, so a
+    /// crash may restore the previous state.
     pub(crate) fn save_relayed_control(&self, state: Vec<u8>) -> io::Result<()> {
         let mut batch = self.log_batch();
         batch.put_vote(RELAYED_CONTROL_KEY, state);
@@ -147,7 +151,7 @@ impl Database {
         }
     }
 
-    /// The last entry from `from` up to `to`, inclusive.
+    /// The encoded log entry with the highest key from `from` up to `to`, inclusive; `None` if the range has no entry.
     pub(super) fn last_log_value(&self, from: &[u8], to: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match &self.backend {
             LogBackend::Rocks(db) => {

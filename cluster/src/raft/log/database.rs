@@ -180,6 +180,7 @@ fn database_options() -> Options {
     // torn record, because acknowledged votes and entries may follow it (INV-ACK).
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
+    // This limits RocksDB's old diagnostic logs, not the write-ahead log.
     options.set_keep_log_file_num(4);
     options
 }
@@ -193,6 +194,7 @@ fn column_family_descriptor(name: &str) -> ColumnFamilyDescriptor {
     ColumnFamilyDescriptor::new(name, options)
 }
 
+/// Whether the folder contains a complete snapshot file of any group.
 fn has_snapshot(dir: &Path) -> io::Result<bool> {
     for entry in std::fs::read_dir(dir)? {
         if entry?.path().extension().is_some_and(|extension| extension == "snap") {

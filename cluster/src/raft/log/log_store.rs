@@ -89,8 +89,8 @@ impl RecentEntries {
         *self = Self::default();
     }
 
-    /// Returns entries from `start` up to `end`, exclusive, until they have `bytes_max`. Returns `None` if the first of
-    /// them is not in memory.
+    /// Returns the entries from index `start` up to `end`, exclusive. Stops after the entry with which their size reaches
+    /// `bytes_max`. Returns `None` if the entry at `start` is not in memory, and the caller then reads the database.
     fn read(&self, start: u64, end: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         let first_index = self.entries.front()?.log_id().index;
         let position = usize::try_from(start.checked_sub(first_index)?).ok()?;
@@ -144,6 +144,8 @@ impl LogStore {
         key
     }
 
+    /// Reads one of the group's pointers, such as [`VOTE`] or [`PURGED`]. Returns `None` if the database does not have
+    /// it.
     fn read_pointer<T: DeserializeOwned>(&self, name: u8) -> io::Result<Option<T>> {
         match self.database.vote_value(&self.pointer_key(name))? {
             Some(bytes) => Ok(Some(decode(&bytes)?)),
@@ -156,10 +158,12 @@ impl LogStore {
         Ok(())
     }
 
-    /// Reads entries from `start` up to `end`, exclusive, and stops early once they have `bytes_max`.
+    /// Reads the entries from index `start` up to `end`, exclusive, from memory or else from the database. Stops after
+    /// the entry with which their size reaches `bytes_max`. The result begins after `start` if the first entries are
+    /// missing, as after a purge.
     ///
     /// # Errors
-    /// `InvalidData` if an entry within the range is missing or damaged.
+    /// `InvalidData` if an entry is damaged, or is missing between two others.
     fn read_entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         if start >= end {
             return Ok(Vec::new());
@@ -185,11 +189,12 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// Checks that the vote, the pointers and the end of the log can be read. Without any one of them the node must not
-    /// vote. `applied` is the last entry that the loaded state reflects.
+    /// Checks that the vote, the pointers and the end of the log can be read, because a node that has lost one of them
+    /// must not vote. Also checks that the loaded state includes all purged entries. `applied` is the last entry that
+    /// this state reflects.
     ///
     /// # Errors
-    /// `InvalidData` if one of them is damaged, or if entries between the state and the log are missing.
+    /// `InvalidData` if a stored value is damaged, or if entries between the state and the log are missing.
     pub(in crate::raft) fn check(&self, applied: Option<LogId>) -> io::Result<()> {
         self.read_pointer::<Vote>(VOTE)?;
         self.read_pointer::<Option<LogId>>(COMMITTED)?;
@@ -241,7 +246,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Whether the log reaches up to the entry `applied`.
+    /// Whether the log on disk, including its purged part, extends at least to the entry `applied`. If it does not, a
+    /// state that reflects `applied` is ahead of the log, and must be loaded again before the group restarts.
     ///
     /// # Errors
     /// The end of the log cannot be read.
@@ -256,8 +262,11 @@ impl LogStore {
         Ok(self.read_pointer(DISCARDED)?.unwrap_or(0))
     }
 
-    /// Durably deletes all entries but keeps the vote, unless the log reaches beyond `index`. Returns whether it has
-    /// deleted them. The group must not run.
+    /// Deletes the whole log of a group that this node has left, unless the log reaches beyond `index`. Returns whether
+    /// the log was deleted; the deletion is then on disk. The group must not run.
+    ///
+    /// The vote remains, and `index` is stored as the [discarded index](Self::discarded_index). The node does not vote
+    /// until it has applied the entries up to that index again.
     pub(in crate::raft) async fn discard_until(&self, index: u64) -> io::Result<bool> {
         let last_entry = self.last_entry_id()?;
         let purged = self.read_pointer::<LogId>(PURGED)?;
@@ -312,6 +321,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read_entries(start, end, usize::MAX)
     }
 
+    /// Reads the entries for one append message: from index `start` up to `end`, exclusive, but only about
+    /// [`RAFT_APPEND_BYTES_MAX`] bytes. If the entry at `start` was purged, returns the first remaining entry instead.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read_entries(start, end, RAFT_APPEND_BYTES_MAX)?;
         let begins_at_start = entries.first().is_some_and(|first| first.log_id().index == start);
@@ -369,6 +380,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(self.read_pointer::<Option<LogId>>(COMMITTED)?.flatten())
     }
 
+    /// Writes entries to the log, and returns before they are on disk. The sync thread completes `callback` after the
+    /// sync.
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
@@ -431,6 +444,8 @@ fn gap_error(group: GroupId, index: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, detail)
 }
 
+/// The database key of a log entry: the id of the group and the index. Both are big-endian, so that the keys sort like
+/// the log.
 fn log_key(group: GroupId, index: u64) -> [u8; 12] {
     let mut key = [0; 12];
     key[..4].copy_from_slice(&group_key(group));

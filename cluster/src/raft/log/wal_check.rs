@@ -48,7 +48,8 @@ pub(super) enum WalCheckError {
     Io(#[from] io::Error),
 }
 
-/// Checks the log files of the database in `dir`, which need not exist.
+/// Checks the write-ahead logs and manifests of the database in `dir`, which need not exist. Truncates each file that
+/// ends with pages that were never written, and fails at the first damaged file.
 pub(super) fn check(dir: &Path) -> Result<(), WalCheckError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -143,7 +144,8 @@ fn find_written_end(file: &mut File) -> io::Result<u64> {
     }
 }
 
-/// Checks the records of a block that begins at `block_offset` in its file.
+/// Checks the records of a block that begins at `block_offset` in its file. The first incomplete record decides the
+/// result: it is the start of unwritten pages, the torn last write of a crash, which is harmless, or damage.
 fn check_block(block: &[u8], block_offset: u64, end: FileEnd) -> WalFileState {
     let is_last_block = block_offset + block.len() as u64 == end.size;
     let mut position = 0;
@@ -198,7 +200,8 @@ impl<'a> WalRecord<'a> {
             && self.crc_matches(self.size_bytes())
     }
 
-    /// Whether nothing was written from this record on, or a page of the record and everything after it are missing.
+    /// Whether this incomplete record is explained by pages that a power failure has left unwritten. That is so if the
+    /// file has only zeros from the record on, or if the record extends into whole pages of zeros at the end of the file.
     /// `offset` is the position of the record in its file.
     fn is_unwritten(&self, offset: u64, end: FileEnd) -> bool {
         if offset >= end.written {
@@ -211,7 +214,8 @@ impl<'a> WalRecord<'a> {
         has_zero_pages && reaches_zero_pages && !self.precedes_complete_record()
     }
 
-    /// Whether this record in the last block was never written completely.
+    /// Whether this incomplete record in the last block is a write that a crash has cut short: the record extends beyond
+    /// the end of the file, and nothing indicates that its length is damaged.
     fn is_torn(&self) -> bool {
         let exceeds_file = self.size_bytes() > self.rest_of_block.len();
         if !RECORD_TYPES.contains(&self.record_type) || !exceeds_file {
@@ -230,8 +234,9 @@ impl<'a> WalRecord<'a> {
             .any(|record| record.is_complete())
     }
 
-    /// Whether the checksum is right if header and payload together have `size_bytes`.
+    /// Whether the checksum in the header is right, assuming that the record has `size_bytes` including its header.
     fn crc_matches(&self, size_bytes: usize) -> bool {
+        // The checksum covers the type, which is the last byte of the header. RocksDB stores it masked.
         let type_and_payload = &self.rest_of_block[HEADER_BYTES - 1..size_bytes];
         let masked_crc = crc32c(type_and_payload).rotate_right(15).wrapping_add(CRC_MASK_DELTA);
         masked_crc == self.masked_crc

@@ -52,7 +52,8 @@ impl WalSync {
         Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: Some(thread) })))
     }
 
-    /// Calls `flushed` once everything that was written before this call is on disk (INV-ACK).
+    /// Requests a sync, and returns without waiting for it. The sync thread completes `flushed` once everything that was
+    /// written before this call is on disk (INV-ACK), or with the error of the sync.
     pub(crate) async fn notify(&self, flushed: IOFlushed<TypeConfig>) {
         if let Err(SendError(waiter)) = self.waiters().send(SyncWaiter::Append(flushed)).await {
             complete(waiter, Err(stopped()));
@@ -86,7 +87,8 @@ impl Drop for SyncThread {
     }
 }
 
-/// Syncs the write-ahead log once for all callers that wait in the queue, until the queue is closed.
+/// The loop of the sync thread: takes all waiters from the queue, syncs the write-ahead log once, and reports the result
+/// to each of them. After a failed sync, every later waiter receives that error. Ends when the queue is closed.
 fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
     let mut batch = Vec::new();
     let mut failure: Option<String> = None;

@@ -103,7 +103,8 @@ enum ElectionRound {
 }
 
 impl PeerClient {
-    /// Returns a gRPC client for the member, unless calls to it are paused.
+    /// Returns a gRPC client for the member. Fails while calls to the member are paused, because it has never registered
+    /// and does not answer.
     fn client(&self) -> RpcResult<RaftClient<Channel>> {
         if self.network.peers.is_paused(self.target) {
             let detail = "the node has never registered, and does not answer";
@@ -113,7 +114,8 @@ impl PeerClient {
         client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
-    /// Encodes a message of openraft, and adds its destination, the time of the group and the agreed digest.
+    /// Encodes a message of openraft as a request to the member. The request also carries the time of the group and the
+    /// state digest on which the majority agrees.
     fn request<T: Serialize>(&self, message: &T) -> RpcResult<v1::RaftRequest> {
         let payload = encode(message).map_err(network_error)?;
         Ok(v1::RaftRequest {
@@ -128,7 +130,11 @@ impl PeerClient {
         })
     }
 
-    /// Makes one call with a timeout, and returns the checked answer. `sent` is the vote in the request.
+    /// Runs `call` with a client for the member, for at most `limit`, and returns the decoded answer. Records whether the
+    /// member is reachable, and the state digest that it has sent.
+    ///
+    /// The answer is refused if it comes from an old copy of the member's data folder, or is implausible for `sent`, the
+    /// vote in the request. `action` only names the call in a timeout error.
     async fn call<T, F>(
         &self,
         action: RPCTypes,
@@ -157,6 +163,8 @@ impl PeerClient {
         }
     }
 
+    /// Asks the member for its vote or pre-vote. The request identifies this node's data folder, so that the member can
+    /// refuse a candidate whose folder is an old copy.
     async fn request_vote(
         &self,
         rpc: &VoteRequest<TypeConfig>,
@@ -171,7 +179,8 @@ impl PeerClient {
         .await
     }
 
-    /// Asks a voter for its vote. Records the clock and the time in its answer, in case this candidate becomes the leader.
+    /// Sends a request for a vote or pre-vote. Records the voter's machine clock and its time of the group from the
+    /// response, because this candidate needs them to stamp commands if it becomes the leader.
     async fn send_candidacy(
         &self,
         mut client: RaftClient<Channel>,
@@ -190,8 +199,8 @@ impl PeerClient {
         Ok(response)
     }
 
-    /// Checks the data folder of the member that answered, before the answer counts. A node whose folder was replaced
-    /// by an older copy has lost its votes, and would acknowledge a leader that was replaced.
+    /// Refuses a response from a member whose data folder is a copy from before its last registration. Such a member has
+    /// lost its votes, and would acknowledge a leader that was replaced.
     fn check_folder(&self, response: &v1::RaftResponse) -> RpcResult<()> {
         if self.network.peers.is_old_folder(self.target, response.folder.as_ref()) {
             let detail = "the member has an older copy of its data folder";
@@ -204,7 +213,10 @@ impl PeerClient {
         RPCError::Timeout(Timeout { action, id: self.network.node.0, target: self.target.0, timeout })
     }
 
-    /// Opens a stream that sends the appends of `input`. Returns their results, in the same order.
+    /// Opens a gRPC stream to the member for the appends of `input`. Returns a stream with the result of each append, in
+    /// the same order. The appends are sent only while the caller polls that stream.
+    ///
+    /// If the connection is refused, the call pauses before it returns the error, because openraft retries at once.
     async fn open_stream<S>(
         &self,
         input: S,
@@ -222,6 +234,8 @@ impl PeerClient {
             }
         };
 
+        // `forward_requests` passes each encoded append through `body` to the gRPC call. It also queues the append in
+        // `sent`, so that `StreamAnswers` can match the next answer with it.
         let (body, mut body_receiver) = mpsc::channel(1);
         let requests = futures::stream::poll_fn(move |context| body_receiver.poll_recv(context));
         let (sent, unanswered) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
@@ -252,7 +266,10 @@ impl PeerClient {
         Ok(Box::pin(results.take_until(endless_forwarding)))
     }
 
-    /// Encodes requests into the body of a call until either ends, and queues the entry range of each in `sent`.
+    /// Encodes each append of `input`, and passes it to `body`, the request stream of the gRPC call. Before that, queues
+    /// the append's vote and log positions in `sent`, which are needed to interpret its answer.
+    ///
+    /// Ends when `input` or the call ends, or at an append that cannot be sent.
     async fn forward_requests(
         self,
         input: impl Stream<Item = AppendEntriesRequest<TypeConfig>>,
@@ -275,7 +292,8 @@ impl PeerClient {
         }
     }
 
-    /// Describes a snapshot for its receiver, as for a transfer from the beginning.
+    /// Builds the first message of a snapshot transfer. Its offset is zero; [`send_snapshot`] replaces that if the
+    /// receiver has a part of the file already.
     fn snapshot_header(
         &self,
         vote: Vote,
@@ -318,6 +336,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         SentAppend::new(&rpc).result(answer)
     }
 
+    /// Sends a sequence of appends, and returns their results in order. A client for heartbeats makes one call for each
+    /// append, and a client for replication uses one gRPC stream for all of them.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -362,6 +382,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         self.call(RPCTypes::TransferLeader, option.soft_ttl(), req.from_leader(), transfer).await
     }
 
+    /// Sends a snapshot to the member, and waits until the member has installed it, or until `cancel` resolves. The
+    /// timeout grows with the size of the file, because the member restores the state before it answers.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -502,7 +524,9 @@ impl StreamAnswers {
         Some(result)
     }
 
-    /// Checks and decodes the response to `append`, and records the digest in it.
+    /// Converts the member's response to `append` into the result that openraft expects, and records the member's state
+    /// digest for the comparison of the replicas. Fails if the response is implausible, or comes from an old copy of a
+    /// data folder.
     fn read_result(
         &self,
         append: &SentAppend,
@@ -543,7 +567,7 @@ impl SentAppend {
     }
 }
 
-/// Decodes the answer to a request with the vote `sent`.
+/// Decodes a member's answer, and checks that it is plausible for a request that contained the vote `sent`.
 fn read_response<T: DeserializeOwned + PeerAnswer>(response: &v1::RaftResponse, sent: &Vote) -> RpcResult<T> {
     let answer: T = decode(&response.payload).map_err(network_error)?;
     answer.check(sent).map_err(network_error)?;
@@ -564,7 +588,8 @@ fn streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
     }
 }
 
-/// Converts a gRPC error. openraft backs off after errors that an immediate retry cannot fix.
+/// Converts a gRPC error to an error of openraft. Errors that an immediate retry cannot fix become `Unreachable`, after
+/// which openraft backs off.
 fn status_error(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition | Code::Unimplemented | Code::NotFound => {

@@ -145,6 +145,7 @@ impl Peers {
         Bytes::copy_from_slice(&self.0.epoch.0)
     }
 
+    /// The boot id and the start count of this process, by which other members recognise an old copy of a data folder.
     pub(in crate::raft) fn own_folder(&self) -> v1::DataFolder {
         self.0.folder.clone()
     }
@@ -154,8 +155,9 @@ impl Peers {
         self.0.is_registered.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the identity of this node's data folder as long as it may be an old copy. Answers contain it, so that a
-    /// leader of an earlier term does not count them.
+    /// Returns the identity of this node's data folder until a leader has registered this process, and `None` afterwards.
+    /// Until then the folder may be an old copy that has lost votes. Answers to appends contain the identity, so that a
+    /// leader can detect such a copy and ignore its answers.
     pub(in crate::raft) fn unregistered_folder(&self) -> Option<v1::DataFolder> {
         if self.0.is_registered.load(Ordering::Relaxed) {
             return None;
@@ -163,7 +165,8 @@ impl Peers {
         Some(self.own_folder())
     }
 
-    /// Whether the folder of another node is older than its last registration.
+    /// Whether the data folder that `node` has named in a message is a copy from before the node's last registration.
+    /// Returns false if the message names no folder.
     pub(in crate::raft) fn is_old_folder(&self, node: NodeId, folder: Option<&v1::DataFolder>) -> bool {
         let Some(folder) = folder else { return false };
         let control = self.0.control.read();
@@ -182,7 +185,9 @@ impl Peers {
         nodes.filter_map(|node| self.newest_address(node)).collect()
     }
 
-    /// The addresses of `nodes` that this node may pass on to other members: the newest ones that were not relayed.
+    /// The newest addresses of `nodes` that this node may send to other members: those from the control state, or from an
+    /// introduction by the node itself. An address from a third node is left out, because it would circulate and never
+    /// expire.
     pub(crate) fn addresses_to_pass_on(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<v1::MemberAddress> {
         let mut addresses = Vec::new();
         for node in nodes {
@@ -220,8 +225,12 @@ impl Peers {
         introduced.filter(IntroducedAddress::is_valid)
     }
 
-    /// Records the address of a node from an introduction. `start_count` is the number of the node's start at which it
-    /// got the address, so that a delayed message cannot replace a newer address.
+    /// Records the address of a node from an introduction, the message with which nodes exchange addresses without a
+    /// leader.
+    ///
+    /// `start_count` is the number of the node's start at which it got the address. A known address is replaced only by
+    /// one from a later start, so that a delayed message has no effect. An address is also ignored if it is too long or
+    /// the table is full.
     pub(crate) fn record_address(
         &self,
         node: NodeId,
@@ -250,7 +259,8 @@ impl Peers {
         }
     }
 
-    /// Records whether a node answered a call, so that errors can name unreachable voters.
+    /// Records whether a node has answered a call, for [`Self::is_unreachable`] and [`Self::is_paused`]. An answer also
+    /// keeps the node's address from an introduction from expiring.
     pub(crate) fn record_call(&self, node: NodeId, has_answered: bool) {
         let now = Instant::now();
         let mut failed_calls = self.0.failed_calls.lock();
@@ -278,8 +288,11 @@ impl Peers {
         self.failures(node).is_some_and(|failures| failures.last_at.elapsed() < FAILED_CALL_VALID)
     }
 
-    /// Whether calls to a node must wait. The address of a node that has never registered is only that of a request to
-    /// join, and may belong to another service. The pauses grow, so that such a request causes little traffic there.
+    /// Whether the caller must skip a call to a node that has never registered and whose last call has just failed. The
+    /// pause is half as long as the calls have been failing, up to `UNREGISTERED_PAUSE_MAX`.
+    ///
+    /// The address of such a node comes from a request to join and is not verified. It may belong to another service,
+    /// which should receive little traffic.
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
         let Some(failures) = self.failures(node) else { return false };
         let failing_for = failures.last_at.duration_since(failures.first_at);
@@ -334,8 +347,8 @@ impl Peers {
         self.0.channels.lock().retain(|node, _| is_kept(*node));
     }
 
-    /// Returns the connection to a node, or a new one if its address has changed. `fallback` is the address to use if
-    /// this node knows none.
+    /// Returns the shared connection to a node, and creates it if there is none or the node's address has changed. A new
+    /// connection is established at its first call. `fallback` is the address to use if this node knows none.
     pub(crate) fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {
         let address = self.known_address(node).unwrap_or_else(|| fallback.to_owned());
         let mut channels = self.0.channels.lock();
@@ -378,7 +391,8 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     endpoint_with_timeout(address, PEER_ANSWER_TIMEOUT)
 }
 
-/// Configures a connection whose peer may take `answer_timeout` to answer a keep-alive, and half of that to accept it.
+/// Configures a connection to `address`. The peer may take `answer_timeout` to answer a keep-alive, and half of that time
+/// to accept the connection.
 fn endpoint_with_timeout(address: &str, answer_timeout: Duration) -> Result<Endpoint, AddressError> {
     let endpoint =
         hearth_tls::grpc_endpoint(address).map_err(|_| AddressError { address: address.to_owned() })?;

@@ -55,7 +55,9 @@ pub(in crate::raft) struct LocalKnowledge {
 }
 
 impl LocalKnowledge {
-    /// Checks the vote with which the sender of a message identifies itself.
+    /// Checks the vote with which the sender of a message identifies itself. The term must be plausible, the vote must be
+    /// committed exactly if the sender acts as a leader, and it must not name this node. In openraft, a vote is committed
+    /// once a quorum has granted it.
     pub(in crate::raft) fn check_sender(
         &self,
         vote: &Vote,
@@ -68,7 +70,8 @@ impl LocalKnowledge {
         require(node_of(vote) != self.node, "its receiver as its sender")
     }
 
-    /// Whether the vote is that of a leader which has not been replaced.
+    /// Whether `vote` may belong to the current leader: it is a plausible vote of a leader, and this node has no later
+    /// vote.
     pub(in crate::raft) fn may_lead(&self, vote: &Vote) -> bool {
         self.check_sender(vote, SenderRole::Leader).is_ok() && *vote >= self.vote
     }
@@ -106,7 +109,8 @@ impl LocalKnowledge {
         Ok(())
     }
 
-    /// Checks that the entries of an append have no gap, and can be in one log with each other and with committed entries.
+    /// Checks the terms and indexes in an append. The entries must have no gap. Each entry must fit into one log with its
+    /// predecessor, with the leader's last committed entry, and with the last entry that this node knows to be committed.
     fn check_entry_positions(
         &self,
         append: &AppendEntriesRequest<TypeConfig>,
@@ -128,7 +132,8 @@ impl LocalKnowledge {
         require(is_contiguous(append), "a gap between its entries")
     }
 
-    /// Checks the sender and the metadata of a snapshot.
+    /// Checks the sender of a snapshot and its metadata. The last entry of the snapshot must be consistent with the
+    /// committed entries, and its membership must be valid and come from an entry that the snapshot includes.
     pub(in crate::raft) fn check_snapshot(
         &self,
         vote: &Vote,
@@ -144,8 +149,8 @@ impl LocalKnowledge {
         check_membership(meta.last_membership.membership())
     }
 
-    /// Checks a replicated time. A time that is too late does lasting damage: replicated time never goes back, and
-    /// everything with an earlier deadline expires.
+    /// Refuses the time stamp of an entry or a snapshot if it is later than a correct leader can have given. Such a time
+    /// does lasting damage: replicated time never goes back, and everything with an earlier deadline expires.
     pub(in crate::raft) fn check_time(&self, given_ms: u64) -> Result<(), ImplausibleMessage> {
         let max_ms = self.stamp_ms_max;
         if given_ms > max_ms {
@@ -154,7 +159,8 @@ impl LocalKnowledge {
         Ok(())
     }
 
-    /// Checks the stamp of a command, and that this build can decode it. Applying it would otherwise stop the group.
+    /// Refuses a command whose stamp is too late, or which this build cannot decode or does not know. Applying an unknown
+    /// command would stop the group.
     fn check_proposal(&self, proposal: &Proposal) -> Result<(), ImplausibleMessage> {
         self.check_time(proposal.stamp_ms)?;
         // Keys and deltas are neither copied nor read: they share the memory of the message.
@@ -165,14 +171,16 @@ impl LocalKnowledge {
         }
     }
 
-    /// Checks the position of an entry that the owner of `vote` considers committed.
+    /// Checks the term and index of an entry that the sender reports as committed. The entry must be plausible, and fit
+    /// into one log with the last entry that this node knows to be committed. `vote` is the sender's vote.
     fn check_committed(&self, position: &LogId, vote: &Vote) -> Result<(), ImplausibleMessage> {
         self.check_position(position, vote)?;
         let is_consistent = self.committed.is_none_or(|committed| are_in_one_log(position, &committed));
         require(is_consistent, "a position that contradicts committed entries")
     }
 
-    /// Checks the position of an entry in the log of the owner of `vote`.
+    /// Refuses an entry whose index is implausibly far beyond this node's log, or whose term is later than that of
+    /// `vote`, the sender's vote.
     fn check_position(&self, position: &LogId, vote: &Vote) -> Result<(), ImplausibleMessage> {
         if position.index > self.last_index.saturating_add(INDEX_STEP_MAX) {
             return Err(ImplausibleMessage::Number {
@@ -197,7 +205,8 @@ pub(in crate::raft) fn node_of(vote: &Vote) -> NodeId {
     NodeId(*vote.leader_id().node_id())
 }
 
-/// Whether one log can contain both entries: terms never decrease in a log.
+/// Whether one log can contain both entries. Terms never decrease in a log, so the entries must come from the same
+/// leader, or the entry of the later leader must have the higher index.
 fn are_in_one_log(one: &LogId, other: &LogId) -> bool {
     let leader_order = one.leader_id.cmp(&other.leader_id);
     let index_order = one.index.cmp(&other.index);
@@ -220,7 +229,8 @@ pub(in crate::raft) fn require(holds: bool, content: &'static str) -> Result<(),
     if holds { Ok(()) } else { Err(ImplausibleMessage::Content(content)) }
 }
 
-/// Checks the term of a vote. `own_term` is the term of the node that checks it.
+/// Refuses a vote whose term is implausibly far beyond `own_term`, the term of this node. Terms never go back, so
+/// adopting a huge term could leave none for further elections.
 pub(super) fn check_vote(vote: &Vote, own_term: u64) -> Result<(), ImplausibleMessage> {
     let term = vote.leader_id().term();
     let term_max = if own_term == 0 { FIRST_TERM_MAX } else { own_term.saturating_add(TERM_STEP_MAX) };

@@ -66,8 +66,11 @@ impl RaftService {
         Self { epoch: peers.epoch(), node, peers, groups, groups_needed, stopping }
     }
 
-    /// Returns the group that a message is for. Refuses a message for another node or cluster, or with a payload of another
-    /// version, before the payload is decoded.
+    /// Returns the group that a message is for. Refuses a message for another node or cluster, or with a payload of
+    /// another version, before the payload is decoded.
+    ///
+    /// If no group runs on this node, the message also requests their start, because its sender takes this node for a
+    /// member.
     fn find_group(
         &self,
         epoch: &[u8],
@@ -93,8 +96,9 @@ impl RaftService {
         group.ok_or_else(|| Status::not_found(format!("this node has no group {group_id}")))
     }
 
-    /// Waits for the start of the groups if this append is the first one for a new member. After a refusal, the leader
-    /// would pause much longer than the start takes.
+    /// Waits up to [`GROUP_START_TIMEOUT`] for the group of an append, if that group does not run here yet. A new member
+    /// starts its groups only at the leader's first append. If that append were refused, the leader would pause much
+    /// longer than the start takes.
     async fn wait_for_groups(&self, request: &v1::RaftRequest) {
         let group =
             self.find_group(&request.epoch, request.group_id, request.target, request.payload_version);
@@ -109,7 +113,8 @@ impl RaftService {
         let _ = tokio::time::timeout(GROUP_START_TIMEOUT, started).await;
     }
 
-    /// Passes a stream of appends to the group that its first message names, and returns the answers.
+    /// Passes a stream of appends to the group that its first message names, and returns the stream of answers. Returns
+    /// an error if the first message is refused. A later message that is refused ends the stream.
     async fn answer_stream(
         self,
         mut requests: MessageStream<v1::RaftRequest>,
@@ -130,8 +135,9 @@ impl RaftService {
         Ok(results.map(move |result| stream.respond(&group, result)).boxed())
     }
 
-    /// Answers an append. The answer includes this member's digest, with which the leader compares the states of the
-    /// members.
+    /// Builds the response to an append. It includes this member's state digest, with which the leader compares the
+    /// members. Until this process is registered, it also identifies the data folder, so that the leader can detect an
+    /// old copy.
     fn respond_to_append<T: Serialize>(
         &self,
         group: &Group,
@@ -143,8 +149,9 @@ impl RaftService {
         Ok(response)
     }
 
-    /// Answers a candidate. The answer includes this node's clock, because the candidate may have to determine the time
-    /// of the group.
+    /// Builds the response to a request for a vote or pre-vote. It includes this node's clock and its time of the group,
+    /// from which a new leader determines the time. It also identifies the data folder, so that the vote of an old copy
+    /// does not count.
     fn respond_to_candidate<T: Serialize>(
         &self,
         group: &Group,
@@ -158,7 +165,10 @@ impl RaftService {
         Ok(response)
     }
 
-    /// Decodes and checks the message of another member, and returns it with its group.
+    /// Decodes the message of another member, and returns it with the group that it is for. Refuses a message that is
+    /// implausible, comes from a removed node, or comes from a candidate with an old copy of its data folder.
+    ///
+    /// The leader's time in an append is recorded even if the append is then refused.
     fn decode_request<T: PeerMessage>(&self, request: &v1::RaftRequest) -> Result<(Arc<Group>, T), Status> {
         let group =
             self.find_group(&request.epoch, request.group_id, request.target, request.payload_version)?;
@@ -215,6 +225,8 @@ impl RaftService {
         local.check_time(received.time_ms)
     }
 
+    /// Collects this node's vote, log positions and time limit in a group, against which the messages of other members
+    /// are checked.
     fn local_knowledge(&self, group: &Group) -> LocalKnowledge {
         let LogProgress { vote, last_index, committed } = group.log_state();
         LocalKnowledge { node: self.node, vote, last_index, committed, stamp_ms_max: group.stamp_ms_max() }
@@ -230,8 +242,9 @@ struct AppendStream {
 }
 
 impl AppendStream {
-    /// Decodes the next append. Returns `None` if the stream has broken, changes to another group, or has a message that
-    /// is refused. The stream then ends, and the sender opens a new one.
+    /// Decodes and checks the next append, and queues its commit report until the append is answered. Returns `None` if
+    /// the stream has broken, changes to another group, or has a message that is refused. The stream then ends, and the
+    /// sender opens a new one.
     fn accept(&self, request: Result<v1::RaftRequest, Status>) -> Option<AppendEntriesRequest<TypeConfig>> {
         let request = request.ok()?;
         if request.group_id != self.group_id {
@@ -242,7 +255,8 @@ impl AppendStream {
         Some(append)
     }
 
-    /// Answers the oldest append without an answer, for which the group has returned `result`.
+    /// Builds the response to the oldest unanswered append, for which the group has returned `result`. If the append was
+    /// accepted, the group also records the leader's time and commit index from it.
     fn respond(
         &self,
         group: &Group,
@@ -329,6 +343,8 @@ impl Raft for RaftService {
 
     type StreamEntriesStream = MessageStream<v1::RaftResponse>;
 
+    /// Serves a leader's stream of appends, with one response for each append in the same order. The stream ends when
+    /// this node shuts down.
     async fn stream_entries(
         &self,
         request: Request<Streaming<v1::RaftRequest>>,
@@ -374,6 +390,8 @@ impl Raft for RaftService {
         respond(&answer)
     }
 
+    /// Receives a snapshot from the leader, verifies it, and replaces the state of its group. The response is sent after
+    /// the installation. The first chunk must contain the header.
     async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
@@ -411,6 +429,8 @@ impl Raft for RaftService {
         respond(&installed.map_err(stopped)?)
     }
 
+    /// Returns how many bytes of a snapshot this node has from an interrupted transfer, so that the leader sends only the
+    /// rest.
     async fn read_snapshot_offset(
         &self,
         request: Request<v1::SnapshotHeader>,
@@ -428,8 +448,8 @@ fn lock_snapshot_receiver(group: &Group) -> Result<MutexGuard<'_, SnapshotReceiv
     receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))
 }
 
-/// Verifies a received snapshot. Installing a damaged one would stop the group on this node, although the damage is at
-/// the sender.
+/// Restores the state in a received snapshot on a blocking thread, which verifies the file, and keeps that state for the
+/// installation. Installing a damaged snapshot would stop the group on this node, although the damage is at the sender.
 async fn verify_received(snapshot: &SnapshotFile, group: GroupId) -> Result<VerifiedSnapshot, Status> {
     let received = snapshot.clone();
     match spawn_blocking(move || verify(&received, group)).await {

@@ -95,7 +95,8 @@ pub(super) struct SnapshotFolder {
 }
 
 impl SnapshotFolder {
-    /// Finds the newest snapshot of the group, and removes files that a crash left behind.
+    /// Finds the newest snapshot of the group. Deletes the group's older snapshots and unfinished files, which a crash
+    /// has left behind.
     pub(super) fn open(database: &Database, group: GroupId) -> io::Result<Self> {
         let dir = database.snapshot_dir();
         let prefix = format!("{group}-");
@@ -138,8 +139,9 @@ impl SnapshotFolder {
         self.dir.join(format!("{}-{purpose}.tmp", self.group))
     }
 
-    /// Makes a complete, synced file the current snapshot, and removes the older one. If the current snapshot is at least
-    /// as new, the written file is removed instead. Returns the file that remains.
+    /// Renames the complete, synced file `written` so that it becomes the group's current snapshot, and deletes the
+    /// previous snapshot. If the current snapshot is at least as new, deletes `written` instead. Returns the current
+    /// snapshot after the call.
     pub(super) fn adopt(&self, meta: &SnapshotMeta, written: &Path) -> io::Result<SnapshotFile> {
         let mut current = self.current.lock();
         if let Some(current) = &*current
@@ -167,7 +169,7 @@ impl SnapshotFolder {
         Ok(file)
     }
 
-    /// Deletes the snapshot.
+    /// Durably deletes the current snapshot, if there is one. Blocks while a snapshot is being built or installed.
     pub(super) fn discard(&self) -> io::Result<()> {
         let _exclusive = self.exclusive.lock();
         let Some(snapshot) = self.current.lock().take() else { return Ok(()) };
@@ -207,7 +209,8 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
-    /// Appends a record, and blocks the thread as long as the rate limit requires.
+    /// Appends a record, and syncs the file after every `SNAPSHOT_SYNC_BYTES`. Blocks the thread as long as the rate
+    /// limit requires.
     pub(super) fn write_record(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.write(&field_len(key)?.to_le_bytes())?;
         self.write(&field_len(value)?.to_le_bytes())?;
@@ -362,7 +365,8 @@ fn field_len(bytes: &[u8]) -> io::Result<u32> {
     }
 }
 
-/// Converts an early end of the file to damage. Other errors are those of the disk.
+/// Converts an unexpected end of the file to the error for a damaged snapshot. Other errors come from the disk, and are
+/// returned unchanged.
 fn read_error(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => damaged("it ends early"),

@@ -15,12 +15,13 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Creates a limiter. After an idle period, the bytes of at most `burst` may be transferred at once.
+    /// Creates a limiter. Idle time earns credit for at most `burst`, so that after a pause the bytes of that duration
+    /// may be transferred without a wait.
     pub fn new(bytes_per_second: u64, burst: Duration, now: Instant) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1), burst, due: now }
     }
 
-    /// Changes the rate, also for the bytes that still cause a wait.
+    /// Changes the rate. A wait that earlier transfers have caused is scaled to the new rate.
     pub fn set_rate(&mut self, bytes_per_second: u64, now: Instant) {
         let old_rate = self.bytes_per_second;
         self.bytes_per_second = bytes_per_second.max(1);

@@ -45,7 +45,8 @@ impl SnapshotReceiver {
         Self { path, partial: None, received_count: 0 }
     }
 
-    /// Bytes of this snapshot that were received already.
+    /// How many bytes of the snapshot that `header` describes were received already. Zero if the kept part belongs to
+    /// another snapshot, which its size and checksum show.
     pub(in crate::raft) fn offset(&self, header: &v1::SnapshotHeader) -> u64 {
         match self.partial {
             Some(partial)
@@ -57,13 +58,14 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives the rest of a snapshot.
+    /// Writes `chunks` to the file from `header.offset` on, syncs it, and returns the complete snapshot. That offset must
+    /// not be beyond [`Self::offset`].
     ///
     /// The file is deleted with the returned [`ReceivedSnapshot`], unless it has become the group's snapshot by then.
     ///
     /// # Errors
-    /// The error of the stream or the disk. The received part is kept for the next transfer, unless the error shows
-    /// that it is wrong.
+    /// The error of the stream or the disk. The received part is kept for the next transfer, unless the error shows that
+    /// it is wrong.
     pub(in crate::raft) async fn receive(
         &mut self,
         header: &v1::SnapshotHeader,

@@ -37,7 +37,8 @@ impl SnapshotRate {
         Self { limiter, applied_bytes, measured_at: now, measured_bytes }
     }
 
-    /// Counts bytes that were written. Returns how long to wait before the next ones.
+    /// Counts bytes that were written to the snapshot, and returns how long to wait before the next write. At most once
+    /// in each `MEASUREMENT_PERIOD_MIN`, it first adapts the rate to how fast the log has grown.
     pub(super) fn consume(&mut self, bytes: usize, now: Instant) -> Duration {
         let period = now.saturating_duration_since(self.measured_at);
         if period >= MEASUREMENT_PERIOD_MIN {
@@ -54,7 +55,9 @@ impl SnapshotRate {
     }
 }
 
-/// The rate of a snapshot for the rate at which the log grows, both in bytes per second.
+/// Returns the rate at which a snapshot is written while the log grows at `log_rate`, both in bytes per second. A growing
+/// log first slows the snapshot down, because both share the disk. A log that grows very fast speeds the snapshot up
+/// again.
 fn snapshot_rate(log_rate: u64) -> u64 {
     let slowdown = log_rate.saturating_mul(SLOWDOWN_FACTOR);
     let slowed_rate = SNAPSHOT_WRITE_BYTES_PER_SECOND.saturating_sub(slowdown);

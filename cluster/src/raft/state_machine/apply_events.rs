@@ -30,7 +30,8 @@ pub(crate) struct ApplyEvents {
 }
 
 impl ApplyEvents {
-    /// Publishes the effects of an applied entry.
+    /// Publishes the effects of an applied entry: wakes the calls that wait for its ended claims, queues its changed pins
+    /// for the store, and notifies the subscribers of the state.
     pub(crate) fn publish(&self, effects: ApplyEffects) {
         if !effects.ended_claims.is_empty() {
             self.claim_waiters.wake(&effects.ended_claims);
@@ -135,10 +136,8 @@ pub(crate) struct ClaimWaiter<'a> {
 }
 
 impl ClaimWaiters {
-    /// Registers a call that waits until the prefill claim on a block ends, so that the entry that ends the claim wakes
-    /// it.
-    ///
-    /// Returns `None` if the block's namespace has used up its share of the waiting calls (INV-BOUND).
+    /// Registers a call that waits for the end of the claim on a block, until the returned waiter is dropped. Returns
+    /// `None` if the block's namespace has used up its share of the waiting calls (INV-BOUND).
     pub(crate) fn register(&self, id: BlockId) -> Option<ClaimWaiter<'_>> {
         let mut table = self.lock();
         if !table.counts.may_add(id.namespace, 1, CLAIM_WAITERS_MAX) {

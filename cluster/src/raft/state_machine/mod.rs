@@ -119,7 +119,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies all entries of the log that follow the state, including those that may not be committed.
+    /// Applies all entries of the log that follow the state, including those that may not be committed. This is only for
+    /// the recovery of a cluster, while the group does not run.
     pub(super) fn apply_log(&self, log: &LogStore) -> io::Result<()> {
         log.visit_after(self.applied(), |entry| self.apply_entry(entry).map(drop))
     }
@@ -189,6 +190,7 @@ impl StateMachine {
             replicated.membership = StoredMembership::new(Some(log_id), membership);
         }
 
+        // If applying the command panics, the flag stays set, and `Group::stopped` reports the panic.
         replicated.is_applying = true;
         let mut outcome = v1::Outcome::default();
         if let Some(command) = &command {
@@ -197,6 +199,7 @@ impl StateMachine {
         }
         replicated.set_applied(log_id, command.as_ref());
 
+        // Every member computes its digest at this entry, so that the leader can compare the states.
         if let Some(command) = &command
             && let Some(Body::CheckState(_)) = command.body
         {
@@ -267,6 +270,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
+    /// Starts to write a snapshot of the current state on a blocking thread. The returned builder only waits for the
+    /// result.
     async fn get_snapshot_builder(&mut self) -> PendingSnapshot {
         self.unsnapshotted_bytes.store(0, Ordering::Relaxed);
         // The job begins before this call returns, because the snapshot must not contain entries that are applied later.
@@ -274,6 +279,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         PendingSnapshot { task: Some(spawn_blocking(move || job.write())) }
     }
 
+    /// Makes a snapshot from the leader the group's current one, and replaces the state by its content.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
         let group = self.group;
         let snapshots = self.snapshots.clone();
@@ -328,7 +334,8 @@ struct SnapshotJob {
 }
 
 impl SnapshotJob {
-    /// Fixes the content of the snapshot: the state as it is now.
+    /// Fixes the current state as the content of the snapshot, without writing anything yet. The records other than
+    /// blocks are copied now. Blocks are read later, and the state preserves those that change until then.
     fn begin(machine: &StateMachine) -> Self {
         let number = machine.snapshots_started.fetch_add(1, Ordering::Relaxed) + 1;
 
@@ -351,7 +358,8 @@ impl SnapshotJob {
         }
     }
 
-    /// Writes the file, and makes it the current snapshot. Blocks the thread.
+    /// Writes the snapshot file, and makes it the current snapshot. If a newer snapshot from the leader has replaced the
+    /// state meanwhile, returns that snapshot instead. Blocks the thread.
     fn write(mut self) -> io::Result<StoredSnapshot> {
         let snapshots = self.snapshots.clone();
         let _exclusive = snapshots.exclusive.lock();
@@ -420,6 +428,7 @@ fn adopt_received(
     received: &SnapshotFile,
 ) -> io::Result<ReplicatedState> {
     let _exclusive = snapshots.exclusive.lock();
+    // `verify` has usually restored the state already, and the file need not be read again.
     let verified = received.verified.lock().take();
     let loaded = match verified {
         Some(replicated) => Ok(replicated),
@@ -445,7 +454,8 @@ pub(super) struct VerifiedSnapshot {
     pub(super) time_ms: u64,
 }
 
-/// Restores the state in a received snapshot, and keeps it for the installation.
+/// Verifies a received snapshot by restoring its whole state, and keeps that state in `snapshot` for the installation.
+/// Returns the metadata and the time in the file, which the caller checks for plausibility.
 ///
 /// # Errors
 /// `InvalidData` if the file is damaged, `Unsupported` if only a newer build can use it.

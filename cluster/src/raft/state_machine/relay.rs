@@ -109,7 +109,8 @@ impl ControlCopies {
         Self { own, relayed, relayed_index: AtomicU64::new(0) }
     }
 
-    /// Locks the newer copy for reading. No entry is applied to it meanwhile.
+    /// Locks the copy of the control state that has the higher applied index, for reading. No entry is applied to that
+    /// copy meanwhile.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, ReplicatedState> {
         let own = self.own.read();
         if own.applied_index() >= self.relayed_index() {
@@ -124,7 +125,8 @@ impl ControlCopies {
         self.relayed_index.load(Ordering::Acquire)
     }
 
-    /// Encodes the newer copy.
+    /// Encodes the newer of the two copies as a whole, so that it can be sent to a storage node or saved.
+    /// [`Self::install`] reads the result.
     pub(crate) fn encode(&self) -> io::Result<EncodedControl> {
         let copy = self.read();
         let image = ControlImage {

@@ -86,7 +86,9 @@ impl StateCheck {
         }
     }
 
-    /// Determines the digest on which more than half of the group's members agree. Only the leader can do this.
+    /// Records the digest that more than half of the group's `member_count` members have computed at the same entry as
+    /// the agreed one, if there is such a digest. Only a leader calls this, because only a leader receives the digests of
+    /// the others.
     pub(in crate::raft) fn compare(&self, member_count: usize) {
         let mut digests = self.0.lock();
         let mut counts: BTreeMap<(u64, u64), usize> = BTreeMap::new();
@@ -103,7 +105,8 @@ impl StateCheck {
         }
     }
 
-    /// The log index at which the state of this member differs from that of the majority, if it does.
+    /// Returns the log index of the last comparison, if this member's digest at that index differs from the digest of the
+    /// majority. Digests from different indexes are not compared.
     pub(in crate::raft) fn diverged_at(&self) -> Option<u64> {
         let digests = self.0.lock();
         let own = digests.own?;

@@ -24,8 +24,8 @@ impl Engines {
         self.0.values()
     }
 
-    /// Registers an engine, in place of an earlier registration of its worker. `last_revision` is the number of the last
-    /// change of this table.
+    /// Registers an engine, and replaces an earlier registration of the same worker. `last_revision` counts the changes
+    /// of this table. It is incremented, and its new value becomes the number of the registration.
     pub(super) fn put(&mut self, put: &v1::PutEngine, last_revision: &mut u64) -> v1::Outcome {
         let engine = match &put.engine {
             Some(engine) if engine.encoded_len() <= ENGINE_BYTES_MAX => engine,
@@ -48,7 +48,8 @@ impl Engines {
         done(true)
     }
 
-    /// Removes the registration of an engine's worker. That counts as a change in `last_revision`.
+    /// Removes the registration of an engine's worker, if there is one, and then increments `last_revision`, which counts
+    /// the changes of this table.
     pub(super) fn remove(&mut self, remove: &v1::RemoveEngine, last_revision: &mut u64) -> v1::Outcome {
         let Some(engine) = &remove.engine else { return done(false) };
         let Some(revision) = self.find(engine) else { return done(false) };
@@ -57,12 +58,13 @@ impl Engines {
         done(true)
     }
 
-    /// Returns the number of an existing registration of the same worker.
+    /// Returns the revision under which the worker of `engine` is registered, if it is.
     fn find(&self, engine: &v1::Engine) -> Option<u64> {
         let (revision, _) = self.0.iter().find(|(_, registered)| is_same_worker(registered, engine))?;
         Some(*revision)
     }
 
+    /// Appends the snapshot record of the engine with this revision to `out`. Returns false if there is no such engine.
     pub(super) fn read_record(&self, revision: u64, out: &mut Vec<u8>) -> bool {
         encode_if_present(self.0.get(&revision), out)
     }

@@ -41,7 +41,8 @@ impl Layouts {
         self.entries_of(namespace).map(|(_, record)| record)
     }
 
-    /// Registers a layout or renews it, and removes those that have expired or exceed the budget of the namespace.
+    /// Registers a layout, or renews its lifetime from `time_ms`, the replicated time. Also removes the expired layouts
+    /// of all namespaces, and evicts other layouts of this namespace if its budget is too small.
     pub(super) fn put(&mut self, record: &v1::LayoutRecord, time_ms: u64) -> v1::Outcome {
         let Ok(id) = LayoutRecordId::try_from(&record.id[..]) else {
             return refused(RefusalReason::Malformed, "the id of a layout must be 16 bytes");
@@ -90,8 +91,8 @@ impl Layouts {
         self.of_namespace(namespace).map(|record| counted_bytes(record)).sum()
     }
 
-    /// Returns the least recently used layout of the model with the most layouts. A training run, which has a layout for
-    /// each version of its weights, therefore displaces only its own.
+    /// Chooses the layout to evict from a namespace: the least recently used layout of the model with the most layouts. A
+    /// training run, which has a layout for each version of its weights, therefore displaces only its own layouts.
     fn oldest_of_largest_model(&self, namespace: NamespaceId) -> Option<LayoutRecordId> {
         // The first served name identifies the model.
         let mut layouts_by_model = BTreeMap::<Option<&String>, usize>::new();
@@ -106,6 +107,7 @@ impl Layouts {
         Some(id)
     }
 
+    /// Appends the snapshot record of a layout to `out`. Returns false if there is no such layout.
     pub(super) fn read_record(&self, namespace: NamespaceId, id: &LayoutRecordId, out: &mut Vec<u8>) -> bool {
         encode_if_present(self.find(namespace, id).map(Arc::as_ref), out)
     }

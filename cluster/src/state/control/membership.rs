@@ -27,7 +27,8 @@ impl Control {
         self.node(id).is_some_and(is_retired)
     }
 
-    /// Drains a node, or ends that. A drained node stays drained while it is down and when it registers again.
+    /// Marks a node as draining, or clears the mark if `drain.undo` is set. The mark remains while the node is down and
+    /// when it registers again. The last node that can hold the directory for storage-only nodes cannot be drained.
     pub(super) fn drain(&mut self, stamp_ms: u64, drain: &v1::DrainNode) -> v1::Outcome {
         let id = NodeId(drain.node_id);
         if !drain.undo && self.is_last_for_directory(id) {
@@ -53,7 +54,8 @@ impl Control {
         outcome::done(true)
     }
 
-    /// Whether the cluster has storage-only nodes, and this is the only node that can hold the directory for them.
+    /// Whether the cluster has storage-only nodes, and `id` is the only node that can hold the directory for them.
+    /// Draining, removed and replaced nodes cannot hold it.
     fn is_last_for_directory(&self, id: NodeId) -> bool {
         let members = self.nodes.values().filter(|node| !is_retired(node));
         let has_storage_only_nodes = members.clone().any(|node| node.storage_only);
@@ -62,7 +64,8 @@ impl Control {
         has_storage_only_nodes && is_only_suitable_node
     }
 
-    /// Removes a node permanently. Its record stays, so that the node cannot join or register again.
+    /// Removes a node permanently. Its record stays, so that the node cannot join or register again. The command is
+    /// refused for the last possible voter, and without `force` for a node that has registered and is not drained.
     pub(super) fn remove(&mut self, stamp_ms: u64, remove: &v1::RemoveNode) -> v1::Outcome {
         let id = NodeId(remove.node_id);
         if self.is_removed(id) {
@@ -96,11 +99,12 @@ impl Control {
         outcome::done(true)
     }
 
-    /// Marks the nodes that have the name of a new node as replaced. They have usually lost their disks, so the groups
-    /// stop waiting for them. They stay members, because the new node may be another machine (INV-MEMBER).
+    /// Marks the existing nodes that have the name of a joining node as replaced, so that the groups stop waiting for
+    /// them. Such a node has usually lost its disk and joins again. It is not removed, because the joining node may be
+    /// another machine (INV-MEMBER).
     ///
     /// # Errors
-    /// Returns the refusal for the new node if a node with that name is up, or is about to register.
+    /// Returns the refusal for the joining node if a node with that name is up, or is about to register.
     pub(super) fn replace_namesakes(
         &mut self,
         stamp_ms: u64,
@@ -130,13 +134,15 @@ impl Control {
         Ok(())
     }
 
-    /// The newest record of a node with this address, or else of one with this name.
+    /// Finds the record that probably belongs to a machine whose node id is unknown: the newest record with this address,
+    /// or else the newest one with this name. Removed nodes are included.
     pub(crate) fn latest_node_like(&self, name: &str, control_address: &str) -> Option<&v1::NodeRecord> {
         let at_address = self.nodes.values().rev().find(|node| node.control_address == control_address);
         at_address.or_else(|| self.nodes_named(name).last())
     }
 
-    /// Removes all nodes except the one that continues the cluster after the loss of its majority.
+    /// Applies the recovery from the loss of a majority: removes all nodes except the survivor that continues the
+    /// cluster, and records the earlier epochs. Also skips the namespace ids that lost entries may have issued.
     pub(super) fn recover(&mut self, stamp_ms: u64, recover: &v1::RecoverCluster) -> v1::Outcome {
         let survivor = NodeId(recover.node_id);
         if let Err(refusal) = self.find_member_mut(survivor) {
@@ -159,7 +165,8 @@ impl Control {
         outcome::done(true)
     }
 
-    /// Raises the finalized version. The leader has checked that every node knows it, before it proposed the command.
+    /// Raises the finalized version, the newest command version that the logs may contain. Before the leader proposed the
+    /// command, it has checked that every node knows that version.
     pub(super) fn finalize(&mut self, finalize: &v1::FinalizeVersion) -> v1::Outcome {
         let Some(cluster) = &mut self.cluster else {
             return outcome::not_bootstrapped();

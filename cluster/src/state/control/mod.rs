@@ -84,7 +84,8 @@ impl Control {
         self.serving.len()
     }
 
-    /// Whether a node may be down. Removed nodes count too, so that the answer needs no search.
+    /// Whether some node may be down, so that a search for offline replicas can find any. The result is also true if a
+    /// node was removed, because comparing two counts avoids a search of all nodes.
     pub(crate) fn has_down_node(&self) -> bool {
         self.serving.len() < self.nodes.len()
     }
@@ -123,7 +124,8 @@ impl Control {
         self.serving.get(&id).copied()
     }
 
-    /// Applies a command. [`Self::advance`] must have received its stamp.
+    /// Applies a command to the control state. The caller must have called [`Self::advance`] with the stamp of the
+    /// command, so that expired pins are gone.
     pub(super) fn apply(&mut self, stamp_ms: u64, body: &Body) -> v1::Outcome {
         match body {
             Body::BootstrapCluster(bootstrap) => self.bootstrap(stamp_ms, bootstrap),
@@ -218,7 +220,8 @@ impl Control {
         &mut self.tenancy
     }
 
-    /// Creates the cluster, and admits its first node.
+    /// Creates the record of the cluster, and admits its first node. A repeated command returns the id that this node has
+    /// received before. A command with another cluster id is refused.
     fn bootstrap(&mut self, stamp_ms: u64, bootstrap: &v1::BootstrapCluster) -> v1::Outcome {
         const INCOMPLETE: &str = "a cluster id or the first node is missing";
         let Ok(cluster_id) = ClusterId::try_from(&bootstrap.cluster_id[..]) else {
@@ -261,7 +264,8 @@ impl Control {
         }
     }
 
-    /// Gives a node that asks to join its id. The node counts as down until it registers.
+    /// Admits a node that asks to join, and returns its id. A node whose uuid is known keeps its id. An admitted node
+    /// counts as down until it registers.
     fn admit(&mut self, stamp_ms: u64, admit: &v1::AdmitNode) -> v1::Outcome {
         let texts = [&admit.name, &admit.control_address, &admit.data_address, &admit.zone];
         if let Err(refusal) = check_texts(texts) {
@@ -279,7 +283,8 @@ impl Control {
         }
     }
 
-    /// Answers a node that repeats its request to join with the id that it has (INV-IDEMPOTENT).
+    /// Handles a repeated request to join: updates the name and the addresses of the node, and returns its existing id
+    /// (INV-IDEMPOTENT). Refuses a node that was removed, or that has registered since.
     fn admit_again(&mut self, id: NodeId, admit: &v1::AdmitNode) -> v1::Outcome {
         let node = self.nodes.get_mut(&id).expect("the id is from the table");
         if node.state() == NodeState::Removed {
@@ -304,7 +309,8 @@ impl Control {
         outcome::admitted(id)
     }
 
-    /// Adds the record of a node with an unknown uuid, under the next id.
+    /// Adds the record of a node with an unknown uuid, under the next id. Absent nodes with the same name are marked as
+    /// replaced. The node is refused if a running node has its name, or if the cluster is full.
     fn admit_new(&mut self, stamp_ms: u64, admit: &v1::AdmitNode) -> v1::Outcome {
         planted_bug!(IdentityReused => if let Some(node) = self.nodes_named(&admit.name).next() { return outcome::admitted(NodeId(node.node_id)) });
         if let Err(refusal) = self.replace_namesakes(stamp_ms, admit) {
@@ -334,7 +340,8 @@ impl Control {
         outcome::admitted(id)
     }
 
-    /// Makes a process the one that serves for its node, and records its addresses and capacities.
+    /// Registers a process as the one that serves for its node, and records its addresses and capacities. The outcome has
+    /// the node's incarnation, which is new unless this process serves already.
     fn register(&mut self, stamp_ms: u64, register: &v1::RegisterNode) -> v1::Outcome {
         if let Err(refusal) = check_registration_fields(register) {
             return refusal;
@@ -370,8 +377,9 @@ impl Control {
         outcome::registered(node.incarnation)
     }
 
-    /// Whether the data folder of a process is older than the last registration of its node. `start_count` is zero for
-    /// benchmarks and test tools, which do not count their starts.
+    /// Whether the process `boot_id` runs on a copy of its node's data folder from before the node's last registration.
+    /// Such a folder has lost votes and entries. A `start_count` of zero is always accepted, because benchmarks and test
+    /// tools do not count their starts.
     pub(crate) fn has_old_folder(&self, id: NodeId, boot_id: &[u8], start_count: u64) -> bool {
         self.node(id).is_some_and(|node| has_old_folder(node, boot_id, start_count))
     }
@@ -503,7 +511,8 @@ fn check_registration_fields(register: &v1::RegisterNode) -> Result<(), v1::Outc
     Ok(())
 }
 
-/// Refuses a process that must not serve with the identity of `node`.
+/// Refuses a process that must not serve with the identity of `node`: the node was removed, the build is older than the
+/// cluster's version, a later process has replaced this one, or the data folder is an old copy.
 fn check_registering_process(
     node: &v1::NodeRecord,
     register: &v1::RegisterNode,
@@ -534,7 +543,8 @@ fn check_registering_process(
     Ok(())
 }
 
-/// Lets the process with `boot_id` serve under a new incarnation, which invalidates all earlier reports (INV-FENCE).
+/// Lets the process with `boot_id` serve under a new incarnation, which invalidates all earlier reports (INV-FENCE). The
+/// boot id of the previous process is remembered, so that this process cannot register again.
 fn begin_incarnation(node: &mut v1::NodeRecord, boot_id: &Bytes, stamp_ms: u64) {
     let previous_boot_id = std::mem::replace(&mut node.boot_id, boot_id.clone());
     let replaces_process = !previous_boot_id.is_empty() && previous_boot_id != *boot_id;

@@ -83,7 +83,8 @@ impl Namespaces {
         done(true)
     }
 
-    /// Returns the id of the namespace that `spec` changes or creates.
+    /// Returns the id of the namespace that `spec` changes or creates. `last_id` is the highest id that was ever issued.
+    /// Refuses an unknown id, a name that another namespace has, and a new namespace beyond the limit.
     fn resolve_id(&self, spec: &v1::NamespaceSpec, last_id: u32) -> Result<u32, v1::Outcome> {
         let id_with_name = self.find_by_name(&spec.name).map(|namesake| namesake.namespace_id);
         let id = spec.namespace_id;
@@ -109,7 +110,8 @@ impl Namespaces {
         Ok(id)
     }
 
-    /// Deletes a namespace without pins.
+    /// Deletes a namespace. `pin_count` is the number of its pins. A namespace with pins and the default namespace cannot
+    /// be deleted.
     pub(super) fn delete(&mut self, id: NamespaceId, pin_count: usize) -> v1::Outcome {
         if id == NamespaceId::DEFAULT {
             return refused(RefusalReason::InUse, "the namespace \"default\" cannot be deleted");
@@ -132,6 +134,7 @@ impl Namespaces {
         Ok(last_id + 1)
     }
 
+    /// Appends the snapshot record of a namespace to `out`. Returns false if the table has no such namespace.
     pub(super) fn read_record(&self, id: NamespaceId, out: &mut Vec<u8>) -> bool {
         encode_if_present(self.by_id.get(&id), out)
     }

@@ -49,7 +49,8 @@ pub(crate) struct ProcessAddress {
     pub(crate) start_count: u64,
 }
 
-/// Whether a node was admitted, and no leader has verified an address of it.
+/// Whether a node was admitted but has not registered with an address yet, so that no leader has verified that it exists.
+/// A removed node is not pending.
 pub(crate) fn is_pending(node: &v1::NodeRecord) -> bool {
     (node.incarnation == 0 || node.control_address.is_empty()) && node.state() != NodeState::Removed
 }
@@ -70,7 +71,11 @@ impl Control {
         self.node_with_uuid(&admit.node_uuid).is_some()
     }
 
-    /// Compares a command with this state, which must be current before a command counts as implausible.
+    /// Decides how the leader treats a command that another node has proposed: it accepts the command, refuses it, or
+    /// first probes the processes that the command names.
+    ///
+    /// An outdated state can make a correct command seem implausible. The caller therefore repeats the check on the
+    /// newest state before it refuses a command.
     pub(crate) fn check_peer_command(&self, command: &v1::Command) -> PeerCommand {
         match &command.body {
             Some(Body::NodeDown(down)) => {
@@ -116,7 +121,9 @@ impl Control {
         }
     }
 
-    /// Returns the processes that the leader must probe before it accepts a registration, if it has to probe any.
+    /// Returns the processes that the leader must probe before it accepts a registration: the new process, and the
+    /// serving process that it would replace. A repeated registration, and that of a storage node without an address,
+    /// need no probe.
     fn check_registration(&self, register: &v1::RegisterNode) -> PeerCommand {
         let node = NodeId(register.node_id);
         let mut replaced = None;
@@ -129,6 +136,7 @@ impl Control {
                     node,
                     control_address: record.control_address.clone(),
                     boot_id: record.boot_id.clone(),
+                    // The boot id identifies the replaced process, and every start counter has reached zero.
                     start_count: 0,
                 });
             }
@@ -143,7 +151,8 @@ impl Control {
         PeerCommand::Registration { new, replaced }
     }
 
-    /// Refuses a report of an incarnation that was never issued, because it would fence the node's real reports.
+    /// Refuses a report under an incarnation that the node has not received yet. The directory would adopt that
+    /// incarnation, and then refuse the node's real reports as outdated.
     fn check_incarnation(&self, node_id: u64, incarnation: u64) -> PeerCommand {
         let last_incarnation = self.node(NodeId(node_id)).map_or(0, |node| node.incarnation);
         if incarnation <= last_incarnation || SYNTHETIC_NODE_IDS.contains(&node_id) {

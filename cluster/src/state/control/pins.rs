@@ -99,8 +99,11 @@ impl Pins {
         }
     }
 
-    /// Creates a pin, or replaces the one with the same id. A request without keys renews the pin with the blocks that it
-    /// has. `spec` describes the namespace of the request, if that exists.
+    /// Creates a pin that expires `request.ttl_ms` after `now_ms`, or replaces the pin with the same id. A request
+    /// without keys renews an existing pin, and keeps its blocks and its size.
+    ///
+    /// `spec` has the quota of the request's namespace. It is `None` if that namespace does not exist, and the request is
+    /// then refused.
     pub(super) fn pin(
         &mut self,
         now_ms: u64,
@@ -155,7 +158,8 @@ impl Pins {
         done(has_existed)
     }
 
-    /// Refuses a pin that would exceed a quota or a limit. The pin that it replaces does not count.
+    /// Refuses a pin that would exceed the namespace's pin quota, its number of pins, or its share of all pinned blocks.
+    /// `replaced` is the existing pin with the same id, which does not count against these limits.
     fn check_limits(
         &self,
         spec: &v1::NamespaceSpec,
@@ -248,6 +252,8 @@ impl Pins {
         true
     }
 
+    /// Restores a pin from the snapshot record that [`Self::read_record`] wrote. Refuses a record that is damaged or
+    /// exists twice.
     pub(super) fn restore(
         &mut self,
         namespace: NamespaceId,

@@ -16,12 +16,17 @@ impl Control {
         self.cluster.as_ref().map_or(&[], |cluster| &cluster.purges)
     }
 
-    /// The members that have not finished a purge.
+    /// The nodes that have not finished the purge with this id yet, except removed ones. Nodes that are down are
+    /// included.
     pub(crate) fn nodes_before_purge(&self, id: u64) -> impl Iterator<Item = &v1::NodeRecord> {
         self.nodes_not_removed().filter(move |node| node.purge_id < id)
     }
 
-    /// Orders all nodes to erase the blocks of a model (a tag of 4 bytes) or of a layout (8 bytes).
+    /// Records an order to all nodes to erase the blocks of a model (a tag of 4 bytes) or of a layout (8 bytes). The
+    /// nodes carry it out later, and report that with `ReportPurges`.
+    ///
+    /// If the list of purges is full, the oldest purge is forgotten. The command is refused while a node has not finished
+    /// that purge.
     pub(super) fn start_purge(&mut self, purge: &v1::Purge) -> v1::Outcome {
         if ![4, 8].contains(&purge.tag.len()) || purge.subject.len() > NODE_TEXT_BYTES_MAX {
             let detail =
@@ -56,7 +61,8 @@ impl Control {
         Some(oldest.id)
     }
 
-    /// Records that a node has finished purges, and adds the blocks that it has removed to their totals.
+    /// Records that a node has finished all purges up to `report.purge_id`, and adds the blocks that it has removed to
+    /// the total of each purge. A repeated report changes nothing.
     pub(super) fn report_purges(&mut self, report: &v1::ReportPurges) -> v1::Outcome {
         let Some(cluster) = &mut self.cluster else { return done(false) };
         let Some(node) = self.nodes.get_mut(&NodeId(report.node_id)) else { return done(false) };
@@ -82,8 +88,9 @@ impl Control {
     }
 }
 
-/// Adds a purge, which replaces an earlier one of its tag. Its id is a time, because a counter would repeat ids after a
-/// recovery that has lost entries, and nodes would skip those purges.
+/// Adds a purge to the cluster's list, and removes an earlier purge with the same tag. The id of the new purge is the
+/// replicated time, or higher if the ids would otherwise not increase. A counter would repeat ids after a recovery that
+/// has lost entries, and nodes would skip those purges.
 pub(super) fn append(cluster: &mut v1::ClusterRecord, purge: v1::Purge) {
     let id = cluster.time_ms.max(last_purge_id(cluster) + 1);
     cluster.purges.retain(|earlier| earlier.tag != purge.tag);

@@ -41,6 +41,8 @@ impl Tenancy {
         }
     }
 
+    /// Applies a command that changes a namespace, a pin or the policy, or that only advances the time. Other commands
+    /// are refused.
     pub(super) fn apply(&mut self, cluster: &mut v1::ClusterRecord, body: &Body) -> v1::Outcome {
         match body {
             Body::PutNamespace(put) => self.namespaces.put(put, &mut cluster.last_namespace_id),

@@ -81,7 +81,8 @@ impl BlockArray {
         self.page_count * PAGE_SLOTS
     }
 
-    /// Bytes that the blocks occupy, without free slots.
+    /// Estimates the bytes that the blocks occupy: each block's share of a full page with one run, plus all further runs.
+    /// Free slots do not count.
     pub(super) fn memory_bytes(&self) -> usize {
         let hash_bytes = PAGE_SLOTS * size_of::<u64>();
         let filter_bytes = FILTER_BITS / 8;
@@ -137,7 +138,8 @@ impl BlockArray {
         self.page(page_of(slot)).prefetch_run(offset_in_page(slot));
     }
 
-    /// Prefetches pages, and in each of them the runs of five evenly spaced slots.
+    /// Prefetches pages that the caller is about to scan. The runs of five evenly spaced slots in each page are
+    /// prefetched too, as a sample of the page's list of runs.
     pub(super) fn prefetch_pages(&self, pages: &[usize]) {
         // The address of a run is read from its page, so all pages are requested first.
         for page in pages {
@@ -162,7 +164,8 @@ impl BlockArray {
         })
     }
 
-    /// The pages that may have replicas of a node.
+    /// The numbers of the pages that may have replicas of a node, in ascending order. The result includes every such
+    /// page, but also others: nodes share the bits of the filter, and a removal does not clear its bit.
     pub(super) fn pages_of(&self, node_number: u16) -> impl Iterator<Item = usize> {
         self.chunks.iter().enumerate().flat_map(move |(chunk_number, chunk)| {
             let pages_in_chunk = set_bits(chunk.node_filter[filter_bit(node_number)]);
@@ -197,7 +200,8 @@ impl BlockArray {
         }
     }
 
-    /// Takes a slot from a gap, or from a new page if no gap is suitable.
+    /// Takes a free slot for a new block, and adds a page if no gap is suitable. Short gaps are used only while many
+    /// slots are free, because they split a chain into many runs.
     #[inline]
     fn take_free_slot(&mut self) -> u32 {
         loop {
@@ -244,7 +248,8 @@ impl BlockArray {
         self.run_bytes += page.set(offset_in_page(slot), run);
     }
 
-    /// Records in the node filter that the page of a slot may have a replica of a node.
+    /// Records that the page of `slot` may have a replica of a node. The record is a bit in the node filter, with which
+    /// [`Self::pages_of`] finds the pages of a node without reading all pages.
     #[inline]
     fn add_to_filter(&mut self, slot: u32, node_number: u16) {
         let chunk = &mut self.chunks[slot as usize / CHUNK_SLOTS];
@@ -265,18 +270,20 @@ impl BlockArray {
         }
     }
 
-    /// Begins a snapshot of the current blocks.
+    /// Begins a snapshot of the current blocks, without copying any yet. From now on, a page that the snapshot has not
+    /// written is saved before its first change.
     pub(super) fn begin_shadow_copy(&mut self) {
         self.shadow = Some(ShadowCopy { next_page: AtomicUsize::new(0), saved: vec![None; self.page_count] });
     }
 
-    /// Ends the snapshot, whether it was written or not.
+    /// Ends the snapshot, whether it was written or not. Returns the saved pages, so that the caller can free them
+    /// outside its lock.
     pub(super) fn end_shadow_copy(&mut self) -> Option<ShadowCopy> {
         self.shadow.take()
     }
 
-    /// Appends the next slots of the snapshot: `slots_max`, rounded up to whole pages. Returns false if there are no
-    /// more.
+    /// Appends the blocks of the snapshot's next pages to `out`, as they were when the snapshot began. One call covers
+    /// `slots_max` slots, rounded up to whole pages. Returns whether pages remain.
     pub(super) fn write_shadow_copy(&self, slots_max: u32, out: &mut Vec<u8>) -> bool {
         let Some(shadow) = &self.shadow else { return false };
         let first_page = shadow.next_page.load(Ordering::Relaxed);
@@ -295,7 +302,7 @@ impl BlockArray {
         end_page < shadow.saved.len()
     }
 
-    /// Preserves a page before it changes, if the snapshot has not reached it yet.
+    /// Saves the encoding of a page that is about to change, if the snapshot in progress still needs its old content.
     fn preserve(&mut self, page: usize) {
         let Some(shadow) = &self.shadow else { return };
         let is_written = page < shadow.next_page.load(Ordering::Relaxed);

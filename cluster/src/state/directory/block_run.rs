@@ -68,7 +68,7 @@ impl BlockRun {
         }
     }
 
-    /// The tiers on which a node has the blocks.
+    /// The tiers on which a node has the blocks of this run, one bit for each tier; zero if the node has no replica.
     #[inline]
     pub(super) fn tiers_of(&self, node_number: u16) -> u8 {
         match self.position(node_number) {
@@ -77,7 +77,8 @@ impl BlockRun {
         }
     }
 
-    /// A copy in which a node has these tiers. It is [`Self::FREE`] if no replica is left.
+    /// Returns a copy of the run in which a node has exactly these tiers. Zero removes the node's replica. The result is
+    /// [`Self::FREE`] if no replica is left.
     pub(super) fn with_tiers(&self, node_number: u16, tiers: u8) -> Self {
         // The replicas of the other nodes, with lower and with higher numbers.
         let replicas = self.replicas();
@@ -132,7 +133,8 @@ impl BlockRun {
         out.extend(hashes.iter().flat_map(|hash| hash.to_le_bytes()));
     }
 
-    /// Decodes the first run of `bytes` with its hashes, and advances `bytes` past it.
+    /// Decodes the first run in a record of a snapshot, and advances `bytes` past it. Returns the run and the
+    /// little-endian hashes of its blocks. Refuses a run that is truncated, is empty, or has invalid replicas.
     pub(super) fn decode<'a>(bytes: &mut &'a [u8]) -> Result<(Self, &'a [[u8; 8]]), RecordError> {
         let namespace = NamespaceId(u32::from_le_bytes(take_field(bytes)?));
         let payload_len = u32::from_le_bytes(take_field(bytes)?);

@@ -108,7 +108,8 @@ impl BlockTable {
         }
     }
 
-    /// Returns the run of each slot, which has the namespace and the replicas of its block, and prefetches those runs.
+    /// Returns the run of each slot, or `None` where `slots` has no slot, and prefetches these runs. The adjacent slots
+    /// of a chain usually share a run, which is then not searched again for each of them.
     #[inline]
     fn runs_of(&self, slots: &[Option<u32>]) -> Vec<Option<&BlockRun>> {
         let mut runs = vec![None; slots.len()];
@@ -145,8 +146,11 @@ impl BlockTable {
         }
     }
 
-    /// Finds a slot with the hash of each block. It may be free, or belong to another namespace. Several cursors search
-    /// parts of the chain in turn, so that the memory for one of them is fetched while the others advance.
+    /// Writes the slot that has the hash of each fingerprint into `slots`, or `None` if there is no such slot. Only
+    /// hashes are compared, so the caller must check that the slot is not free and has a block of the right namespace.
+    ///
+    /// Several cursors search parts of the chain in turn, so that the memory for one cursor is fetched while the others
+    /// advance.
     fn find_slots(&self, fingerprints: &[Fingerprint], slots: &mut [Option<u32>]) {
         let blocks_per_cursor = fingerprints.len().div_ceil(CHAIN_CURSORS).max(1);
         let mut cursors: SmallVec<[ChainCursor<'_>; CHAIN_CURSORS]> = fingerprints
@@ -163,8 +167,12 @@ impl BlockTable {
         }
     }
 
-    /// Advances a cursor until its part ends, or until it needs memory that was not prefetched. That memory is prefetched
-    /// for the next call.
+    /// Finds the slots of a cursor's next blocks, until its part of the chain ends or the search needs memory that was
+    /// not prefetched. In that case it prefetches the memory and returns, so that other cursors run while the memory
+    /// arrives.
+    ///
+    /// A block is first expected next to the previous block. If it is not there, the index supplies a candidate slot,
+    /// whose hash is then compared. The cursor's [`LookupStage`] records at which of these steps the next call continues.
     #[inline]
     fn advance(&self, cursor: &mut ChainCursor<'_>) {
         while let Some(fingerprint) = cursor.fingerprint() {
@@ -218,8 +226,8 @@ impl BlockTable {
         self.index_for(hash).prefetch(hash);
     }
 
-    /// Prefetches what changes of these blocks need, so that the accesses to memory overlap. Returns the probable slot
-    /// of each block, for [`Self::change`].
+    /// Prefetches the index entries, slots and runs of blocks that are about to change, so that their cache misses
+    /// overlap. Returns the probable slot of each block, as a hint for [`Self::change`].
     pub(super) fn prefetch(&self, hashes: &[u64]) -> SmallVec<[Option<u32>; PREFETCH_BLOCKS]> {
         // Each pass reads what the previous one has prefetched: the index leads to the slot, and the slot to the run.
         for hash in hashes {
@@ -243,8 +251,11 @@ impl BlockTable {
         Some(self.blocks.run(slot))
     }
 
-    /// Changes the tiers of a node's replica, and adds the block if it is new. `new_tiers` receives the current tiers and
-    /// returns the new ones. `probable_slot` is a hint from [`Self::prefetch`].
+    /// Changes the tiers on which a node has a block, and returns the tiers before and after the change. A block is added
+    /// with its first replica, and removed with its last one.
+    ///
+    /// `new_tiers` receives the node's current tier bits and returns the new ones. `probable_slot` is a hint from
+    /// [`Self::prefetch`], which may be wrong. `payload_len` is used only for a new block.
     #[inline]
     pub(super) fn change(
         &mut self,
@@ -293,10 +304,11 @@ impl BlockTable {
         change
     }
 
-    /// Returns a node's replicas in arbitrary order. `tiers_by_range` has the bits of the tiers of interest for each
-    /// range; the other tiers are left out.
+    /// Returns a node's replicas in some hash ranges and on some tiers, in arbitrary order. For each range,
+    /// `tiers_by_range` has the bits of the wanted tiers; zero skips the range.
     ///
-    /// It reads the pages of the node or the indexes of the ranges, whichever is faster.
+    /// The search reads either the pages that may have replicas of the node, or all blocks of the wanted ranges through
+    /// their indexes, whichever is estimated to be faster.
     pub(super) fn replicas_of(&self, node_number: u16, tiers_by_range: &[u8; RANGES]) -> Vec<SlotReplica> {
         // Reading this number of pages takes as long as reading all blocks of the ranges through their indexes.
         let range_count = tiers_by_range.iter().filter(|tiers| **tiers != 0).count();
@@ -356,8 +368,9 @@ impl BlockTable {
         replicas
     }
 
-    /// Drops tiers of a node's replicas, which [`Self::replicas_of`] has returned. Calls `on_dropped` with the hash and
-    /// the change of each block.
+    /// Removes the tiers in `replicas` from a node's blocks, and removes each block that loses its last replica. The
+    /// slots must come from [`Self::replicas_of`], with no change of the table since. Calls `on_dropped` with the hash
+    /// and the change of each block, so that the caller can update the node's totals.
     pub(super) fn drop_replicas(
         &mut self,
         node_number: u16,
@@ -465,7 +478,8 @@ fn is_in_namespace(run: &BlockRun, namespace: NamespaceId) -> bool {
 }
 
 impl RunChangeCache {
-    /// Returns `run` with other tiers of a node. The result is computed only if the last change was a different one.
+    /// Returns `run` with the tiers of a node replaced by `tiers`. The last result is cached, because the blocks of a
+    /// chain usually repeat the same change, and a long list of replicas would be allocated again for each of them.
     #[inline]
     fn with_tiers(&mut self, run: &BlockRun, node_number: u16, tiers: u8) -> &BlockRun {
         let replica = ReplicaBits::new(node_number, tiers);
@@ -567,18 +581,20 @@ pub(super) fn hash(fingerprint: &Fingerprint) -> u64 {
     fingerprint.words[1] ^ namespace_mask(fingerprint.namespace)
 }
 
-/// The bits that [`hash`] inverts for the blocks of a namespace.
+/// The bits that [`hash`] inverts for the blocks of a namespace, so that equal keys in different namespaces have
+/// different hashes. The multiplier, 2^64 divided by the golden ratio, spreads the small id over all bits.
 #[inline]
 fn namespace_mask(namespace: NamespaceId) -> u64 {
     u64::from(namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Returns the fingerprint of a stored block, by undoing [`hash`]. Its first word is not stored, and zero.
+/// Reconstructs the fingerprint of a stored block from its hash, by undoing [`hash`]. The first word of the result is
+/// zero, because the directory does not store that word.
 pub(super) fn stored_fingerprint(namespace: NamespaceId, hash: u64) -> Fingerprint {
     Fingerprint { namespace, words: [0, hash ^ namespace_mask(namespace)] }
 }
 
-/// The range of a block with this hash.
+/// The hash range to which a block belongs: the highest byte of its hash.
 #[inline]
 pub(super) fn range_of(hash: u64) -> usize {
     (hash >> 56) as usize

@@ -24,7 +24,8 @@ pub(super) struct FreeSlots {
 }
 
 impl FreeSlots {
-    /// Records that a page has a gap of `slots` slots. Pages are added in the order of their numbers.
+    /// Records that a page has a gap of `slots` adjacent free slots, by listing the page in every size class that the gap
+    /// satisfies. New pages must be added in the order of their numbers.
     pub(super) fn add_gap(&mut self, page: usize, slots: usize) {
         if page == self.classes_by_page.len() {
             self.classes_by_page.push(0);
@@ -45,8 +46,9 @@ impl FreeSlots {
         }
     }
 
-    /// Takes a free slot, which the caller must fill before the next call. `page_at` returns the page with a number.
-    /// Returns `None` if no page has a suitable gap.
+    /// Takes a free slot, which the caller must fill before the next call. Slots come from the longest gaps first, and
+    /// from short gaps only if `uses_short_gaps` is set. Returns `None` if no page has a suitable gap. `page_at` returns
+    /// the page with a given number.
     #[inline]
     pub(super) fn take<'a>(
         &mut self,
@@ -64,7 +66,8 @@ impl FreeSlots {
         self.reserved.pop()
     }
 
-    /// Reserves all gaps of a page that belong to `class`, so that their slots are taken in ascending order.
+    /// Fills `reserved` with the slots of all gaps in a page that have at least 2^`class` slots. The list is in
+    /// descending order, so that [`Self::take`] pops ascending slots, and the blocks of a chain become adjacent.
     fn reserve_gaps(&mut self, page_number: usize, page: &RunPage, class: usize) {
         debug_assert!(self.reserved.is_empty(), "a slot must not be reserved twice");
         let first_slot = page_number * PAGE_SLOTS;

@@ -135,6 +135,7 @@ impl ReplicaNodes {
         self.number(node).map(|number| self.get(number))
     }
 
+    /// How far the group has applied the reports of a node; all zeros for a node that it does not know.
     fn progress(&self, node: NodeId) -> ReportProgress {
         let Some(replica_node) = self.find(node) else { return ReportProgress::default() };
         ReportProgress {
@@ -144,8 +145,11 @@ impl ReplicaNodes {
         }
     }
 
-    /// Converts the stored form of a replica, for a block in the hash range `range`. Returns `None` if an earlier
-    /// incarnation of the node has reported the replica, and the current one has not compared that range yet (INV-FENCE).
+    /// Converts the stored form of a replica to a [`Replica`] with its node id and incarnation. `range` is the hash range
+    /// of the block.
+    ///
+    /// Returns `None` if the node's current incarnation has not resynced that range yet. The replica then comes from an
+    /// earlier incarnation, and may no longer exist (INV-FENCE).
     #[inline]
     fn valid_replica(&self, bits: ReplicaBits, range: usize) -> Option<Replica> {
         let replica_node = self.get(bits.node_number());
@@ -155,7 +159,8 @@ impl ReplicaNodes {
         Some(Replica { node: replica_node.node, incarnation: replica_node.incarnation, tiers: bits.tiers() })
     }
 
-    /// Returns the number of a node, and assigns one if it has none. Returns `None` if no number is free.
+    /// Returns the short number by which blocks refer to a node, and assigns one if the node has none. The numbers of
+    /// removed nodes are used first. Returns `None` if all numbers are in use.
     fn number_or_add(&mut self, node: NodeId) -> Option<u16> {
         if let Some(number) = self.number(node) {
             return Some(number);
@@ -283,7 +288,8 @@ impl Directory {
         self.table.blocks.pages_of(number).collect()
     }
 
-    /// Calls `visit` for each run of blocks in a page. Replicas of an earlier incarnation are skipped.
+    /// Calls `visit` for each run in a page: adjacent blocks with the same namespace, length and replicas. Replicas of an
+    /// earlier incarnation are left out, so a visited run may have none. `page` must be below [`Self::page_count`].
     pub(crate) fn for_each_run(&self, page: usize, mut visit: impl FnMut(ListedRun)) {
         let nodes = &self.replica_nodes;
         for StoredRun { hashes, run, .. } in self.table.blocks.runs(page) {
@@ -318,19 +324,21 @@ impl Directory {
         }
     }
 
-    /// Whether a node that serves has the block that a command claims, as far as the directory knows.
+    /// Whether `body` claims a block that a live node has already, in which case no claim is granted. False for other
+    /// commands.
     ///
-    /// The directory does not know which nodes serve. The proposer therefore names the dead nodes among those with a
-    /// replica. This information cannot be outdated, because an incarnation that has ended never serves again. Every other
-    /// replica counts as live, even if the proposer did not know it. A block that only dead nodes have can thus be claimed,
-    /// and a block that was stored while the claim was in flight cannot.
+    /// A directory group does not know which nodes serve. The proposer therefore lists the dead incarnations that have
+    /// the block in the command, and every other replica counts as live. That list cannot be outdated, because an
+    /// incarnation that has ended never serves again. A block that only dead nodes have can thus be claimed, and a block
+    /// that was stored while the claim was in flight cannot.
     fn has_live_replica(&self, body: &Body) -> bool {
         let Body::ClaimPrefill(claim) = body else { return false };
         let Some(id) = block_id(claim.namespace_id, &claim.key) else { return false };
         self.replicas(&id).iter().any(|replica| !is_named_dead(replica, claim))
     }
 
-    /// Adds the replicas to a digest of the state. It reads only each node's sums of digests, and visits no blocks.
+    /// Adds the directory to the digest with which the members compare their states. For each node it hashes the progress
+    /// of its reports and the sums of its block digests, so that no block has to be read.
     pub(super) fn hash_state(&self, hasher: &mut impl Hasher) {
         for (node, number) in &self.replica_nodes.numbers {
             let replica_node = self.replica_nodes.get(*number);
@@ -354,7 +362,9 @@ impl Directory {
         &mut self.expiring
     }
 
-    /// Applies a block report, if it is the next one of its node.
+    /// Applies a node's report of added and removed blocks, if the report has the next sequence number or is a reset. The
+    /// outcome has the next sequence number. While the directory is full, it also has the number of blocks that the node
+    /// must evict.
     fn report(&mut self, report: &v1::BlockReport) -> v1::Outcome {
         let Some(deltas) = unpack_runs(&report.runs) else {
             return refused(RefusalReason::Malformed, "the deltas of the report are malformed");
@@ -391,7 +401,8 @@ impl Directory {
         })
     }
 
-    /// Returns the answer to a report that must not be applied, because it is outdated, repeated or too early.
+    /// Returns the outcome for a report that must not be applied, or `None` if the report may be applied. A report is not
+    /// applied if its incarnation is outdated, if it was applied before, or if a resync or an earlier report is missing.
     fn answer_if_out_of_order(&self, report: &v1::BlockReport) -> Option<v1::Outcome> {
         let node = NodeId(report.node_id);
         let incarnation = Incarnation(report.incarnation);
@@ -433,7 +444,9 @@ impl Directory {
         None
     }
 
-    /// Applies the changes of a node in their order. While the node has `blocks_max` blocks, further blocks are skipped.
+    /// Applies the changes of the node with this `number` in their order, and ends the claims on the blocks that it has
+    /// added. While the node has `blocks_max` listed blocks, further new blocks are skipped. Returns how many blocks were
+    /// new for the node, and how many were skipped.
     fn apply_deltas(
         &mut self,
         number: u16,
@@ -483,9 +496,12 @@ impl Directory {
         }
     }
 
-    /// Fences the reports of a node up to an incarnation, and drops a part of its replicas. With `forget_node`, the
-    /// node's record is removed once all replicas are dropped. If a late report arrives after that, the node is purged
-    /// again.
+    /// Performs one step of removing a dead node from the directory. Reports up to `purge.incarnation` are refused from
+    /// now on, and the node's replicas in some hash ranges are dropped. The outcome shows whether replicas remain, for
+    /// which the leader repeats the command.
+    ///
+    /// With `forget_node`, the node's record is removed after its last replica. If a late report creates the record
+    /// again, the node is purged again.
     fn purge(&mut self, purge: &v1::PurgeReplicas) -> v1::Outcome {
         let node = NodeId(purge.node_id);
         let Some(number) = self.replica_nodes.number(node) else { return outcome::purged(0, false) };
@@ -517,7 +533,8 @@ impl Directory {
         outcome::purged(replicas_before - replicas_after, has_more)
     }
 
-    /// Drops the replicas of a node in the first [`PURGE_RANGES`] ranges in which it has any.
+    /// Drops the replicas of a node in the first [`PURGE_RANGES`] hash ranges in which it has any. The limit keeps one
+    /// command short, because lookups wait while it is applied.
     fn drop_next_ranges(&mut self, number: u16) {
         let replica_node = self.replica_nodes.get(number);
         let filled_ranges = (0..RANGES).filter(|range| replica_node.has_digest_in(*range));
@@ -645,7 +662,8 @@ pub(crate) fn tier_bit(tier: Tier) -> u8 {
     1 << tier_index(tier)
 }
 
-/// Returns the tiers on which a node has a block after a change. A node at its limit can add tiers of listed blocks only.
+/// Returns the bits of the tiers on which a node has a block after `delta`, given the bits `before` it. A node that has
+/// reached its limit of blocks can add a tier to a listed block, but no new block.
 #[inline]
 fn tiers_after(before: u8, delta: &FingerprintDelta, is_at_limit: bool) -> u8 {
     if !delta.added {
@@ -665,8 +683,8 @@ fn is_named_dead(replica: &Replica, claim: &v1::ClaimPrefill) -> bool {
         .any(|dead| dead.node_id == replica.node.0 && dead.incarnation == replica.incarnation.0)
 }
 
-/// Refuses the numbers that a report must not have. Zero marks a free node number or an incarnation without reports, and
-/// the highest sequence number has no successor.
+/// Refuses a report or a resync with a reserved node id or sequence number. The id zero marks a free node number, the
+/// sequence number zero marks an incarnation without reports, and the highest sequence number has no successor.
 fn check_sequence(node_id: u64, sequence: u64) -> Result<(), v1::Outcome> {
     if node_id == NO_NODE.0 || sequence == 0 || sequence == u64::MAX {
         return Err(refused(

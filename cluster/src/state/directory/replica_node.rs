@@ -62,8 +62,9 @@ impl ReplicaNode {
         usize::from(self.synced_ranges) == RANGES
     }
 
-    /// Updates the number of blocks that the node may keep listed, before a report is applied. The first report that
-    /// finds the directory full sets that share, and a report that finds free space removes it.
+    /// Updates the node's share, the number of blocks that it may keep listed while the directory is full, before a
+    /// report is applied. The first report that finds the directory full sets the share to the node's current blocks plus
+    /// [`GROWTH_BLOCKS`]. The share ends when the directory is no longer full.
     pub(super) fn update_share(&mut self, is_directory_full: bool) {
         if !is_directory_full {
             self.share_blocks = None;
@@ -74,7 +75,9 @@ impl ReplicaNode {
         self.share_blocks = Some(share.min(self.block_count + SURPLUS_BLOCKS_MAX));
     }
 
-    /// Returns the number of listed blocks at which the group skips further blocks of a report.
+    /// Returns how many blocks the group lists for this node at most; it skips further blocks of a report. There is a
+    /// limit only while the directory is full. New blocks may exceed the node's share by [`SURPLUS_BLOCKS_MAX`], because
+    /// the node evicts old ones for them.
     pub(super) fn blocks_max(&self, is_inventory: bool) -> u64 {
         match self.share_blocks {
             None => u64::MAX,
@@ -84,7 +87,7 @@ impl ReplicaNode {
         }
     }
 
-    /// Returns the number of listed blocks beyond the share.
+    /// The number of listed blocks beyond the node's share, which the node must evict. Zero unless the directory is full.
     pub(super) fn surplus_blocks(&self) -> u64 {
         let Some(share) = self.share_blocks else { return 0 };
         self.block_count.saturating_sub(share)
@@ -105,7 +108,8 @@ impl ReplicaNode {
         (0..TIER_COUNT).any(|tier| self.digest(tier, range) != 0)
     }
 
-    /// Updates the totals after a change of one block.
+    /// Updates the node's totals after its tiers of the block with this hash have changed: the number of its blocks, and
+    /// for each tier the blocks, the bytes and the sum of the digests in the block's range.
     #[inline]
     pub(super) fn update_counts(&mut self, hash: u64, change: TierChange) {
         if change.before == 0 && change.after != 0 {
@@ -134,7 +138,8 @@ impl ReplicaNode {
         }
     }
 
-    /// Encodes the node's record.
+    /// Appends the node's snapshot record to `out`. The totals are left out, because a restore computes them from the
+    /// blocks.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.node.0.to_le_bytes());
         out.extend_from_slice(&self.incarnation.0.to_le_bytes());

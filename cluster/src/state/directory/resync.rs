@@ -19,8 +19,11 @@ use crate::state::outcome::{self, refused};
 const PART_BLOCKS: u64 = 8;
 
 impl Directory {
-    /// Compares some ranges with the digests that a node has sent, drops the replicas in the parts that differ, and asks
-    /// the node to report those parts again. A command that starts with range zero begins the resync of an incarnation.
+    /// Applies one step of a resync, in which a node sends digests of its blocks instead of reporting all of them again.
+    ///
+    /// The command covers consecutive hash ranges, each divided into parts. The directory drops the node's replicas in
+    /// the parts whose digests differ, and the outcome lists the parts that the node must report again. The first command
+    /// of a resync starts at range zero, and each further command continues where the previous one has ended.
     pub(super) fn resync(&mut self, resync: &v1::ResyncNode) -> v1::Outcome {
         if let Err(refusal) = check_sequence(resync.node_id, resync.sequence) {
             return refusal;
@@ -41,6 +44,7 @@ impl Directory {
         let continues_resync = has_reported
             && resync.sequence == progress.next_sequence
             && reported.ranges.start == progress.synced_ranges;
+        // A command before this one is missing, so the node must begin the resync again.
         if !(is_repeated || begins_resync || continues_resync) {
             return outcome::report_gap(0);
         }
@@ -66,7 +70,8 @@ impl Directory {
         outcome::resynced(resync.sequence + 1, requested_parts, replica_count)
     }
 
-    /// Finds the parts in which the directory differs from the digests of a node.
+    /// Compares the digests that a node has sent with the replicas that the directory lists for the node with this
+    /// `number`. Returns the tiers on which each part differs, and the node's replicas in the ranges that differ.
     fn compare(&self, number: u16, reported: &NodeDigests) -> ResyncDifferences {
         // The directory keeps sums for whole ranges only. The sums of the parts are computed from the blocks, and only
         // where a range differs.
@@ -83,12 +88,15 @@ impl Directory {
         for (position, sums) in listed_sums.iter().enumerate() {
             let range = reported.ranges.start + position / reported.parts;
             let differing_tiers = tiers_where(|tier| sums[tier] != reported.digest(tier, position));
+            // No replicas were read where a whole range is equal, so the sums of its parts are zero and prove no
+            // difference.
             tiers_by_part.push(differing_tiers & tiers_by_range[range]);
         }
         ResyncDifferences { tiers_by_part, replicas }
     }
 
-    /// Drops the replicas of a node from the tiers on which their parts differ.
+    /// Drops the node's replicas in the parts that differ from its digests, and only on the tiers that differ. The node
+    /// reports the blocks that it has there again.
     fn drop_differing_replicas(
         &mut self,
         number: u16,
@@ -104,7 +112,8 @@ impl Directory {
         self.drop_replicas(number, &replicas);
     }
 
-    /// Ends the claims on the blocks of a node that has finished its resync. The node does not report those blocks again.
+    /// Ends the claims on all blocks that a node has after its resync. Usually the report of a block ends its claim, but
+    /// the node does not report the blocks that the resync has confirmed.
     fn end_claims_on_blocks_of(&mut self, node: NodeId) {
         let claimed: Vec<BlockId> = self.expiring.claims().blocks().copied().collect();
         for id in &claimed {
@@ -199,7 +208,8 @@ impl NodeDigests {
         sums_by_part
     }
 
-    /// Returns, for each tier, the parts that the node must report again, numbered across all ranges of the group.
+    /// Returns the parts that the node must report again, by the index of their tier. `differing_tiers_by_part` is
+    /// indexed from the first range of this command, but the result numbers the parts from the first range of the group.
     fn parts_to_request(&self, differing_tiers_by_part: &[u8]) -> Vec<Vec<u32>> {
         let first_part = self.ranges.start * self.parts;
         let mut parts_by_tier = vec![Vec::new(); TIER_COUNT];
@@ -259,7 +269,8 @@ impl InventoryDigests {
         }
     }
 
-    /// Adds a block on a tier. Each combination may be added once.
+    /// Adds a block on a tier to the digest of its part. The caller must add each pair of block and tier only once,
+    /// because digests are sums.
     pub(crate) fn add(&mut self, id: &BlockId, tier: Tier) {
         let block_digest = digest(hash(&Fingerprint::of(id)));
         let part = self.part_index(id) as usize;
@@ -272,7 +283,8 @@ impl InventoryDigests {
         self.replica_count += 1;
     }
 
-    /// Reduces the number of parts until each has several blocks on average.
+    /// Merges neighbouring parts until a part has at least `PART_BLOCKS` replicas on average, or each range has only
+    /// one part. A small inventory thus needs few digests in its resync commands.
     pub(crate) fn coarsened(mut self) -> Self {
         let parts_max = self.replica_count / (RANGES as u64 * PART_BLOCKS);
         while self.parts > 1 && self.parts as u64 > parts_max {

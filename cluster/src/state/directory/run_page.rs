@@ -59,7 +59,9 @@ impl RunPage {
         })
     }
 
-    /// Gives a slot a run that differs from its current one. Returns by how many bytes the page has grown.
+    /// Assigns `run` to the slot at `offset`, whose current run must be different. Splits the old run and merges equal
+    /// neighbours as needed, so that adjacent runs still differ. Returns the change of the page's memory in bytes, which
+    /// may be negative.
     pub(super) fn set(&mut self, offset: usize, run: &BlockRun) -> isize {
         let position = self.position(offset);
         debug_assert_ne!(self.runs[position], *run, "adjacent runs must differ");
@@ -135,7 +137,8 @@ impl RunPage {
         -(freed_bytes as isize)
     }
 
-    /// The position of the run to which a slot belongs: one less than the number of runs that begin up to that slot.
+    /// The index in `runs` of the run to which the slot at `offset` belongs. It is one less than the number of runs that
+    /// begin at or before that slot.
     #[inline]
     fn position(&self, offset: usize) -> usize {
         let word = offset / 64;
@@ -178,7 +181,8 @@ impl RunPage {
         self.starts[offset / 64] & (1 << (offset % 64)) != 0
     }
 
-    /// Records whether a run begins with this slot, and updates the ranks.
+    /// Sets or clears the bit which marks that a run begins at `offset`. Also updates `ranks`, the number of such bits
+    /// before each word.
     #[inline]
     fn set_start(&mut self, offset: usize, is_start: bool) {
         if self.is_start(offset) == is_start {

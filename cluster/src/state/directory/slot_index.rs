@@ -61,8 +61,11 @@ struct EntryLocation {
 }
 
 impl SlotIndex {
-    /// Creates the index of a range. Each range grows at other sizes, so that they do not all grow at once.
+    /// Creates the empty index of a hash range. Each range grows at different sizes, so that the indexes do not all grow
+    /// at once.
     pub(super) fn new(range: u8) -> Self {
+        // The first size is 1 to 1.25 buckets, in 256ths. That spreads the ranges over one growth step, which is a
+        // quarter.
         let next_size = 256 + usize::from(range) / 4;
         Self { buckets: Box::default(), overflow: Vec::new(), len: 0, slot_bits: NARROW_SLOT_BITS, next_size }
     }
@@ -78,7 +81,8 @@ impl SlotIndex {
         }
     }
 
-    /// Returns the first slot that has the tag of this hash and that `is_wanted` accepts.
+    /// Returns the first slot whose entry has the tag of this hash, and which `is_wanted` accepts. A tag is only eight
+    /// bits of the hash, so `is_wanted` must compare the block in the slot if the caller needs an exact match.
     #[inline]
     pub(super) fn find(&self, hash: u64, is_wanted: impl Fn(u32) -> bool) -> Option<u32> {
         if let Some(location) = self.find_in_buckets(hash, &is_wanted) {
@@ -97,7 +101,8 @@ impl SlotIndex {
         out.extend(self.overflow.iter().map(|entry| entry.slot));
     }
 
-    /// Adds a block, which must not be in the index.
+    /// Adds the block with this hash and slot, which must not be in the index yet. The table first grows if it is full,
+    /// or if its entries are too narrow for `slot`. Growing reads the hashes of the indexed blocks from `blocks`.
     pub(super) fn insert(&mut self, hash: u64, slot: u32, blocks: &BlockArray) {
         while self.is_full() || !self.can_store(slot) {
             let array_slots = blocks.slots().max(slot as usize);
@@ -131,6 +136,7 @@ impl SlotIndex {
         // Both buckets are compared before the first branch, because either is equally likely.
         let matches_in_first = self.buckets.get(first)?.matches(tag);
         let matches_in_second = self.buckets[second].matches(tag);
+        // The lower 16 bits stand for the positions in the first bucket, and the upper 16 for those in the second one.
         let mut matches = matches_in_first | (matches_in_second << 16);
 
         while matches != 0 {
@@ -146,7 +152,9 @@ impl SlotIndex {
         None
     }
 
-    /// Puts an entry into the emptier of its buckets. If both are full, other entries move to their second bucket.
+    /// Stores the entry of a block in the emptier of its two buckets. If both are full, the entry displaces another one,
+    /// which moves to its own alternative bucket, and so on. After [`MOVES_MAX`] moves, the last displaced entry goes to
+    /// the overflow list.
     #[inline]
     fn place(&mut self, hash: u64, slot: u32) {
         let capacity = self.bucket_capacity();
@@ -214,7 +222,7 @@ impl SlotIndex {
         self.buckets[location.bucket].slot(location.position, self.slot_bits)
     }
 
-    /// Number of entries that fit into a bucket.
+    /// Number of entries that fit into a bucket. Its 49 bytes for slots hold 14 narrow or 12 wide ones.
     #[inline]
     fn bucket_capacity(&self) -> usize {
         if self.slot_bits == NARROW_SLOT_BITS { 14 } else { 12 }
@@ -227,8 +235,9 @@ impl SlotIndex {
         [first, self.other_bucket(first, tag_of(hash))]
     }
 
-    /// Returns the second bucket of an entry that is in `bucket`. The two buckets add up to a number that depends only on
-    /// the tag, modulo the number of buckets, so the function leads from either one to the other.
+    /// Returns the alternative bucket of an entry that is in `bucket`. The numbers of an entry's two buckets add up to a
+    /// hash of its tag, modulo the number of buckets. The function therefore leads from either bucket to the other,
+    /// without reading the block.
     #[inline]
     fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
         let spread_tag = (u32::from(tag) + 1).wrapping_mul(0x9e37_79b9);
@@ -238,7 +247,7 @@ impl SlotIndex {
         sum + wrap_around - bucket
     }
 
-    /// Maps 32 random bits to a bucket.
+    /// Maps 32 random bits evenly to the number of a bucket, with a multiplication instead of a slower division.
     #[inline]
     fn scale(&self, bits: u32) -> usize {
         ((u64::from(bits) * self.buckets.len() as u64) >> 32) as usize
@@ -257,7 +266,7 @@ impl IndexBucket {
         &self.0[..self.len()]
     }
 
-    /// A bit for each entry with this tag.
+    /// Returns a mask in which bit `n` is set if the bucket's entry at position `n` has this tag.
     #[inline]
     fn matches(&self, tag: u8) -> u32 {
         let first_eight = equal_bytes(self.word(0), tag);
@@ -271,6 +280,7 @@ impl IndexBucket {
         IndexEntry { tag: self.0[position], slot: self.slot(position, slot_bits) }
     }
 
+    /// Reads the slot of the entry at `position` from the packed slots, each of which has `slot_bits` bits.
     #[inline]
     fn slot(&self, position: usize, slot_bits: usize) -> u32 {
         let (offset, shift) = Self::slot_field(position, slot_bits);
@@ -304,7 +314,8 @@ impl IndexBucket {
         self.0[position] = tag;
     }
 
-    /// Returns the byte offset of a word that contains the slot of an entry, and the bit at which the slot begins in it.
+    /// Locates the packed slot of the entry at `position`. Returns the byte offset of an 8-byte word in the bucket that
+    /// contains the whole slot, and the bit of that word at which the slot begins.
     #[inline]
     fn slot_field(position: usize, slot_bits: usize) -> (usize, usize) {
         // The word must end within the bucket.

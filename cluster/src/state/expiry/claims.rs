@@ -75,7 +75,8 @@ impl Claims {
         }
     }
 
-    /// Ends the claims on every block with this fingerprint. All replicas end the same claims.
+    /// Ends the claims on every block with this fingerprint. A report names a stored block only by its fingerprint, which
+    /// several claimed keys may share.
     pub(super) fn end_by_fingerprint(&mut self, fingerprint: &Fingerprint) {
         // The test for an empty table saves a hash: this function runs for every stored block, and few blocks are
         // claimed.
@@ -88,7 +89,8 @@ impl Claims {
         }
     }
 
-    /// Ends the claim on a block, if there is one.
+    /// Ends the claim on a block, if there is one, and records the block for [`Self::take_ended`], so that waiting calls
+    /// are woken.
     fn end(&mut self, id: &BlockId) {
         let Some(claim) = self.by_block.remove(id) else { return };
         if let Entry::Occupied(mut ids) = self.by_fingerprint.entry(Fingerprint::of(id)) {
@@ -102,8 +104,11 @@ impl Claims {
         self.ended_blocks.push(*id);
     }
 
-    /// Grants a claim on a block, or returns why that is impossible. `has_live_replica` is true if the block has a
-    /// valid replica. `last_token` is the last token that the group has issued; a new claim takes the next one.
+    /// Grants a claim on a block until `request.ttl_ms` after `now_ms`. A claimant that has the claim already extends it.
+    /// No claim is granted if the block is stored (`has_live_replica`), if another claimant has it, or if the namespace
+    /// has too many claims.
+    ///
+    /// `last_token` is the last token that the group has issued. A new claim increments it, and takes the new value.
     pub(super) fn claim(
         &mut self,
         now_ms: u64,
@@ -159,7 +164,9 @@ impl Claims {
         done(true)
     }
 
-    /// Extends the claim with this token. Its expiry never moves back, so that a delayed request has no effect.
+    /// Extends the claim on a block until `ttl_ms` after `now_ms`, if the claim still has this token. Otherwise the
+    /// outcome reports that the claim has ended. The expiry never moves back, so that a delayed request cannot shorten
+    /// the claim.
     fn extend(&mut self, now_ms: u64, id: &BlockId, token: u64, ttl_ms: u64) -> v1::Outcome {
         let Some(claim) = self.by_block.get_mut(id) else { return claim_ended() };
         // With another token, the caller's claim has ended, and the block was claimed again (INV-LINEAR).

@@ -58,7 +58,8 @@ impl ExpiringState {
         self.claims.end_by_fingerprint(fingerprint);
     }
 
-    /// Applies a command. `has_live_replica` is true if the command claims a block that a serving node has.
+    /// Applies a command that takes, renews or releases a claim, or that only advances the time. Other commands are
+    /// refused. `has_live_replica` is true if the command claims a block that a serving node has.
     pub(super) fn apply(&mut self, body: &Body, has_live_replica: bool) -> v1::Outcome {
         match body {
             Body::ClaimPrefill(claim) => {
@@ -115,7 +116,8 @@ impl ExpiringState {
         }
     }
 
-    /// Whether the state has a record for the clock. The initial state has no records at all.
+    /// Whether a snapshot needs the clock record, which has the replicated time and the last claim token. The record is
+    /// left out while both are zero, so that the initial state has no records at all.
     fn has_clock(&self) -> bool {
         self.time_ms != 0 || self.last_token != 0
     }
@@ -160,7 +162,7 @@ impl<K: Ord + Copy> ExpiryQueue<K> {
         self.0.first().map(|(at_ms, _)| *at_ms)
     }
 
-    /// The first key, if it has expired by `now_ms`.
+    /// The key that expires first, if it has expired by `now_ms`. The key stays in the queue until the caller removes it.
     pub(super) fn next_expired(&self, now_ms: u64) -> Option<K> {
         let (expires_at_ms, key) = *self.0.first()?;
         if expires_at_ms <= now_ms { Some(key) } else { None }

@@ -110,6 +110,8 @@ struct SettledReplicas {
 }
 
 impl WeightedNode {
+    /// Whether a replica on this node counts as durable: it is on NVMe, or it is in memory and no node with NVMe accepts
+    /// blocks.
     fn is_durable(&self, copy: &NodeReplica) -> bool {
         copy.nvme || (self.memory_is_durable && copy.host)
     }
@@ -147,7 +149,7 @@ impl ReplicaAssignment {
         assignment
     }
 
-    /// Computes [`Self::emptiest`].
+    /// Finds the node with the most free bytes among those that accept replicas and are not full, for [`Self::emptiest`].
     fn find_emptiest(&self, storage_nodes: &[CandidateNode]) -> Option<NodeId> {
         let mut emptiest = None;
         let mut most_free_bytes = 0;
@@ -174,12 +176,15 @@ impl ReplicaAssignment {
         others.iter().filter_map(|other| self.find(*other)).any(|other| other.zone == candidate.zone)
     }
 
-    /// Returns the nodes that should store a block. The list begins with those of `current_nodes` that can keep the
-    /// block, in their order, which begins with the writer's own node. The best other nodes follow, up to `replicas`,
-    /// in different zones if possible. Nodes in `avoid` are not chosen.
+    /// Returns the nodes that should store a block. The list begins with all `current_nodes` that serve and are not being
+    /// drained, in their order; a writer passes its own node first. Further nodes follow until the list has `replicas`
+    /// nodes, in different zones if possible. Nodes in `avoid` are not added.
     ///
-    /// *Source*: rendezvous hashing (Thaler, Ravishankar 1996), weighted by exponential races. Adding or removing a
-    /// node moves only the replicas that this node gains or loses.
+    /// The further nodes are the winners of a race: each node draws a time from a hash of the block and its id, divided
+    /// by its weight.
+    ///
+    /// *Source*: rendezvous hashing (Thaler, Ravishankar 1996), weighted by exponential races. Adding or removing a node
+    /// moves only the replicas that this node gains or loses.
     pub fn choose(
         &self,
         fingerprint: &Fingerprint,
@@ -280,7 +285,7 @@ impl ReplicaAssignment {
         SettledReplicas { nodes, is_durable }
     }
 
-    /// The copies on nodes that serve blocks, each with its node.
+    /// Pairs each of `copies` with its node, and leaves out the copies on nodes that do not serve.
     fn live<'a>(
         &'a self,
         copies: &'a [NodeReplica],
@@ -303,7 +308,8 @@ impl ReplicaAssignment {
     }
 }
 
-/// Returns the position of the first entry among those whose zones occur least often in `chosen_zones`.
+/// Chooses the next node for a replica, and returns its position in `race`, which is sorted by time. The choice is the
+/// earliest node among those whose zones occur least often in `chosen_zones`, which spreads the replicas over the zones.
 fn first_in_least_used_zone(race: &[RaceEntry<'_>], chosen_zones: &[usize]) -> Option<usize> {
     (0..race.len()).min_by_key(|position| {
         let zone = race[*position].candidate.zone;
@@ -311,7 +317,9 @@ fn first_in_least_used_zone(race: &[RaceEntry<'_>], chosen_zones: &[usize]) -> O
     })
 }
 
-/// The weight of a node: its free capacity, in steps, multiplied by how far it is ramped in.
+/// The weight with which a node attracts new replicas: its free capacity, rounded down to steps so that the weight seldom
+/// changes. A node that has been up for less than `ramp_ms` gets a proportional part of that weight. A `ramp_ms` of zero
+/// stands for the default.
 fn weight(candidate: &CandidateNode, ramp_ms: u64) -> f64 {
     let free_bytes = candidate.capacity_bytes.saturating_sub(candidate.used_bytes);
     let free_steps =
@@ -323,7 +331,9 @@ fn weight(candidate: &CandidateNode, ramp_ms: u64) -> f64 {
     candidate.capacity_bytes as f64 * free_fraction * ramp_fraction
 }
 
-/// The time at which a node finishes the race for a block. A node with twice the weight is twice as fast.
+/// A node's pseudo-random time for a block. The nodes with the lowest times store the block. The time is exponentially
+/// distributed and divided by the node's weight, so that the chance of having the lowest time is proportional to the
+/// weight.
 fn race_time(fingerprint: &Fingerprint, candidate: &WeightedNode) -> f64 {
     // An `f64` represents 53 bits exactly.
     let random_bits = mix(fingerprint, candidate.node) >> 11;
@@ -333,7 +343,8 @@ fn race_time(fingerprint: &Fingerprint, candidate: &WeightedNode) -> f64 {
     exponential / candidate.weight.max(f64::MIN_POSITIVE)
 }
 
-/// Hashes a block and a node.
+/// Hashes a block and a node to 64 pseudo-random bits. Every node computes the same value, so all nodes rank the
+/// candidates for a block alike.
 fn mix(fingerprint: &Fingerprint, node: NodeId) -> u64 {
     let block = fingerprint.words[0] ^ u64::from(fingerprint.namespace.0).rotate_left(32);
     let mut mixed = block ^ node.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
