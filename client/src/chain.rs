@@ -34,7 +34,8 @@ impl Chain {
         }
     }
 
-    /// Marks the chain as a part of a longer one. Its first block is at `depth` there.
+    /// Marks the chain as a part of a longer chain, in which the first block of this part is at `depth`. Puts send the
+    /// depth to the nodes, which evict deeper blocks first.
     #[must_use]
     pub fn starting_at(self, depth: u32) -> Self {
         Self { first_depth: depth, ..self }
@@ -45,7 +46,8 @@ impl Chain {
         &self.keys
     }
 
-    /// The keys as fields of a request. They share one allocation, also when the request is cloned.
+    /// Returns the keys in the form that gRPC requests need. The keys are slices of one buffer, so that neither this call
+    /// nor a clone of the request allocates memory for each key.
     pub(crate) fn wire_keys(&self) -> Vec<Bytes> {
         const KEY_BYTES: usize = size_of::<BlockKey>();
         let keys: Vec<[u8; KEY_BYTES]> = self.keys.iter().map(|key| key.0).collect();

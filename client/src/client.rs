@@ -64,7 +64,8 @@ impl Client {
         self.state.nodes().await
     }
 
-    /// Returns why nodes are paused: the latest failure of each service that has not answered since.
+    /// Returns why the client has paused its calls to nodes: the latest failure of each service of a node that has not
+    /// answered since that failure.
     pub fn failures(&self) -> Vec<NodeFailure> {
         self.state.topology.current_failures()
     }
@@ -184,8 +185,8 @@ impl Client {
 
     // Engines and their models.
 
-    /// Registers the layout of an engine, and reports its prompt tokens and speeds. The report gets the client's own
-    /// node. The engine repeats the call at the interval in the response.
+    /// Registers the layout of an engine, and reports its prompt tokens and speeds. The client overwrites `node_id` in
+    /// the report with the id of its own node. The engine repeats the call at the interval in the response.
     ///
     /// # Errors
     /// [`CallError`]; the next report replaces this one.
@@ -328,7 +329,8 @@ impl Client {
         self.state.single_flight(chain, claimant, ttl, timeout).await
     }
 
-    /// Claims the first block of a chain that no node stores, so that no other worker computes it.
+    /// Requests the exclusive right to compute the first block of a chain that no node stores. The result states whether
+    /// the caller has received this claim, another worker holds it, or the whole chain is stored.
     ///
     /// `claimant` has 1 to 128 bytes and is unique among workers; the same claimant gets the same claim
     /// again. The claim ends after `ttl` unless it is renewed, and when the block is put.
@@ -345,7 +347,7 @@ impl Client {
         self.state.claim(chain, claimant, ttl, timeout).await
     }
 
-    /// Renews a claim; `None` if the claim has ended.
+    /// Extends a claim, and returns the grant with its new expiry. Returns `None` if the claim has already ended.
     ///
     /// # Errors
     /// [`CallError`]: continue the computation, because the result can be put without a claim.
@@ -370,7 +372,8 @@ impl Client {
         self.state.release_claim(grant, timeout).await
     }
 
-    /// Waits until a claimed block is stored or its claim has ended.
+    /// Waits until a claimed block is stored, its claim has ended, or `timeout` has passed. The result states which of
+    /// these has happened.
     ///
     /// # Errors
     /// [`CallError`]: compute the block instead.
@@ -529,7 +532,8 @@ impl Client {
         self.state.progress().await
     }
 
-    /// Removes a node from the cluster permanently. `force` also removes a node that is not drained.
+    /// Removes a node from the cluster permanently, and returns whether the call has changed anything. `force` also
+    /// removes a node that is not drained.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -553,8 +557,8 @@ impl Client {
         self.state.directory().await
     }
 
-    /// Allows commands up to `version` in the Raft logs; zero is the newest version that the answering node
-    /// knows.
+    /// Allows the nodes to write commands up to `version` to the Raft logs, which completes an upgrade. Zero stands for
+    /// the newest version that the answering node knows.
     ///
     /// # Errors
     /// [`CallError`]; a refusal names the nodes that do not support the version.

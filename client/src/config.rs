@@ -17,8 +17,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ClientConfig {
     /// `HOST:PORT` of the gRPC services of one or more nodes, the caller's own node first.
     pub seeds: Vec<String>,
-    /// The cluster that every node must belong to; `None` accepts that of the seeds. The client then
-    /// follows a new cluster of the same name once no node of the old one answers.
+    /// The cluster that every node must belong to. With `None`, the client uses the cluster of its seeds, and changes to
+    /// a new cluster of the same name once no node of the old cluster answers.
     pub cluster: Option<ClusterId>,
     /// Deadline of a call without a timeout.
     pub deadline: Duration,
@@ -38,7 +38,8 @@ pub struct ClientConfig {
 }
 
 impl ClientConfig {
-    /// The defaults with these seeds.
+    /// Returns the default configuration with these seeds, which are the addresses at which the client first looks for
+    /// nodes.
     pub fn new(seeds: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             seeds: seeds.into_iter().map(Into::into).collect(),

@@ -74,13 +74,15 @@ impl StoreBreaker {
         self.shared.state.lock().outage().is_some()
     }
 
-    /// Why each probed node is unusable, while no call is admitted.
+    /// Returns why each probed node is unusable while the breaker is open, and `None` otherwise.
     pub fn outage(&self) -> Option<NodeFailures> {
         self.shared.state.lock().outage().cloned()
     }
 
-    /// Reports a call without any response, or a get without any block by its deadline. Must be called in a
-    /// tokio runtime.
+    /// Reports a call without any response, or a get without any block by its deadline.
+    ///
+    /// This starts a background task that probes the store, unless one is running already. The breaker opens only if that
+    /// probe fails too. Must be called in a tokio runtime.
     pub fn report_failure(&self) {
         let must_probe = self.shared.state.lock().begin_probe();
         if must_probe {
@@ -90,7 +92,8 @@ impl StoreBreaker {
 }
 
 impl SharedBreaker {
-    /// Probes the store, updates the breaker, and returns whether the store is available.
+    /// Probes the store once, and returns whether it is available. A failed probe opens the breaker, and a successful one
+    /// lets calls resume. `logged` has the causes that the log has named during this outage, so that each is logged once.
     async fn probe_store(&self, logged: &mut LoggedCauses) -> bool {
         let client = &self.client.state;
         let until = Instant::now() + Duration::from_millis(PROBE_TIMEOUT_MS);
@@ -101,7 +104,8 @@ impl SharedBreaker {
             return true;
         };
 
-        // The breaker opens before the diagnosis, which may take a second.
+        // The diagnosis below checks whether a seed has the wrong port, which may take a second. The breaker opens first,
+        // so that calls do not wait for the store meanwhile.
         let is_new_outage = self.state.lock().outage().is_none();
         if is_new_outage {
             self.state.lock().open(outage.clone(), Instant::now());
@@ -127,7 +131,8 @@ impl SharedBreaker {
 }
 
 impl ClientState {
-    /// Checks whether any node and any block service responds. Paused nodes are asked too.
+    /// Succeeds if, by `until`, at least one node answers a gRPC call and at least one block service answers too. Paused
+    /// nodes are asked as well, because the probe must notice their recovery.
     async fn check_health(&self, until: Instant) -> Result<(), NodeFailures> {
         let control_peers = self.topology.control_peers();
         let probed_control_peers = control_peers.iter().take(PROBE_NODES_MAX);
@@ -222,7 +227,8 @@ async fn check_late_block(
     Ok(())
 }
 
-/// Returns as soon as one check succeeds; otherwise the failures of all checks. Without a check, nothing has failed.
+/// Runs the checks concurrently, and returns as soon as one succeeds. If all of them fail, returns their failures. An
+/// empty list of checks succeeds.
 async fn any_healthy(
     checks: impl Iterator<Item = impl Future<Output = Result<(), NodeFailure>>>,
 ) -> Result<(), NodeFailures> {

@@ -12,8 +12,11 @@ tokio::task_local! {
     static TRACE: Option<TraceParent>;
 }
 
-/// Makes all calls within `calls` part of a trace. With `None` they send none. Outside of it, each lookup, get, put,
-/// placement and change has a new trace id, except that a get has the id of its lookup.
+/// Makes all calls of the client within the future `calls` part of `trace`. If `trace` is `None`, the calls send no
+/// trace.
+///
+/// Outside of `with_trace`, each lookup, get, put, placement and change has a new trace id, except that a get has the id
+/// of its lookup.
 ///
 /// ```no_run
 /// # async fn example(client: hearth_client::Client, chain: hearth_client::Chain) {
@@ -35,7 +38,8 @@ pub fn current_trace() -> Option<TraceParent> {
 
 /// Returns a trace with a new id, for a caller that has none.
 pub fn new_trace() -> TraceParent {
-    // `RandomState` has random keys without a system call. A forked process has the same keys, but another time.
+    // `RandomState` has random keys without a system call. A forked process inherits these keys, so the time is hashed to
+    // give it different ids.
     let hasher = RandomState::new();
     let now = SystemTime::now();
     let high_bits = hasher.hash_one((0_u8, now));
@@ -47,7 +51,8 @@ pub fn new_trace() -> TraceParent {
     TraceParent::without_span(trace_id)
 }
 
-/// Returns the trace of the surrounding [`with_trace`], even if that is `None`. Calls `fallback` only outside of one.
+/// Returns the trace that the surrounding [`with_trace`] has set, even if it has set `None`. Outside of `with_trace`,
+/// returns the result of `fallback`.
 pub(crate) fn current_or(fallback: impl FnOnce() -> Option<TraceParent>) -> Option<TraceParent> {
     TRACE.try_with(|trace| *trace).unwrap_or_else(|_| fallback())
 }

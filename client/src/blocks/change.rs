@@ -36,6 +36,8 @@ pub(super) enum BlockChange {
 }
 
 impl ClientState {
+    /// Removes the blocks of a chain from all nodes, and returns one result for each block. The lookup is linearizable,
+    /// so that it also finds the replicas that were stored a moment ago.
     pub(crate) async fn remove(
         self: &Arc<Self>,
         chain: &Chain,
@@ -52,6 +54,7 @@ impl ClientState {
         self.change(&lookup, BlockChange::Remove, default_result, deadline).await
     }
 
+    /// Makes all nodes that store the blocks of a chain evict them early, and returns one result for each block.
     pub(crate) async fn demote(
         self: &Arc<Self>,
         chain: &Chain,
@@ -59,13 +62,14 @@ impl ClientState {
     ) -> Vec<ChangeResult> {
         let deadline = self.deadline(timeout);
         let lookup = self.locate(chain, halfway_to(deadline)).await;
+        // If no node has answered the lookup, a block without known replicas may still be stored.
         let default_result =
             if lookup.source().is_some() { ChangeResult::NotStored } else { ChangeResult::Unknown };
         self.change(&lookup, BlockChange::Demote, default_result, deadline).await
     }
 
-    /// Changes the blocks on all nodes that store them, and returns one result for each block. A block that no node has gets
-    /// `default_result`.
+    /// Sends a change to all replicas that `lookup` lists, and combines their statuses into one result for each block. A
+    /// block that no node has gets `default_result`.
     async fn change(
         &self,
         lookup: &LookupResult,
@@ -80,8 +84,8 @@ impl ClientState {
         results
     }
 
-    /// Sends a change to all nodes of a lookup at once. Returns the index of the block and a status, for each block and
-    /// each of its nodes.
+    /// Sends a change concurrently to all nodes that `lookup` lists. Returns one entry for each block on each node: the
+    /// index of the block in the chain, and the status from that node.
     pub(super) async fn change_replicas(
         &self,
         lookup: &LookupResult,
@@ -92,7 +96,7 @@ impl ClientState {
         for (index, replicas) in lookup.replicas().iter().enumerate() {
             for replica in replicas {
                 let blocks = blocks_by_node.entry(replica.node).or_default();
-                // A node may store a block on two tiers.
+                // A node that stores a block on two tiers is listed twice, but receives the change once.
                 if blocks.last() != Some(&index) {
                     blocks.push(index);
                 }
@@ -118,7 +122,8 @@ impl ClientState {
         statuses
     }
 
-    /// Changes blocks on one node, unless it is down or paused.
+    /// Sends a change to one node, and returns the status of each key. Fails with `Disconnected`, without sending
+    /// anything, if the node is down or is paused after failures.
     async fn change_on(
         &self,
         node: NodeId,
@@ -133,7 +138,8 @@ impl ClientState {
         self.send_change(&peer, &keys, change, deadline).await
     }
 
-    /// Sends a change to one node, and returns its statuses in the order of `keys`.
+    /// Sends a change to one node, and returns its statuses in the order of `keys`. The error is the status of a request
+    /// that has failed as a whole. Records the outcome in the health of the node.
     pub(super) async fn send_change(
         &self,
         peer: &Arc<DataPeer>,
@@ -142,7 +148,8 @@ impl ClientState {
         deadline: Instant,
     ) -> Result<Vec<BlockStatus>, BlockStatus> {
         let mut answer = Err(BlockStatus::Disconnected);
-        // An RDMA failure does not count against the node: the second attempt uses TCP.
+        // A second attempt follows only after an RDMA failure. `record_call` has then dropped the RDMA connections, so
+        // the second attempt uses TCP.
         for _attempt in 0..2 {
             let Ok(connection) = peer.connection(&self.config, TransferSpec::default(), deadline).await
             else {
@@ -170,7 +177,8 @@ impl ClientState {
 }
 
 impl ChangeResult {
-    /// Combines the result so far with the status from another node.
+    /// Combines the result of a block so far with the status from one more of its nodes. One node that fails makes the
+    /// result `Unknown` for good, because that node may still have an unchanged replica.
     fn merge(self, status: BlockStatus) -> Self {
         if self == Self::Unknown {
             return Self::Unknown;

@@ -59,6 +59,9 @@ enum DirectUse {
 }
 
 impl ClientState {
+    /// Tests a transport between a GPU and one node after the other, and returns the path of the first test that
+    /// succeeds. Returns the last failure if [`FAILED_NODES_MAX`] nodes or all nodes have failed, and `None` if no node
+    /// has the transport.
     pub(crate) async fn probe_gpu(
         &self,
         probe: &GpuProbe,
@@ -70,7 +73,8 @@ impl ClientState {
             match self.probe_node(node, probe).await {
                 None => {}
                 Some(Ok(path)) => {
-                    // This opens the connections that later calls use.
+                    // The test had connections of its own. This opens the pooled connection, so that the first load does
+                    // not have to.
                     let deadline = Instant::now() + probe.timeout;
                     let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
                     return Ok(Some(Ok(path)));
@@ -93,7 +97,7 @@ impl ClientState {
         let (_, random_spread) = uuid::Uuid::new_v4().as_u64_pair();
         let peers = self.topology.write_targets(random_spread);
         let remote: Vec<_> = peers.iter().filter(|peer| !self.is_local(peer)).cloned().collect();
-        // A NIC reaches the node on its own host even without a cable.
+        // Nodes on other hosts are preferred, because a NIC reaches the node on its own host even without a cable.
         if transport == TransportKind::Shm || remote.is_empty() { peers } else { remote }
     }
 
@@ -104,7 +108,9 @@ impl ClientState {
             || socket_dir.is_some_and(|dir| socket_path(dir, &peer.address).exists())
     }
 
-    /// Tests a transport with one node; `None` if either end lacks the transport.
+    /// Tests a transport with one node, and returns the path that loads take; `None` if either end lacks the transport.
+    ///
+    /// If the block arrives through host memory but not through GPUDirect, this disables GPUDirect for the GPU.
     async fn probe_node(&self, node: &v1::Node, probe: &GpuProbe) -> Option<Result<GpuPath, ProbeError>> {
         let may_be_direct = probe.transport == TransportKind::Rdma && probe.gpu.paths().allows_gpudirect();
         let first_result = self.probe_connections(node, probe, DirectUse::Allowed).await?;
@@ -119,7 +125,8 @@ impl ClientState {
             return Some(through_host);
         }
 
-        // A link or the node may have failed for a moment, which must not cost GPUDirect until the engine restarts.
+        // GPUDirect gets a second attempt, because a link or the node may have failed only for a moment, and GPUDirect
+        // stays disabled until the engine restarts.
         if matches!(status, BlockStatus::Disconnected | BlockStatus::DeadlineExceeded) {
             let repeated = self.probe_connections(node, probe, DirectUse::Allowed).await?;
             if matches!(repeated, Ok(GpuPath::GpuDirect)) {
@@ -133,7 +140,11 @@ impl ClientState {
         Some(through_host)
     }
 
-    /// Tests each connection that loads from a node would use. Returns the first failure, or else the path of the last one.
+    /// Sends a block to a node and back over each connection that loads would use. Returns the first failed transfer, or
+    /// else the path of the last transfer.
+    ///
+    /// A failure to connect is returned only if no connection opens. The result is `None` if either end lacks the
+    /// transport.
     async fn probe_connections(
         &self,
         node: &v1::Node,
@@ -200,15 +211,18 @@ impl ProbeBlock<'_> {
         result
     }
 
-    /// Runs the steps of [`Self::round_trip`] after which the block must be removed, even if one fails.
+    /// Stores the block, loads it, and measures its path. Returns the path of a final load. The caller removes the block
+    /// afterwards, even after an error.
     async fn store_and_load(&self, direct_use: DirectUse) -> Result<GpuPath, ProbeError> {
         self.store().await?;
         let path = self.load(direct_use).await?;
-        // A busy node may refuse the loads. The path works nevertheless.
+        // A busy node may refuse the many loads of the measurement. That is no failure, because the first load has
+        // succeeded.
         if let Err(error) = self.measure(path).await {
             tracing::debug!(%error, "gpu: the rate of {} is unknown", path.as_str());
         }
-        // The caller compares the target, so the last load takes the path that the rates have selected.
+        // The measurement may have disabled GPUDirect. The caller verifies the bytes in the target, so they must arrive
+        // on the path that later loads take.
         self.load(direct_use).await
     }
 
@@ -246,7 +260,8 @@ impl ProbeBlock<'_> {
         Ok(completion.buffer.gpu_path().expect("the block has reached the GPU"))
     }
 
-    /// Records the rate of a path. It compares GPUDirect with host memory, and disables GPUDirect if that is much faster.
+    /// Measures the rate of `path` in several rounds of loads, and records the best rate in the paths of the GPU. If
+    /// `path` is GPUDirect, also measures RDMA through host memory, and disables GPUDirect if host memory is much faster.
     async fn measure(&self, path: GpuPath) -> Result<(), ProbeError> {
         let mut rate: f64 = 0.0;
         // This stays zero unless `path` is GPUDirect.
@@ -263,6 +278,7 @@ impl ProbeBlock<'_> {
                 host_rate = host_rate.max(round_host_rate);
             }
 
+            // Further rounds are needed only while GPUDirect seems so slow that it would be disabled.
             if round >= RATE_ROUNDS_MIN && host_rate <= HOST_SPEEDUP_MAX * rate {
                 break;
             }
@@ -287,7 +303,8 @@ impl ProbeBlock<'_> {
         Ok(())
     }
 
-    /// Loads the block `count` times, and returns the bytes per second that have arrived on `path`.
+    /// Loads the block `count` times, and returns the rate in bytes per second. Loads that have taken another path than
+    /// `path` do not count.
     async fn measure_round(&self, path: GpuPath, count: usize) -> Result<f64, ProbeError> {
         let direct_use = if path == GpuPath::GpuDirect { DirectUse::Allowed } else { DirectUse::Avoided };
         let block_bytes = self.probe.target.len();
@@ -304,7 +321,7 @@ impl ProbeBlock<'_> {
         Ok(bytes as f64 / started.elapsed().as_secs_f64())
     }
 
-    /// Returns write access to the target.
+    /// Returns the target of the probe as a GPU buffer into which a load can write.
     fn pages(&self) -> Result<EngineBuf, GpuError> {
         EngineBuf::on_gpu(&self.probe.gpu, self.probe.target.clone())
     }

@@ -49,6 +49,7 @@ pub enum Freshness {
 }
 
 impl Freshness {
+    /// Returns the field `freshness` of a lookup request, which is absent if the answer may have any age.
     fn to_wire(&self) -> Option<v1::Freshness> {
         let kind = match self {
             Self::Any => return None,
@@ -70,7 +71,8 @@ pub struct LookupResult {
     pub(super) replicas: Vec<Vec<Replica>>,
     /// For the lookup of a put: the parts that the answering node has no space for.
     pub(super) overflow: Vec<v1::PutOverflow>,
-    /// For a use: the payload bytes of new blocks that the answering node takes without an overflow.
+    /// For a lookup that counts as a use: the payload bytes of new blocks that the answering node takes without directing
+    /// some to other nodes.
     put_space_bytes: u64,
     source: Result<LookupSource, LookupError>,
     trace: Option<TraceParent>,
@@ -135,7 +137,8 @@ impl LookupResult {
 }
 
 impl ClientState {
-    /// Looks up a chain that an engine needs, which counts as a use. Without an answer, every block is a miss.
+    /// Looks up a chain that an engine needs, which counts as a use and delays the eviction of its blocks. Remembers the
+    /// misses, so that their put needs no second lookup. If no node answers, every block is a miss.
     pub(crate) async fn lookup(self: &Arc<Self>, chain: &Chain, deadline: Instant) -> LookupResult {
         let request = v1::LookupBlocksRequest { is_use: true, ..self.lookup_request(chain) };
         let lookup = self.lookup_or_miss(chain, request, deadline).await;
@@ -143,12 +146,13 @@ impl ClientState {
         lookup
     }
 
-    /// Looks a chain up without a use. Without an answer, every block is a miss.
+    /// Looks a chain up without counting that as a use of its blocks. If no node answers, every block is a miss.
     pub(crate) async fn locate(self: &Arc<Self>, chain: &Chain, deadline: Instant) -> LookupResult {
         self.lookup_or_miss(chain, self.lookup_request(chain), deadline).await
     }
 
-    /// Looks a chain up with the given freshness, without a use.
+    /// Looks a chain up with the given freshness, without counting that as a use of its blocks. Fails if no node gives
+    /// such an answer by `deadline`.
     pub(crate) async fn lookup_fresh(
         self: &Arc<Self>,
         chain: &Chain,
@@ -162,6 +166,7 @@ impl ClientState {
 
     /// Returns the request for a lookup that accepts an answer of any age, and does not count as a use.
     fn lookup_request(&self, chain: &Chain) -> v1::LookupBlocksRequest {
+        // Each lookup also reports the nodes that this client finds slow, so that operators can see them.
         let slow_node_ids = self.topology.slow_nodes(Instant::now());
         v1::LookupBlocksRequest { keys: chain.wire_keys(), slow_node_ids, ..Default::default() }
     }
@@ -180,7 +185,8 @@ impl ClientState {
         }
     }
 
-    /// Sends the lookup of `chain` to one node after the other, until one answers.
+    /// Sends the lookup of `chain` to one node after the other, and returns the first valid answer. Also starts a
+    /// background refresh of the list of nodes if that list is old.
     async fn send_lookup(
         self: &Arc<Self>,
         chain: &Chain,
@@ -205,7 +211,9 @@ impl ClientState {
         }
     }
 
-    /// Looks the blocks of a put up; `None` if no node answered.
+    /// Looks up the blocks of a put of `put_bytes`, to learn which are stored already and which other nodes should take
+    /// those that do not fit on the answering node. Records the space that remains there. Returns `None` if no node has
+    /// answered.
     pub(super) async fn lookup_for_put(
         &self,
         keys: Vec<BlockKey>,
@@ -250,8 +258,9 @@ impl ClientState {
         }
     }
 
-    /// Parses a response and updates the known nodes. The lookup continues at the next node if the response comes
-    /// from another cluster or has a wrong number of blocks.
+    /// Checks the answer of one node, and updates the known nodes and the health of that node. Returns `Break` with the
+    /// parsed result, or `Continue` with the cause if the next node must be asked. That is the case if the answer comes
+    /// from another cluster, or has a wrong number of blocks.
     fn accept_lookup(
         &self,
         chain: &Chain,
@@ -284,7 +293,7 @@ impl ClientState {
     ) -> Option<Vec<Vec<Replica>>> {
         let keys: Vec<BlockKey> = positions.iter().map(|&position| chain.keys()[position]).collect();
         let partial_chain = Chain::from_keys(keys).ok()?;
-        // The first lookup has counted the use of the whole chain.
+        // This lookup does not count as a use, because the first lookup of the get has counted for the whole chain.
         let lookup = self.locate(&partial_chain, deadline).await;
         match lookup.source {
             Ok(_) => Some(lookup.replicas),
@@ -293,8 +302,10 @@ impl ClientState {
     }
 }
 
-/// Records a failed lookup in the health of its node, and returns the cause. If the node works and has answered with an error,
-/// that error replaces `answered_error`.
+/// Records a failed lookup in the health of its node, and returns the cause.
+///
+/// If the node works but refuses this client or lacks the required freshness, that error is stored in `answered_error`.
+/// The lookup returns it if no other node succeeds.
 fn record_lookup_failure(
     control_peer: &ControlPeer,
     failure: CallFailure<'_>,
@@ -325,14 +336,15 @@ async fn request_lookup(
     mut request: Request<v1::LookupBlocksRequest>,
 ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
     let mut service = DirectoryClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-    // A node needs the deadline only to wait for a freshness. Otherwise it is left out, as in `request_nodes`.
+    // A node needs the deadline only to wait for a freshness. Otherwise the header is removed, because it lets tonic end
+    // a call with an error that would count as a failure of the node.
     if request.get_ref().freshness.is_none() {
         request.metadata_mut().remove("grpc-timeout");
     }
     service.lookup_blocks(request).await
 }
 
-/// Sends a lookup to one node, marked as that of a put.
+/// Sends the lookup of a put to one node. A header marks it as such, so that its misses do not lower the node's hit rate.
 async fn request_put_lookup(
     channel: Channel,
     mut request: Request<v1::LookupBlocksRequest>,
@@ -341,6 +353,7 @@ async fn request_put_lookup(
     request_lookup(channel, request).await
 }
 
+/// Converts a node's response into the result of the lookup of `chain`. The caller has checked the number of blocks.
 fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult {
     let applied =
         answer.applied.iter().map(|group| (GroupId(group.group_id), LogIndex(group.index))).collect();

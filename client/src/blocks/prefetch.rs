@@ -43,6 +43,8 @@ pub enum PrefetchResult {
 }
 
 impl ClientState {
+    /// Looks a chain up, and asks one node with a replica of each block to bring that block to `target`. The nodes are
+    /// called concurrently. Returns one result for each block, in chain order.
     pub(crate) async fn prefetch(
         self: &Arc<Self>,
         chain: &Chain,
@@ -57,6 +59,7 @@ impl ClientState {
         let deadline = self.deadline(timeout);
         let lookup = self.locate(chain, halfway_to(deadline)).await;
         let was_answered = lookup.source().is_some();
+        // Without an answer to the lookup, the client may not know any nodes yet, so an unknown target is no error then.
         if let Some(node) = target.node
             && was_answered
             && self.topology.control_peer(node).is_none()
@@ -88,7 +91,8 @@ impl ClientState {
         Ok(results)
     }
 
-    /// Sends a prefetch to one node, and returns the outcome of each block. The list is empty if the node does not answer.
+    /// Sends a prefetch to one node, and returns the `PrefetchOutcome` of each block as its protobuf number. The list is
+    /// empty if the node is not up or the call fails.
     async fn prefetch_on(
         &self,
         node: NodeId,
@@ -124,6 +128,7 @@ fn cheapest_replica(replicas: &[Replica], target_node: Option<NodeId>) -> Option
     })
 }
 
+/// Converts the protobuf number of an outcome. A failure, and a number that this version does not know, become `Unknown`.
 fn parse_outcome(outcome: i32) -> PrefetchResult {
     match PrefetchOutcome::try_from(outcome) {
         Ok(PrefetchOutcome::Ready) => PrefetchResult::Ready,

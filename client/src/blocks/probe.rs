@@ -85,6 +85,8 @@ pub enum ProbeError {
 }
 
 impl ClientState {
+    /// Measures every transport to each node that is up, one after the other. A transport that either end lacks has no
+    /// entry in the result.
     pub(crate) async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
         let nodes = self.nodes().await?.nodes;
         let mut probes = Vec::new();
@@ -108,6 +110,8 @@ impl ClientState {
         Ok(probes)
     }
 
+    /// Connects to a node over all transports concurrently, and returns the result for each, the preferred transport
+    /// first.
     pub(crate) async fn check_transports(
         &self,
         node: &v1::Node,
@@ -153,7 +157,8 @@ impl ClientState {
 
         let routes = rdma_routes(&self.config, &node.rdma_address);
         let mut attempts = Vec::new();
-        // On a dead fabric each attempt may take its whole time, while an engine waits for its start.
+        // On a dead fabric each attempt may take its whole timeout. No attempt begins after two such timeouts, because an
+        // engine waits for this probe while it starts.
         let last_start = Instant::now() + 2 * timeout;
         for route in routes.ordered {
             let options = connection_options(&self.config);
@@ -171,8 +176,8 @@ impl ClientState {
         attempts
     }
 
-    /// Returns a route to one RDMA device of a node. Each device gets another NIC of this host, so that a probe of all
-    /// devices tests all rails.
+    /// Returns a route to the RDMA device of a node at `address`; `None` if there is none. The position of the device
+    /// among those of the node selects the NIC of this host, so that a probe of all devices also tests different NICs.
     fn route_to(&self, node: &v1::Node, address: &str) -> Option<RdmaRoute> {
         let position = split_rdma_addresses(&node.rdma_address).position(|other| other == address)?;
         let routes = self.config.rdma.routes(address, &[], position);
@@ -235,7 +240,8 @@ fn transports_of(node: &v1::Node) -> Vec<(TransportKind, &str)> {
     transports
 }
 
-/// Measures one connection with random blocks, and removes them afterwards.
+/// Measures the latency and the put and get rates of one connection. Stores random blocks on the node for that purpose,
+/// and removes them afterwards.
 async fn measure(connection: &Connection, options: ProbeOptions) -> Result<TransportSpeed, ProbeError> {
     let deadline = Instant::now() + options.timeout;
     let block_bytes = options.block_bytes.clamp(1, BLOCK_BYTES_MAX);
@@ -251,7 +257,8 @@ async fn measure(connection: &Connection, options: ProbeOptions) -> Result<Trans
         .map(|key| PutItem { retention, ..PutItem::new(*key, payload(key, block_bytes)) })
         .collect();
     let total_bytes = (block_count * block_bytes) as f64;
-    // The blocks are removed after a failed transfer too, so an error leaves only this block of code.
+    // The transfers are in an async block so that `?` leaves only that block, and the removal below also follows a
+    // failure.
     let transfers = async {
         let put_time = time_put(connection, items, deadline).await?;
         let get_time = time_get(connection, &keys, block_bytes, deadline).await?;

@@ -20,6 +20,8 @@ use crate::nodes::DataPeer;
 use crate::rpc::{CALL_ATTEMPTS_MAX, CallError, ClientState, attempt_deadline, halfway_to};
 
 impl ClientState {
+    /// Sets the retention of a chain's blocks on the nodes that store them. For the blocks that are not stored or whose
+    /// node has failed, the retention goes to one further node, usually the caller's own, which passes it on later.
     pub(crate) async fn set_retention(
         self: &Arc<Self>,
         chain: &Chain,
@@ -75,7 +77,10 @@ impl ClientState {
         remaining
     }
 
-    /// Sends the retention to the first of `targets` that answers. There is at least one target.
+    /// Sends the retention of `keys` to one of the `targets` after the other, until a node answers. That node keeps the
+    /// retention of blocks that it does not store until they appear. `targets` must not be empty.
+    ///
+    /// Fails with `Refused` if the node cannot keep all retentions, and with `Unknown` if no node answers.
     async fn retain_on_any(
         &self,
         targets: &[Arc<DataPeer>],
@@ -106,7 +111,8 @@ impl ClientState {
         Err(CallError::Unknown(failures))
     }
 
-    /// Returns why the client knows no node that is up.
+    /// Returns the failures for the error of a call that finds no node that is up. These are the failures of the lookup
+    /// if no node has answered it. Otherwise a failure of the first seed states that the cluster lists no such node.
     fn no_node_failures(&self, lookup: &LookupResult) -> NodeFailures {
         if let Some(LookupError::Unanswered(failures)) = lookup.error() {
             return failures.clone();
@@ -116,13 +122,14 @@ impl ClientState {
     }
 }
 
-/// Returns why a node is paused, because that is more precise, for example a refused connection. For a node that is not paused,
-/// returns the failure with `cause`.
+/// Returns the failure of a node for an error message. The failure that has paused the node is preferred, because it is
+/// more precise, for example a refused connection. For a node that is not paused, the failure has `cause`.
 fn failure_of(peer: &DataPeer, cause: FailureCause) -> NodeFailure {
     peer.health.current_failure().unwrap_or_else(|| peer.health.failure(cause))
 }
 
-/// Whether a node has applied a retention, or keeps it for a block that appears later.
+/// Whether a node has accepted a retention. `Ok` means that it has applied the retention, and `Miss` that it keeps the
+/// retention until the block appears.
 fn is_accepted(status: BlockStatus) -> bool {
     matches!(status, BlockStatus::Ok | BlockStatus::Miss)
 }

@@ -33,7 +33,8 @@ enum BreakerPhase {
 }
 
 impl BreakerState {
-    /// Whether a call may be sent now.
+    /// Decides whether a call may be sent now. After an outage, this counts the calls and admits a share of them, which
+    /// grows with time until the breaker closes.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
         let since = match self.phase {
             BreakerPhase::Closed => return true,
@@ -82,7 +83,8 @@ impl BreakerState {
         true
     }
 
-    /// Records that the store is available. Returns how long the breaker was open; `None` if it was not.
+    /// Records that the store is available, and ends the probing. An open breaker begins to admit calls in steps. Returns
+    /// how long the breaker was open; `None` if it was not.
     pub(crate) fn recover(&mut self, now: Instant) -> Option<Duration> {
         self.is_probing = false;
         let BreakerPhase::Open { since, .. } = self.phase else { return None };

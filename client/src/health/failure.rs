@@ -152,7 +152,7 @@ impl LoggedCauses {
 }
 
 impl NodeFailures {
-    /// Returns `None` for an empty list.
+    /// Combines the failures of one call with the id of its trace. Returns `None` if `failures` is empty.
     pub(crate) fn from_list(failures: Vec<NodeFailure>, trace_id: Option<TraceId>) -> Option<Self> {
         if failures.is_empty() {
             return None;
@@ -259,7 +259,7 @@ impl FailureCause {
 
     /// Returns the cause of a gRPC call that has ended with `status`.
     pub(crate) fn from_status(status: &Status) -> Self {
-        // Only a status that this client has created has a source.
+        // A status has a source error only if this client's own connection has failed. A status from a node has none.
         if let Some(source) = status.source() {
             return Self::from_connection_error(source);
         }
@@ -311,7 +311,8 @@ impl FailureCause {
         }
     }
 
-    /// Returns the cause that the sources of an error name.
+    /// Classifies a failed connection by the chain of its error sources. A refused certificate anywhere in the chain
+    /// takes precedence, and otherwise the innermost error decides.
     fn from_connection_error(error: &(dyn Error + 'static)) -> Self {
         if let Some(refusal) = CertificateRefusal::find(error) {
             return Self::Certificate(refusal);
@@ -332,7 +333,8 @@ impl FailureCause {
     }
 }
 
-/// Returns the advice for an address with another port than the node's `--listen`.
+/// Returns the advice for a user who has configured the wrong port of a node. `listen_port` is the right port, if it is
+/// known.
 fn listen_advice(listen_port: Option<u16>) -> String {
     match listen_port {
         Some(port) => format!("use port {port}, the --listen of that node"),

@@ -32,7 +32,7 @@ struct LatePeriod {
 }
 
 impl LateBlocks {
-    /// Records a late block.
+    /// Records a late block. It continues the current period of late blocks, or begins a new period if there is none.
     pub(crate) fn record(&mut self, latest: LateBlock, now: Instant) {
         self.period = match self.current_period(now) {
             Some(period) => Some(LatePeriod { latest, since: period.since, is_repeated: true }),
@@ -40,7 +40,7 @@ impl LateBlocks {
         };
     }
 
-    /// Records that blocks arrive in time, or that their lateness is unknown.
+    /// Forgets the late blocks, because a block has arrived in time or the node no longer has the late one.
     pub(crate) fn clear(&mut self) {
         self.period = None;
     }

@@ -24,7 +24,8 @@ struct Pause {
 }
 
 impl NodeBreaker {
-    /// Whether a call may be sent now. After a pause, one call per pause length is admitted as a probe.
+    /// Decides whether a call may be sent now. When a pause has ended, the first call is admitted as a probe and restarts
+    /// the pause, so the caller should ask only directly before it sends a call.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
         let Some(pause) = &mut self.pause else { return true };
         if now < pause.until {

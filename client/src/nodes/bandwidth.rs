@@ -57,14 +57,14 @@ impl TransferLog {
         }
     }
 
-    /// Returns the transfers that have finished since the last call.
+    /// Removes and returns the measurements of the finished transfers, for the next report to the router.
     pub(crate) fn take(&self) -> Vec<router::TransferMeasure> {
         self.finished.lock().drain(..).collect()
     }
 }
 
 impl Transfer<'_> {
-    /// Records a received block.
+    /// Records that a block of `len` bytes has arrived now, which the node has read from `tier`.
     pub(crate) fn record_block(&mut self, tier: Tier, len: usize) {
         let progress =
             self.tiers.entry(tier).or_insert(TierProgress { bytes: 0, last_block_at: self.started });
@@ -82,6 +82,7 @@ impl Drop for Transfer<'_> {
             TransportKind::Rdma => router::Transport::Rdma,
             TransportKind::Tcp => router::Transport::Tcp,
         };
+        // Each tier gets a measurement of its own, which ends with the last block from that tier.
         let mut finished = self.log.finished.lock();
         for (&tier, progress) in &self.tiers {
             if finished.len() == ROUTER_MEASURES_MAX {

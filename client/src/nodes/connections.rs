@@ -75,7 +75,8 @@ impl ConnectionPool {
         Some(least_loaded.lease(spec.bytes))
     }
 
-    /// Number of connections that a call uses in parallel: all RDMA connections, if each gets enough bytes.
+    /// Returns the number of connections over which a transfer should be distributed, at least one. It uses the RDMA
+    /// connections that are nearest to its memory, but only as many as get [`BUSY_BYTES`] each.
     pub(crate) fn stripes(&mut self, spec: TransferSpec) -> usize {
         self.remove_closed();
         let rdma_count = self.nearest_to(spec.locality).filter(|pooled| pooled.is_rdma()).count();
@@ -105,8 +106,9 @@ impl ConnectionPool {
         self.suited_for(locality).filter(move |pooled| Some(pooled.proximity(locality)) == best_proximity)
     }
 
-    /// The connections that may carry a transfer at a location. Beside shared memory, RDMA carries only the loads that the
-    /// device on a GPU's switch writes into that GPU (ADR 54).
+    /// Returns the connections that may carry a transfer to or from memory at `locality`. Without a shared-memory
+    /// connection, these are all connections. With one, an RDMA connection qualifies only if its device is on the PCI
+    /// switch of the GPU at `locality`, and writes directly into that GPU (ADR 54).
     fn suited_for(&self, locality: Locality) -> impl Iterator<Item = &Arc<PooledConnection>> {
         let uses_shm = self.uses_shm();
         self.connections.iter().filter(move |pooled| {
@@ -115,7 +117,8 @@ impl ConnectionPool {
         })
     }
 
-    /// Makes new calls use this connection. Calls in flight on the replaced connections still finish there.
+    /// Adds a connection in place of those that it supersedes, and returns its entry in the pool. Calls in flight on the
+    /// replaced connections still finish there.
     ///
     /// An RDMA connection replaces those over TCP and an older one on its route. Any other connection replaces all.
     pub(crate) fn replace(
@@ -138,13 +141,14 @@ impl ConnectionPool {
         self.connections.iter().any(|pooled| pooled.route() == Some(route) && !pooled.connection.is_closed())
     }
 
-    /// Removes the RDMA connections on all other routes. Calls in flight still finish there.
+    /// Removes the RDMA connections whose route is not among `routes`. Calls in flight still finish there.
     pub(crate) fn retain_rails(&mut self, routes: &[RdmaRoute]) {
         self.connections.retain(|pooled| pooled.route().is_none_or(|route| routes.contains(route)));
     }
 
-    /// Whether to open an extra connection, up to [`TCP_CONNECTIONS_MAX`]. After true, the caller must report the
-    /// result with [`ConnectionPool::finish_growth`].
+    /// Returns true if the caller should open an extra TCP connection, and must then report the result with
+    /// [`ConnectionPool::finish_growth`]. Returns false while another attempt is in progress, or if the pool has
+    /// [`TCP_CONNECTIONS_MAX`] connections.
     pub(crate) fn begin_growth(&mut self) -> bool {
         self.remove_finished_tasks();
         if self.is_growing || self.connections.len() >= TCP_CONNECTIONS_MAX {
@@ -154,7 +158,10 @@ impl ConnectionPool {
         true
     }
 
-    /// Adds an extra connection, unless it has failed to open or calls use another transport by now.
+    /// Ends the attempt to open an extra TCP connection. `connection` is `None` if the attempt has failed.
+    ///
+    /// The connection joins the pool only if calls still use TCP. The result then refers to it, so that the caller can
+    /// close it when it becomes idle.
     pub(crate) fn finish_growth(&mut self, connection: Option<Connection>) -> Option<Weak<PooledConnection>> {
         self.is_growing = false;
         let connection = connection?;
@@ -171,8 +178,8 @@ impl ConnectionPool {
         while self.extra_connections.try_join_next().is_some() {}
     }
 
-    /// Closes an extra or RDMA connection that was idle since the last call. Returns whether it is still open and
-    /// must be checked again.
+    /// Performs the periodic idle check of an extra TCP connection or an RDMA connection, and closes the connection if no
+    /// call has used it since the previous check. Returns whether the caller must check it again.
     pub(crate) fn retain_if_used(&mut self, pooled: &Weak<PooledConnection>) -> bool {
         self.remove_closed();
         let position = self.connections.iter().position(|other| Arc::as_ptr(other) == pooled.as_ptr());
@@ -191,7 +198,8 @@ impl ConnectionPool {
         false
     }
 
-    /// Removes the connections of one transport that were opened before `started`.
+    /// Removes the connections of one transport that were opened before a failed call `started`. Newer connections stay,
+    /// because that failure shows nothing about them.
     pub(crate) fn remove_older(&mut self, kind: TransportKind, started: Instant) {
         self.connections
             .retain(|pooled| pooled.connection.transport_kind() != kind || pooled.created > started);
@@ -241,7 +249,8 @@ impl PooledConnection {
         self.connection.locality().proximity(locality)
     }
 
-    /// Whether the device is on the switch of the GPU at this location, and writes into GPU memory.
+    /// Whether the RDMA device of this connection is on the same PCI switch as the GPU at `locality`, and supports
+    /// GPUDirect.
     fn writes_directly_to(&self, locality: Locality) -> bool {
         self.connection.locality().shares_switch_with(locality) && self.connection.has_gpudirect()
     }
@@ -257,8 +266,8 @@ impl PooledConnection {
     }
 }
 
-/// Distributes blocks over connections. Neighbours go to different connections, so that blocks arrive roughly
-/// in chain order.
+/// Distributes blocks in turn over at most `stripes` parts, one for each connection. Neighbours go to different
+/// connections, so that blocks arrive roughly in chain order.
 pub(crate) fn distribute<T>(blocks: Vec<T>, stripes: usize) -> Vec<Vec<T>> {
     let part_count = stripes.min(blocks.len()).max(1);
     let mut parts: Vec<Vec<T>> = (0..part_count).map(|_| Vec::new()).collect();

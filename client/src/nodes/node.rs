@@ -143,7 +143,8 @@ impl DataPeer {
         self.health.admits(now)
     }
 
-    /// Records the outcome of a call that ran from `started` to `until`.
+    /// Records the outcome of a call over `endpoint` in the health of the node or of its RDMA route. The call began at
+    /// `started`, and had the deadline `until`. A timeout is ignored if that time was too short for an answer.
     ///
     /// After a timeout the node is paused and then reconnected, because the client cannot distinguish a slow
     /// node from a connection that loses packets. A closed connection does not count against the node while
@@ -178,17 +179,20 @@ impl DataPeer {
         }
     }
 
-    /// Records a block that has arrived corrupt through shared memory or TCP.
+    /// Records a block that has arrived corrupt through shared memory or TCP, so that RDMA is not blamed for it later.
+    /// Only the latest such block is remembered.
     pub(crate) fn record_damaged_block(&self, key: BlockKey) {
         *self.damaged_block.lock() = Some(key);
     }
 
-    /// Whether a block is known to arrive corrupt on every path.
+    /// Whether this is the latest block that has arrived corrupt without RDMA, which shows that its stored bytes are
+    /// damaged.
     pub(crate) fn is_damaged_block(&self, key: BlockKey) -> bool {
         *self.damaged_block.lock() == Some(key)
     }
 
-    /// Records one block of a get of which no block has arrived in time.
+    /// Records one block of a get of which no block has arrived in time. The breaker of the store requests that block
+    /// again to check whether the node has recovered.
     pub(crate) fn record_late_block(&self, late_block: LateBlock) {
         self.late_blocks.lock().record(late_block, Instant::now());
     }
@@ -198,14 +202,17 @@ impl DataPeer {
         self.late_blocks.lock().clear();
     }
 
-    /// A block that arrived too late, if none has arrived in time since. While there is one, a response to a
-    /// small request does not prove that the node delivers blocks.
+    /// Returns the latest block that has missed its deadline, if that has happened repeatedly and no block has arrived in
+    /// time since. While there is such a block, a response to a small request does not prove that the node delivers
+    /// blocks.
     pub(crate) fn late_block(&self) -> Option<LateBlock> {
         self.late_blocks.lock().latest(Instant::now())
     }
 
-    /// Returns a connection for a call, and opens one by `deadline` if necessary. A failure is recorded in the node's
-    /// health.
+    /// Returns the best connection for a transfer, and opens one by `deadline` if none is open. A failure to connect is
+    /// recorded in the node's health.
+    ///
+    /// This also starts to open faster or additional connections in the background, for later calls.
     pub(crate) async fn connection(
         self: &Arc<Self>,
         config: &ClientConfig,
@@ -224,6 +231,7 @@ impl DataPeer {
         }
         self.connect_rdma(config);
 
+        // An RDMA connection that is about to open is worth a short wait, and then replaces TCP for this call.
         if *lease.endpoint() == TransportEndpoint::Tcp {
             self.wait_for_rdma(deadline).await;
             let mut connections = self.connections.lock();
@@ -240,7 +248,8 @@ impl DataPeer {
         Ok(lease)
     }
 
-    /// Describes the transfer of a call. `locality` is evaluated only if the connection pool depends on it.
+    /// Describes a transfer of `bytes`, for the selection of its connection. `locality` finds out where the caller's
+    /// memory is, and is called only if the selection depends on that.
     pub(crate) fn transfer_spec(&self, bytes: u64, locality: impl FnOnce() -> Locality) -> TransferSpec {
         let needs_locality = self.connections.lock().depends_on_locality();
         let locality = if needs_locality { locality() } else { Locality::default() };
@@ -252,7 +261,8 @@ impl DataPeer {
         self.connections.lock().uses_shm()
     }
 
-    /// Whether calls use RDMA now, or the next call may do so.
+    /// Whether the next call may use RDMA: an RDMA connection is open or about to open, or the node has RDMA devices and
+    /// is not connected yet. A get then has to split its blocks into portions that RDMA can receive.
     pub(crate) fn uses_rdma(&self) -> bool {
         let mut connections = self.connections.lock();
         let has_open = connections.has_open();
@@ -267,7 +277,8 @@ impl DataPeer {
         self.connections.lock().stripes(spec)
     }
 
-    /// Returns the first connection by `deadline`. A failure is recorded in the node's health if the node is at fault.
+    /// Connects to a node that has no open connection, by `deadline` and within [`CONNECT_TIMEOUT`]. A failure pauses the
+    /// node, unless the time was too short for an answer or another call has connected meanwhile.
     async fn first_connection(
         &self,
         config: &ClientConfig,
@@ -291,7 +302,8 @@ impl DataPeer {
         Err(self.health.failure(cause))
     }
 
-    /// Waits for the attempts of other calls, and opens a connection if none of them has.
+    /// Opens a shared-memory or TCP connection, adds it to the pool, and leases it. Concurrent calls take turns, and a
+    /// call that finds a connection at its turn uses that one instead.
     async fn connect_unless_connected(
         &self,
         config: &ClientConfig,
@@ -317,7 +329,8 @@ impl DataPeer {
         Ok(pooled.lease(spec.bytes))
     }
 
-    /// Returns the new connection if it leads to this node.
+    /// Returns the connection of a successful attempt if its handshake names this node and its cluster. The check is
+    /// needed because another node may have taken over the address.
     fn check_node(&self, connected: Result<Connection, ConnectError>) -> Result<Connection, FailureCause> {
         let connection = connected.map_err(|error| FailureCause::from_connect_error(&error))?;
         let peer = connection.peer();
@@ -343,8 +356,8 @@ impl DataPeer {
         }
     }
 
-    /// Opens an extra connection in the background, and closes it after an idle period. No call waits for it,
-    /// and a failure does not count against the node.
+    /// Starts a background task that opens an extra TCP connection and closes it after an idle period, if the pool allows
+    /// one more. No call waits for the task, and its failure does not count against the node.
     fn add_connection(self: &Arc<Self>, config: &ClientConfig) {
         let mut connections = self.connections.lock();
         if connections.begin_growth() {
@@ -353,8 +366,11 @@ impl DataPeer {
         }
     }
 
-    /// Changes to shared memory in the background, if the node has a socket on this host by now. A node that starts opens its
-    /// port before its socket, so a client may have connected over the network.
+    /// Starts a background task that changes to shared memory if the node has a socket on this host by now. Does so at
+    /// most once per [`SOCKET_CHECK_INTERVAL`].
+    ///
+    /// A node that starts opens its port before its socket, so a client on the same host may have connected over the
+    /// network.
     fn connect_shm(self: &Arc<Self>, config: &ClientConfig) {
         let Some(socket_dir) = &config.socket_dir else { return };
         let mut checked_at = self.socket_checked_at.lock();
@@ -432,7 +448,8 @@ impl DataPeer {
         }
     }
 
-    /// Makes calls use a new RDMA connection, or pauses its route.
+    /// Handles the end of an attempt to connect over an RDMA route. A new connection joins the pool, and a failure pauses
+    /// the route. In both cases, the calls that wait for the attempt are woken.
     fn finish_rdma_attempt(
         self: &Arc<Self>,
         route: &RdmaRoute,
@@ -459,7 +476,8 @@ impl DataPeer {
         self.rdma_attempt_ended.notify_waiters();
     }
 
-    /// Makes calls use an RDMA connection until it has been idle for `idle_timeout`.
+    /// Adds an RDMA connection to the pool in place of the TCP connections. Starts a task that closes the connection when
+    /// it has been idle for `idle_timeout`.
     fn add_rdma_connection(
         self: &Arc<Self>,
         connection: Connection,
@@ -554,7 +572,7 @@ fn warn_of_unusable_rdma(error: &VerbsError) {
         .call_once(|| tracing::warn!("blocks use TCP although this host has RDMA devices: {error}; {fix}"));
 }
 
-/// Opens an extra connection, and returns when it has been closed as idle.
+/// Opens an extra TCP connection to a node, adds it to the node's pool, and closes it when it has become idle.
 ///
 /// The peer owns this task, so the task holds no strong reference to the peer while it waits.
 async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: ClientConfig) {
@@ -566,7 +584,8 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
         None => return,
     };
     if connection.is_none() {
-        // A pause, so that a node at its connection limit is not asked by every call.
+        // No other attempt can begin until `finish_growth`. The pause keeps calls from connecting again and again to a
+        // node that is at its connection limit.
         tokio::time::sleep(config.idle_timeout).await;
     }
 
@@ -578,7 +597,8 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
     close_when_idle(peer, pooled, config.idle_timeout).await;
 }
 
-/// Closes a connection that no call has used for `idle_timeout`, and returns when it is closed.
+/// Checks a connection every `idle_timeout`, and closes it if no call has used it since the previous check. Also returns
+/// if the node or the connection is gone, or if the connection has become the pool's first one, which stays open.
 async fn close_when_idle(peer: Weak<DataPeer>, pooled: Weak<PooledConnection>, idle_timeout: Duration) {
     loop {
         tokio::time::sleep(idle_timeout).await;

@@ -54,7 +54,8 @@ struct RailFailure {
 }
 
 impl Rails {
-    /// Replaces the addresses of the node.
+    /// Records the comma-separated RDMA addresses of the node. If they have changed, the next refresh chooses the routes
+    /// again.
     pub(crate) fn update_addresses(&mut self, addresses: &str) {
         if self.addresses != addresses {
             addresses.clone_into(&mut self.addresses);
@@ -75,8 +76,9 @@ impl Rails {
         !self.addresses.is_empty()
     }
 
-    /// Replaces the routes by those that `choose` returns for the node's addresses, if they are old or were chosen for other
-    /// addresses or GPUs. Returns whether it did. Routes that remain keep their state.
+    /// Chooses the routes again if they are old, or if the node's addresses or `gpu_count` have changed. `choose`
+    /// receives the addresses, and returns the new routes. Routes that remain keep their pauses and attempts. Returns
+    /// whether the routes were chosen again.
     pub(crate) fn refresh(
         &mut self,
         now: Instant,
@@ -104,10 +106,11 @@ impl Rails {
         true
     }
 
-    /// Returns the routes to connect now. The caller must report the end of each attempt with
-    /// [`finish_connecting`](Self::finish_connecting).
+    /// Returns the routes that the caller should connect now to reach the wanted number of connections, and marks them as
+    /// connecting. The caller must report the end of each attempt with [`finish_connecting`](Self::finish_connecting).
     ///
-    /// A route that has failed is tried again beside its spare, so that its timeouts do not delay the spare.
+    /// When the pause of a failed route has ended, the route is tried again at the same time as the next best route, so
+    /// that its timeouts do not delay that one.
     pub(crate) fn begin_connecting(
         &mut self,
         now: Instant,
@@ -132,7 +135,7 @@ impl Rails {
         due_routes
     }
 
-    /// Records the end of a connection attempt.
+    /// Records the end of an attempt to connect a route. A failure pauses the route.
     pub(crate) fn finish_connecting(&mut self, route: &RdmaRoute, has_succeeded: bool, now: Instant) {
         let Some(rail) = self.rail(route) else { return };
         rail.connecting_since = None;
@@ -143,14 +146,16 @@ impl Rails {
         }
     }
 
-    /// Records a failed call. The calls of one connection fail together, so failures during a pause are ignored.
+    /// Pauses a route because a call over it has failed. The calls of one connection fail together, so failures during a
+    /// pause do not extend it.
     pub(crate) fn record_failure(&mut self, route: &RdmaRoute, now: Instant) {
         if let Some(rail) = self.rail(route) {
             rail.record_failure(now);
         }
     }
 
-    /// Returns when the oldest attempt in progress began; `None` if a route has failed, because the attempt may then fail too.
+    /// Returns when the oldest connection attempt in progress began, so that a call can wait for it. Returns `None` if
+    /// there is no attempt, or if one of the best routes has failed, because the attempt may then fail too.
     pub(crate) fn promising_attempt(&self) -> Option<Instant> {
         if self.has_suspect() {
             return None;
@@ -164,7 +169,8 @@ impl Rails {
         routes.filter(|route| is_connected(route)).take(self.wanted).cloned().collect()
     }
 
-    /// Whether a route that would be in use has failed. A spare is not tried again while better routes work.
+    /// Whether one of the best routes, as many as are wanted, has failed and was not connected since. The other routes do
+    /// not count, because they are not tried again while better ones work, and would stay suspect.
     fn has_suspect(&self) -> bool {
         self.rails.iter().take(self.wanted).any(|rail| rail.is_suspect)
     }
@@ -175,6 +181,7 @@ impl Rails {
 }
 
 impl Rail {
+    /// Marks the route as suspect and pauses it, unless it is paused already. Repeated failures double the pause.
     fn record_failure(&mut self, now: Instant) {
         self.is_suspect = true;
         if self.is_paused(now) {

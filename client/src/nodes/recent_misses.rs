@@ -31,27 +31,29 @@ pub(crate) struct RecentMisses {
 impl RecentMisses {
     /// Records that a lookup has found no replica of a block.
     pub(crate) fn insert(&mut self, key: BlockKey, now: Instant) {
+        // Dropping the older generation as a whole bounds the memory, without a search for the oldest miss.
         if self.newer.len() >= GENERATION_KEYS_MAX {
             self.older = std::mem::take(&mut self.newer);
         }
         self.newer.insert(key, now);
     }
 
-    /// Forgets the miss of a block, and returns its time.
+    /// Forgets the miss of a block. Returns when the block was last missed; `None` if no miss is remembered.
     pub(crate) fn remove(&mut self, key: &BlockKey) -> Option<Instant> {
         let older_miss = self.older.remove(key);
         let newer_miss = self.newer.remove(key);
         newer_miss.or(older_miss)
     }
 
-    /// Records the space for new blocks that a node has reported.
+    /// Records how many payload bytes of new blocks `node` has space for, in place of the previous report of any node.
     pub(crate) fn set_space(&mut self, node: NodeId, space_bytes: u64) {
         self.node = Some(node);
         self.space_bytes = space_bytes;
     }
 
-    /// Records the start of a put of `put_bytes` to `node`. Returns true if the put needs no lookup, because all its blocks
-    /// were just missed and fit on that node.
+    /// Records the start of a put of `put_bytes` to `node`: forgets the misses of `keys`, and subtracts the bytes from
+    /// the known space. Returns true if the put needs no lookup, because all its blocks were just missed and fit on that
+    /// node.
     pub(crate) fn begin_put(
         &mut self,
         keys: &[BlockKey],

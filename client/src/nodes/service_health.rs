@@ -32,7 +32,7 @@ impl ServiceHealth {
         Self { service, address: address.to_owned(), state: Mutex::default() }
     }
 
-    /// Sets the node that failures name from now on.
+    /// Sets the id and the name of the node, which errors and log messages show beside the address from now on.
     pub(crate) fn set_node(&self, node: NodeLabel) {
         self.state.lock().node = Some(node);
     }
@@ -54,7 +54,8 @@ impl ServiceHealth {
         }
     }
 
-    /// Pauses the service.
+    /// Records a failed call, which pauses calls to the service. Logs a warning for each kind of cause once, until the
+    /// service answers again.
     pub(crate) fn record_failure(&self, cause: FailureCause) {
         let mut state = self.state.lock();
         state.breaker.record_failure(Instant::now());
@@ -72,7 +73,8 @@ impl ServiceHealth {
         Some(self.failure(cause))
     }
 
-    /// Adds the node and the address to a cause. Does not pause the service.
+    /// Returns a failure of this service with `cause`, for an error message. This records nothing, and does not pause the
+    /// service.
     pub(crate) fn failure(&self, cause: FailureCause) -> NodeFailure {
         let node = self.state.lock().node.clone();
         NodeFailure { node, address: self.address.clone(), service: self.service, cause }

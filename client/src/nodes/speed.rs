@@ -78,7 +78,8 @@ struct SourceCost {
 }
 
 impl NodeSpeed {
-    /// Records a transfer during which the node has delivered `bytes`.
+    /// Updates the rate of the node with a transfer that has ended `now`. The node has delivered `bytes` in the
+    /// `duration` of that transfer.
     pub(crate) fn record(&mut self, bytes: u64, duration: Duration, now: Instant) {
         // The lower limit prevents a division by zero.
         let seconds = duration.as_secs_f64().max(1e-6);
@@ -105,12 +106,14 @@ impl NodeSpeed {
         average.max(1.0)
     }
 
-    /// Whether the node is known to be much slower than `best_rate`.
+    /// Whether reads should avoid this node, because a long transfer has shown it to be much slower than `best_rate`, the
+    /// rate of the fastest node with the same block.
     pub(crate) fn is_avoided(&self, best_rate: f64) -> bool {
         self.long_transfers > 0 && self.rate * AVOIDED_FACTOR <= best_rate
     }
 
-    /// Whether the node is so slow beside `other` that operators should know.
+    /// Whether this node should be reported to operators as slow. That requires recent measurements of both nodes, in
+    /// which each of this node's latest long transfers was far slower than the rate of `other`.
     pub(crate) fn is_slow_beside(&self, other: &Self, now: Instant) -> bool {
         if self.long_transfers < REPORTED_TRANSFERS {
             return false;
@@ -121,7 +124,7 @@ impl NodeSpeed {
         self.recent_rates.iter().all(|rate| rate * REPORTED_FACTOR < other.rate)
     }
 
-    /// Whether the latest measurement still counts for reports.
+    /// Whether the latest measurement is recent enough to report a node to operators as slow.
     fn is_recent(&self, now: Instant) -> bool {
         self.measured_at.is_some_and(|measured_at| now < measured_at + REPORTED_AGE_MAX)
     }
@@ -131,7 +134,8 @@ impl NodeSpeed {
         self.last_duration >= DELAYING_TRANSFER
     }
 
-    /// Returns true to one caller per interval, which must then measure the node in the background.
+    /// Returns whether a probe of this node is due, which the caller must then run in the background. A result of true
+    /// restarts the interval, so that only one caller per [`PROBE_INTERVAL`] probes the node.
     pub(crate) fn begin_probe(&mut self, now: Instant) -> bool {
         // A transfer in flight measures the node already.
         if self.in_flight_blocks > 0 {
@@ -150,7 +154,7 @@ impl NodeSpeed {
 impl ReadSource {
     /// Returns the cost of one more block. `best_rate` is the highest rate among all sources of that block.
     fn cost(&self, best_rate: f64) -> SourceCost {
-        // Only a long transfer can show that a node is slower than the best.
+        // Short transfers measure mostly latency, so a node without a long one is assumed to be as fast as the best.
         let rate = if self.speed.long_transfers > 0 { self.speed.rate } else { best_rate };
         let queued_blocks = self.speed.in_flight_blocks + 1;
         let mut arrival_time = queued_blocks as f64 / rate;
@@ -170,8 +174,10 @@ pub(crate) fn best_rate(sources: &[ReadSource]) -> f64 {
     sources.iter().map(|source| source.speed.rate).fold(0.0, f64::max)
 }
 
-/// Returns the position of the source for one more block: of the nearest sources that are not much slower than the best,
-/// the one that would deliver it first. Among equal ones, the earliest in the list is chosen.
+/// Chooses the source from which one more block is read, and returns its position; `None` if `sources` is empty.
+///
+/// Sources that are much slower than the best come last. Of the others, the nearest ones are preferred, and among these
+/// the one that would deliver the block first. A tie goes to the earliest in the list.
 pub(crate) fn choose_source(sources: &[ReadSource]) -> Option<usize> {
     // The lower limit prevents a division by zero before any source was measured.
     let best_rate = best_rate(sources).max(1.0);

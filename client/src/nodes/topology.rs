@@ -107,15 +107,16 @@ impl Topology {
         self.known.read().cluster.clone()
     }
 
-    /// Keeps to `found` from now on, unless the client has a cluster already. Returns the client's cluster.
+    /// Makes `found` the client's cluster, unless the client has a cluster already. Returns the client's cluster, so that
+    /// the caller can compare it with `found`.
     pub(crate) fn adopt_cluster(&self, found: &ClusterLabel) -> ClusterLabel {
         let mut known = self.known.write();
         let cluster = known.cluster.get_or_insert_with(|| found.clone());
         cluster.clone()
     }
 
-    /// Changes to the successor of the cluster `old`, unless another call has done so. The nodes of the old cluster are
-    /// forgotten, because the new nodes have the same ids.
+    /// Changes from the cluster `old` to its `successor`, a new cluster of the same name, unless another call has done
+    /// so. The nodes of the old cluster are forgotten, because the new nodes have the same ids.
     pub(crate) fn replace_cluster(&self, old: &ClusterLabel, successor: ClusterLabel) {
         let mut known = self.known.write();
         if known.cluster.as_ref() == Some(old) {
@@ -139,6 +140,7 @@ impl Topology {
                     old.description.clone_from(node);
                     old.data_peer.set_rdma_addresses(&node.rdma_address);
                 }
+                // The node has a new address, so a new entry replaces its connections.
                 Some(_) => self.insert_node(&mut known, node),
                 None => {
                     let has_space = known.make_space();
@@ -169,7 +171,8 @@ impl Topology {
         debug_assert!(known.nodes.len() <= NODES_MAX, "the caller has made space (INV-BOUND)");
     }
 
-    /// Records which node has answered at an address. The node at the first seed is the caller's own.
+    /// Records that `node` has answered a call at the address of `answered_by`, so that errors can name the node. If that
+    /// address is the first seed, the node becomes the client's local node, which is preferred for puts.
     pub(crate) fn set_answering_node(&self, answered_by: &ControlPeer, node: NodeId) {
         // A seed may have another address than its node advertises.
         if let Some(known) = self.known.read().nodes.get(&node) {
@@ -181,7 +184,8 @@ impl Topology {
             return;
         }
         let mut known = self.known.write();
-        // Every lookup comes here, and the examination of the addresses takes system calls.
+        // The check below takes system calls, and every lookup calls this function. It is therefore skipped while the
+        // local node stays the same.
         if known.local_node == Some(node) {
             return;
         }
@@ -191,7 +195,8 @@ impl Topology {
         known.is_local_on_host = advertises_own_address || is_own_address(&answered_by.address);
     }
 
-    /// Whether to refresh the list of nodes. Returns true to one caller per period, which must refresh it.
+    /// Returns whether the list of nodes is due for a refresh, which the caller must then perform. A result of true
+    /// restarts the period, so that only one caller per period refreshes the list.
     pub(crate) fn begin_refresh(&self, now: Instant) -> bool {
         let mut known = self.known.write();
         let age_max = REFRESH_AFTER.max(REFRESH_AFTER_PER_NODE * known.nodes.len() as u32);
@@ -204,8 +209,11 @@ impl Topology {
         true
     }
 
-    /// The nodes to ask, in this order: the substitute of a failover, the seeds, then other nodes that are up. In a large
-    /// cluster each client has its own few others, so that the clients of a failed seed do not all turn to the same node.
+    /// Returns the gRPC services to call, in the order of the attempts: the substitute for a detached node if there is
+    /// one, the seeds, and then other nodes that are up.
+    ///
+    /// In a large cluster each client has its own random selection of other nodes, so that the clients of a failed seed
+    /// do not all turn to the same node.
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
         let known = self.known.read();
         let mut control_peers = self.seeds.clone();
@@ -233,10 +241,12 @@ impl Topology {
         failures
     }
 
+    /// Returns the detached node that the client has left, and the node that it asks instead; `None` in normal operation.
     pub(crate) fn failover(&self) -> Option<Failover> {
         self.known.read().failover.clone()
     }
 
+    /// Makes calls go to the substitute of `failover` first. `None` restores the normal order of the nodes.
     pub(crate) fn set_failover(&self, failover: Option<Failover>) {
         self.known.write().failover = failover;
     }
@@ -263,12 +273,13 @@ impl Topology {
         self.known.read().distance(node)
     }
 
-    /// Returns another number with each call.
+    /// Returns the next value of a counter, by which callers rotate their lists of nodes to spread the load.
     pub(crate) fn next_rotation(&self) -> usize {
         self.rotations.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the ids of the nodes on other hosts that deliver blocks much more slowly than the fastest node of their zone.
+    /// Returns the ids of up to [`SLOW_NODES_MAX`] nodes on other hosts that deliver blocks much more slowly than the
+    /// fastest node of their zone. Lookups report these nodes, and puts direct no overflow to them.
     pub(crate) fn slow_nodes(&self, now: Instant) -> Vec<u64> {
         let known = self.known.read();
         let mut measured = known.measured_remote_nodes();
@@ -300,9 +311,11 @@ impl Topology {
         self.known.read().nodes.len() > 1
     }
 
-    /// Returns the nodes for new blocks: the local node first, then the others, rotated by `spread`. Very
-    /// small nodes follow the others, and so does a local node that exists only to vote. Draining nodes come
-    /// last, even the local one.
+    /// Returns the nodes that are up, in the order in which a put tries them.
+    ///
+    /// The local node comes first, unless it is draining or exists only to vote in Raft. Regular nodes follow, then very
+    /// small ones, and draining ones come last. `spread` rotates the regular and the small nodes, so that different puts
+    /// prefer different ones.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
         let largest_bytes = known.up_nodes().map(KnownNode::capacity_bytes).max().unwrap_or_default();
@@ -330,8 +343,8 @@ impl Topology {
         peers
     }
 
-    /// Returns the seed with this address, so that the node has one channel and one health, or else a new peer. `None` if the
-    /// address is malformed.
+    /// Returns the gRPC services at an address; `None` if the address is malformed. If the address is that of a seed, the
+    /// seed is reused, so that a node has only one channel and one circuit breaker.
     fn control_peer_for(&self, address: &str) -> Option<Arc<ControlPeer>> {
         match self.seeds.iter().find(|seed| seed.address == address) {
             Some(seed) => Some(seed.clone()),
@@ -349,7 +362,8 @@ impl KnownNodes {
         self.nodes.get(&id).filter(|node| node.is_up())
     }
 
-    /// Returns the nodes that this client asks after its seeds, at most [`FALLBACK_NODES_MAX`].
+    /// Returns the nodes that this client asks if its seeds fail: at most [`FALLBACK_NODES_MAX`] of those that are up. In
+    /// a larger cluster, the random `fallback_rank` selects them, so that each client has different ones.
     fn fallback_nodes(&self) -> Vec<&KnownNode> {
         let mut nodes: Vec<&KnownNode> = self.up_nodes().collect();
         if nodes.len() > FALLBACK_NODES_MAX {
@@ -386,6 +400,7 @@ impl KnownNodes {
         nodes.map(|node| Arc::clone(&node.data_peer))
     }
 
+    /// Creates the client's state for the block service of a node. No connection is opened yet.
     fn new_data_peer(&self, node: &v1::Node) -> Arc<DataPeer> {
         let used_transports = Arc::clone(&self.used_transports);
         let data_peer =
@@ -394,6 +409,8 @@ impl KnownNodes {
         Arc::new(data_peer)
     }
 
+    /// Returns how far a node is from the client, which is assumed to be in the zone of its local node. Until the local
+    /// node is known, all nodes count as being in the client's zone.
     fn distance(&self, node: NodeId) -> Distance {
         let Some(local_node) = self.local_node else { return Distance::OwnZone };
         if node == local_node && self.shares_host_with(local_node) {
@@ -428,8 +445,10 @@ impl KnownNodes {
     }
 }
 
-/// Whether `HOST:PORT` has an IP address or the name of this host. Clients on hosts without a node often share their first
-/// seed, and must not all prefer it. A name is not resolved, because that could block.
+/// Whether `HOST:PORT` has an IP address or the name of this host. A name is not resolved, because that could block.
+///
+/// Gets prefer the node at the first seed only if it is on this host. Clients on hosts without a node often share their
+/// first seed, and must not all read from it.
 fn is_own_address(address: &str) -> bool {
     if let Ok(address) = address.parse::<SocketAddr>() {
         // A socket can be bound only to an address of this host.
@@ -473,7 +492,8 @@ impl KnownNode {
         self.description.host_capacity_bytes.saturating_add(self.description.nvme_capacity_bytes)
     }
 
-    /// Whether the connections to this node lead to the addresses in a new report about it.
+    /// Whether `node`, a new report about this node, has the gRPC and block addresses that the client already uses. The
+    /// existing connections can then be kept.
     fn has_addresses_of(&self, node: &v1::Node) -> bool {
         let Some(control_peer) = &self.control_peer else { return false };
         control_peer.address == node.control_address && self.data_peer.address == node.data_address

@@ -71,6 +71,8 @@ impl Routing {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
 
+        // A very short timeout goes to the first node as a whole, because a share of it would end before the router can
+        // answer.
         let is_too_short_to_share = deadline < Instant::now() + SHARED_TIMEOUT_MIN;
         let policy = if is_too_short_to_share { RetryPolicy::LongPoll } else { RetryPolicy::FewNodes };
         let call = async |channel, request| service(channel).place_prompt(request).await;
@@ -81,8 +83,8 @@ impl Routing {
         }
     }
 
-    /// Reports that a request has finished, or its prefill; false if this was known or the request had
-    /// expired.
+    /// Reports that a request has finished its prefill or has finished completely, as `stage` states. Returns false if
+    /// the router knew that already, or if the reservation of the request has expired.
     ///
     /// # Errors
     /// [`RouteError`]; the call is idempotent, and the reservation expires without it.
@@ -99,8 +101,8 @@ impl Routing {
         Ok(answer.changed)
     }
 
-    /// Reports the measurements and the load of a worker. Duplicate reports are harmless. If the report has
-    /// no transfers, the block transfers to this client are added.
+    /// Reports the measurements and the load of a worker. Duplicate reports are harmless. If `report.transfers` is empty,
+    /// it is filled with the block transfers that this client has measured since its last report.
     ///
     /// # Errors
     /// [`RouteError`]; the next report replaces this one.
@@ -147,7 +149,8 @@ impl Routing {
         self.call_any(request, self.state.deadline(timeout), call).await
     }
 
-    /// Asks nodes until one answers, or returns an error that the others would return too.
+    /// Sends a request to the router through one node after the other, until one returns the router's answer or its
+    /// refusal. Fails with `Unanswered` if the attempts or the time run out.
     async fn call_any<Q: Clone, A>(
         &self,
         request: Q,
@@ -161,7 +164,8 @@ impl Routing {
     }
 }
 
-/// Ends a call if the router has refused it, because every node forwards to the same router.
+/// Decides whether a failed call is repeated through the next node. A refusal of the router ends the attempts, because
+/// every node forwards to the same router.
 fn stop_at_refusal(failure: CallFailure<'_>) -> ControlFlow<RouteError> {
     if let CallFailure::Status(status) = failure
         && let Some(error) = refusal(status)

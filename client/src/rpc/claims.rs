@@ -88,6 +88,8 @@ pub enum PrefillDecision {
 }
 
 impl ClientState {
+    /// Requests the claim on the first block of a chain that no node stores. Returns the number of stored blocks before
+    /// that block, and who holds its claim.
     pub(crate) async fn claim(
         self: &Arc<Self>,
         chain: &Chain,
@@ -119,6 +121,7 @@ impl ClientState {
         Ok(ClaimResult { present_blocks, status })
     }
 
+    /// Extends a claim, and returns the grant with its new expiry. Returns `None` if the claim has already ended.
     pub(crate) async fn renew_claim(
         self: &Arc<Self>,
         grant: &ClaimGrant,
@@ -146,12 +149,14 @@ impl ClientState {
         Ok(answer.released)
     }
 
+    /// Waits until a claimed block is stored, its claim has ended, or the timeout has passed.
     pub(crate) async fn watch_block(
         self: &Arc<Self>,
         key: BlockKey,
         timeout: Option<Duration>,
     ) -> Result<WatchResult, CallError> {
         let deadline = self.deadline(timeout);
+        // A wait of zero makes the node wait until the deadline of the call.
         let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms: 0 };
         let call = async |channel, request| ClaimsClient::new(channel).watch_claim(request).await;
         let answer = self.call_any(request, deadline, RetryPolicy::LongPoll, call).await?;
@@ -162,6 +167,10 @@ impl ClientState {
         }
     }
 
+    /// Decides whether a worker should load or compute a chain, so that only one worker computes each missing block.
+    ///
+    /// Each round tries to claim the first missing block, and waits while another worker holds that claim. After an
+    /// error, the worker computes without a claim.
     pub(crate) async fn single_flight(
         self: &Arc<Self>,
         chain: &Chain,
@@ -210,7 +219,8 @@ fn to_claim_grant(key: BlockKey, granted: &v1::ClaimGranted) -> ClaimGrant {
     ClaimGrant { key, token: granted.token, expires_at_ms: granted.expires_at_ms }
 }
 
-/// Calls one node, and checks that its response has a claim exactly if a block of the chain is missing.
+/// Requests a claim from one node. Fails if the response contradicts itself: it must name a claim if a block of the chain
+/// is missing, and only then. The caller relies on this when it indexes the chain.
 async fn request_claim(
     channel: Channel,
     request: Request<v1::ClaimBlockRequest>,

@@ -1,8 +1,8 @@
 //! The cluster that a client keeps to (INV-MEMBER).
 //!
-//! Seeds only say where to look. A new client takes the cluster of its seeds, and refuses seeds of two clusters. From then
-//! on every other cluster is a stranger, with one exception: the client follows a cluster of the same name once no node of
-//! the old one serves. An engine therefore outlives a cluster that has lost all its disks.
+//! Seeds are only addresses at which to look for nodes. A new client adopts the cluster of its seeds, and refuses seeds
+//! of two clusters. From then on it rejects every other cluster, with one exception: the client follows a cluster of the
+//! same name once no node of the old one serves. An engine therefore outlives a cluster that has lost all its disks.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,7 +19,8 @@ use crate::health::{FailureCause, NodeFailures};
 use crate::nodes::ControlPeer;
 
 impl ClientState {
-    /// Rejects a response from another cluster than the client's. The first response decides if the client has none yet.
+    /// Checks the cluster `id` and `name` of a response, and fails if the id is not that of the client's cluster. A
+    /// client that has no cluster yet adopts the cluster of this response.
     pub(crate) fn check_cluster(&self, id: &[u8], name: &str) -> Result<(), FailureCause> {
         let found = match ClusterLabel::from_wire(id, name) {
             Some(label) => label,
@@ -33,7 +34,8 @@ impl ClientState {
         Err(FailureCause::OtherCluster(Box::new(WrongCluster { found, wanted })))
     }
 
-    /// Takes the cluster of the seeds, if the client has none yet. If no seed answers, the next response decides.
+    /// Asks all seeds for their cluster and adopts it, if the client has several seeds and no cluster yet. If no seed
+    /// answers, the client stays without a cluster, and adopts that of the next response.
     ///
     /// # Errors
     /// The seeds belong to two clusters, or their comparison has not ended by `deadline`.
@@ -55,8 +57,9 @@ impl ClientState {
         Err(seeds[0].health.failure(cause).into())
     }
 
-    /// Changes to a new cluster with the name of the client's cluster, if a seed has answered for one and no node of the
-    /// old cluster serves. Uses at most half of the time until `deadline`.
+    /// Changes to a new cluster with the name of the client's cluster, if a seed belongs to such a cluster and no node of
+    /// the old cluster serves. An engine therefore continues after its cluster was set up again. Uses at most half of the
+    /// time until `deadline`.
     pub(super) async fn follow_successor(&self, deadline: Instant) {
         // A client with a configured cluster never leaves it.
         if self.config.cluster.is_some() {
@@ -75,6 +78,7 @@ impl ClientState {
         let mut successor = None;
         while let Ok(Some(result)) = timeout_at(until.into(), calls.next()).await {
             let Ok(answer) = result else { continue };
+            // A suspended cluster has given way to another one of its name, and does not serve.
             if answer.is_suspended {
                 continue;
             }
@@ -100,7 +104,8 @@ impl ClientState {
     }
 }
 
-/// Whether the last answer at the address came from another cluster with the name of the client's.
+/// Whether the last call to a seed has failed because the seed belongs to another cluster with the same name as the
+/// client's cluster.
 fn has_answered_for_namesake(seed: &ControlPeer) -> bool {
     let Some(failure) = seed.health.current_failure() else { return false };
     let FailureCause::OtherCluster(wrong) = failure.cause else { return false };

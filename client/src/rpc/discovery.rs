@@ -25,8 +25,11 @@ const SUBSTITUTES_MAX: usize = 4;
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ClientState {
-    /// Refreshes the known nodes. The client leaves a node that is detached from its cluster, and returns when the node
-    /// has recovered. If no other node is better, it stays, because a detached node still serves its own blocks.
+    /// Fetches the list of nodes, updates the known nodes, and returns the list.
+    ///
+    /// A node is *detached* if it answers, but no longer exchanges block locations with its cluster. If the answering
+    /// node is detached, the client sends its calls to a substitute until that node has recovered. Without a substitute
+    /// the client stays, because a detached node still serves its own blocks.
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         let deadline = self.deadline(None);
         self.follow_successor(deadline).await;
@@ -67,7 +70,8 @@ impl ClientState {
         Ok(answer)
     }
 
-    /// Asks a few of the candidates at once. Returns the first that answers and is not detached, and its list of nodes.
+    /// Looks for a node to call in place of a detached one, by asking up to [`SUBSTITUTES_MAX`] of the `candidates` at
+    /// once. Returns the first node that answers and is not detached itself, with its list of nodes.
     async fn find_substitute(
         &self,
         candidates: Vec<Arc<ControlPeer>>,
@@ -96,7 +100,9 @@ impl ClientState {
         None
     }
 
-    /// Returns the address of the first node that answers, and its list of nodes.
+    /// Asks one node after the other for its list of nodes, and updates the known nodes from the first answer. Returns
+    /// the address of the answering node, and the answer. If no node answers, checks whether a seed has the wrong port,
+    /// so that the error can name the right one.
     async fn nodes_of_any(
         &self,
         deadline: Instant,
@@ -123,7 +129,8 @@ impl ClientState {
         }
     }
 
-    /// Returns the nodes as one node knows them. The node is asked even if it is paused.
+    /// Asks one node for its list of nodes, even if that node is paused. Updates the known nodes and the health of the
+    /// node.
     pub(crate) async fn nodes_of(
         &self,
         control_peer: &ControlPeer,
@@ -136,7 +143,8 @@ impl ClientState {
         call.await
     }
 
-    /// Updates the known nodes from a response, and records the outcome in the node's health.
+    /// Handles the result of asking one node for its list of nodes: updates the known nodes, and records the outcome in
+    /// the node's health. Returns the answer, unless the call has failed or the node belongs to another cluster.
     fn accept_nodes(
         &self,
         control_peer: &ControlPeer,
@@ -152,7 +160,8 @@ impl ClientState {
         }
         control_peer.health.record_success();
 
-        // The list of a detached node is frozen, and names that node as up.
+        // The list of a detached node is outdated, and still names that node as up. It must not overwrite the list of a
+        // substitute.
         if !answer.is_detached || self.topology.failover().is_none() {
             self.topology.update_nodes(&answer.nodes);
         }
@@ -160,6 +169,7 @@ impl ClientState {
         Ok(answer)
     }
 
+    /// Reads the status of whichever node has `address`, over a new connection and within the default deadline.
     pub(crate) async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
         let Some(control_peer) = ControlPeer::new(address, self.config.tls.as_ref()) else {
             return Err(status_error(address, "malformed address; write HOST:PORT"));
@@ -177,6 +187,7 @@ impl ClientState {
     pub(crate) async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
         let address = &node.control_address;
         let status = self.status(address).await?;
+        // The name can be empty, because clusters are compared by their ids.
         if let Err(cause) = self.check_cluster(&status.cluster_id, "") {
             return Err(status_error(address, cause));
         }
@@ -186,7 +197,8 @@ impl ClientState {
         Ok(status)
     }
 
-    /// Refreshes the list of nodes in the background if it is old, so that no call waits for it.
+    /// Starts a background task that refreshes the list of nodes, if the list is old. The caller continues with the old
+    /// list.
     pub(crate) fn refresh_nodes_if_old(self: &Arc<Self>) {
         if self.topology.begin_refresh(Instant::now()) {
             let state = Arc::clone(self);
@@ -210,8 +222,8 @@ fn status_error(address: &str, problem: impl Display) -> StatusError {
 
 /// Asks one node for its list of nodes.
 ///
-/// The request leaves the deadline out. With it, a call that times out could end with an error of tonic, which counts as a
-/// failure of the node however short the time was.
+/// The header with the deadline is removed. With that header, tonic could end a call that times out with an error of its
+/// own, which would count as a failure of the node however short the time was.
 async fn request_nodes(
     channel: Channel,
     mut request: Request<v1::ListNodesRequest>,
@@ -220,7 +232,8 @@ async fn request_nodes(
     DirectoryClient::new(channel).list_nodes(request).await
 }
 
-/// Returns the error of a discovery in which no node of the client's cluster has answered.
+/// Returns the error of a discovery in which no node of the client's cluster has answered. If the first failure shows a
+/// mistake in the configuration, the error names that mistake. Otherwise it is `Unreachable`, which callers retry.
 fn discovery_error(failures: NodeFailures, configured_cluster: Option<ClusterId>) -> DiscoveryError {
     let are_all_about_certificates =
         failures.iter().all(|failure| matches!(failure.cause, FailureCause::Certificate(_)));

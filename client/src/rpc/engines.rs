@@ -16,7 +16,7 @@ impl ClientState {
         mut report: router::ReportEngineRequest,
         timeout: Option<Duration>,
     ) -> Result<router::ReportEngineResponse, CallError> {
-        // Zero means no node.
+        // The report names the engine's own node. The id is zero until that node has answered a call.
         report.node_id = self.topology.local_node().map_or(0, |node| node.0);
         let call = async |channel, request| service(channel).report_engine(request).await;
         self.call_any(report, self.deadline(timeout), RetryPolicy::FewNodes, call).await

@@ -72,9 +72,10 @@ impl Classified for CallError {
 pub(crate) enum RetryPolicy {
     /// An equal share of the time for each of at most `CALL_ATTEMPTS_MAX` nodes.
     FewNodes,
-    /// Every seed and fallback node, each with the share of the remaining time that it has with `FewNodes`.
+    /// Every seed and fallback node is tried. Each gets the same share of the remaining time as with `FewNodes`.
     AllNodes,
-    /// All the time that is left, because the call waits for an event or has no time to share; at most `CALL_ATTEMPTS_MAX` nodes.
+    /// Each node gets all the remaining time, because the call waits for an event or is too short to share its time. At
+    /// most `CALL_ATTEMPTS_MAX` nodes are tried.
     LongPoll,
 }
 
@@ -106,6 +107,7 @@ impl CallFailure<'_> {
         }
     }
 
+    /// Concludes from the failure whether the request was refused, was certainly not executed, or may have been executed.
     fn effect(self) -> CallEffect {
         let Self::Status(status) = self else { return CallEffect::Unknown };
         match status.code() {
@@ -121,7 +123,8 @@ impl CallFailure<'_> {
 }
 
 impl ClientState {
-    /// Asks nodes until one executes or refuses the request, or the deadline passes.
+    /// Sends a request to one node after the other, until one executes or refuses it. If the attempts or the time run
+    /// out, the error is `Unknown` if some node may have executed the request, and `Unavailable` otherwise.
     async fn call_any<Q: Clone, A>(
         self: &Arc<Self>,
         request: Q,
@@ -146,8 +149,11 @@ impl ClientState {
         }
     }
 
-    /// Calls nodes until one answers, or `on_failure` returns the error that all others would return as well.
-    /// The outer error has the failures of the nodes, if the attempts or the time run out.
+    /// Sends a request to one node after the other until one answers, and records each result in the health of its node.
+    ///
+    /// `on_failure` examines each failure, and ends the attempts with `Break` if all other nodes would refuse the request
+    /// too. That refusal is the inner error. The outer error has the failures of the nodes, if the attempts or the time
+    /// run out.
     pub(crate) async fn call_peers<Q: Clone, A, E>(
         self: &Arc<Self>,
         request: Q,
@@ -163,11 +169,12 @@ impl ClientState {
         attempts.await
     }
 
-    /// Calls one node after the other until `on_result` returns a result. If the attempts or the time run out,
-    /// returns why each node has failed.
+    /// Sends a request to one node after the other, and passes each answer or failure to `on_result`. Its `Break` ends
+    /// the attempts with that value, and its `Continue` names the cause for trying the next node. If the attempts or the
+    /// time run out, returns why each node has failed.
     ///
-    /// Nodes that failed a moment ago are skipped. `on_result` decides what an answer or an error says about the
-    /// health of its node, and records it; a timeout is recorded here.
+    /// Nodes that are paused after a failure are skipped. `on_result` must record answers and errors in the health of the
+    /// node. Timeouts are recorded here.
     pub(crate) async fn try_peers<Q: Clone, A, T>(
         &self,
         request: Q,
@@ -195,6 +202,7 @@ impl ClientState {
                 }
                 continue;
             }
+            // Before its first call, a new client makes sure that all its seeds belong to one cluster.
             if !has_compared_seeds {
                 has_compared_seeds = true;
                 self.choose_cluster(deadline).await?;
@@ -223,8 +231,8 @@ impl ClientState {
         }
     }
 
-    /// Calls one node, even if it failed a moment ago, and passes the answer or the failure to `on_result`.
-    /// Records a timeout in the node's health.
+    /// Calls one node, even if it is paused, and returns what `on_result` makes of the answer or the failure. A timeout
+    /// is recorded in the node's health, unless the time until `until` was too short for an answer.
     pub(crate) async fn call_peer<Q, A, T>(
         &self,
         control_peer: &ControlPeer,
@@ -240,7 +248,8 @@ impl ClientState {
         match tokio::time::timeout_at(until.into(), call(control_peer.channel.clone(), request)).await {
             Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
             Ok(Err(status)) => {
-                // The timeout of gRPC can end a short call before ours does. That is no fault of the node either.
+                // The timeout of gRPC can fire before the timer above. For a very short call it is passed on as a plain
+                // timeout, so that `on_result` does not count it against the node.
                 if !had_enough_time && FailureCause::from_status(&status) == FailureCause::Timeout {
                     return on_result(control_peer, Err(CallFailure::Timeout));
                 }
@@ -279,8 +288,9 @@ impl ClientState {
     }
 }
 
-/// Ends the attempts of a call if a node has answered, or `on_failure` returns a refusal. Records the result in the health of
-/// the node.
+/// Decides whether the result from one node ends a call, and records it in the health of that node. Returns `Break` with
+/// the answer, or with the refusal that `on_failure` has recognized. Otherwise returns `Continue` with the cause of the
+/// failure.
 fn stop_at_answer_or_refusal<A, E>(
     control_peer: &ControlPeer,
     result: PeerResult<'_, A>,
@@ -307,14 +317,15 @@ fn stop_at_answer_or_refusal<A, E>(
     match cause {
         // The node has answered, for example that it has no leader. It may still serve reads.
         FailureCause::Unavailable(_) => control_peer.health.record_success(),
-        // These answers may concern only this call.
+        // These errors may concern only this call, so the node is not paused.
         FailureCause::Failed(_) | FailureCause::OtherBuild(_) => {}
         _ => control_peer.health.record_failure(cause.clone()),
     }
     ControlFlow::Continue(cause)
 }
 
-/// Records the failure of a call that every working node answers by itself, and returns the cause.
+/// Records a failed lookup or listing of nodes in the health of the node, and returns the cause. A working node answers
+/// such calls without a leader, so every error except a refusal of this client pauses the node.
 pub(crate) fn record_read_failure(control_peer: &ControlPeer, failure: CallFailure<'_>) -> FailureCause {
     if matches!(failure, CallFailure::Timeout) {
         // `call_peer` has recorded the timeout.

@@ -1,6 +1,7 @@
 //! The comparison of a new client's seeds, which must all belong to one cluster (INV-MEMBER).
 //!
-//! The comparison runs in a task of its own. Within the few milliseconds of a lookup, only the fastest seed would answer.
+//! The comparison runs in a task of its own, so that it outlives the call that starts it. Within the few milliseconds of
+//! a lookup, only the fastest seed would answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,9 @@ pub(super) struct ClusterAnswer {
 }
 
 impl SeedComparison {
-    /// Returns the result of the comparison that is in progress or unread, or else of a new one.
+    /// Returns a future of the verdict on whether all `seeds` belong to one cluster. The latest comparison is reused if
+    /// no caller has received its verdict yet, or if it has found one cluster. Otherwise this starts a new comparison in
+    /// a background task.
     pub(super) fn result(&self, seeds: &[Arc<ControlPeer>]) -> SharedVerdict {
         let mut latest = self.latest.lock();
         let mut earlier_conflict = None;
@@ -75,8 +78,9 @@ impl ClusterAnswer {
     }
 }
 
-/// Asks a node for its cluster. The error is the node, if its call fails or its answer is invalid. The health of the node stays
-/// unchanged.
+/// Asks a node which cluster it belongs to, without a time limit and without changing the node's health. If the call
+/// fails or its answer is invalid, the error is `peer` itself, so that the caller of several nodes knows which one has
+/// failed.
 pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAnswer, Arc<ControlPeer>> {
     let mut service = DirectoryClient::new(peer.channel.clone());
     let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { return Err(peer) };
@@ -87,7 +91,8 @@ pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAns
     }
 }
 
-/// Asks all seeds. Pauses them if they belong to two clusters, so that no call reaches either.
+/// Asks all seeds for their cluster, and returns whether they agree. If they belong to two clusters, pauses all seeds, so
+/// that no call reaches either cluster. `earlier_conflict` is the conflict that the previous comparison has found.
 async fn compare(seeds: Vec<Arc<ControlPeer>>, earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
     let answers = collect_answers(&seeds).await;
     let verdict = decide(&answers, earlier_conflict);
@@ -99,7 +104,8 @@ async fn compare(seeds: Vec<Arc<ControlPeer>>, earlier_conflict: Option<Box<Seed
     verdict
 }
 
-/// Returns the answers that arrive in time. Pauses the silent seeds if none does.
+/// Asks all seeds for their cluster at once, and returns the answers that arrive in time. After the first answer, the
+/// other seeds get only [`OTHER_SEEDS_TIMEOUT`]. If no seed answers, those whose call is still open are paused.
 async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
     let mut until = Instant::now() + CLUSTER_ANSWER_TIMEOUT;
     let mut calls: FuturesUnordered<_> = seeds.iter().cloned().map(ask_for_cluster).collect();
@@ -123,7 +129,8 @@ async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
     answers
 }
 
-/// Returns the verdict on the answers of the seeds. `earlier_conflict` is the result of the previous comparison.
+/// Decides from the answers of the seeds whether they belong to one cluster. `earlier_conflict` is the conflict that the
+/// previous comparison has found, which stands until both of its seeds have answered again.
 fn decide(answers: &[ClusterAnswer], earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
     // The silence of a seed does not end a conflict, because the remaining seed may be the wrong one.
     if let Some(conflict) = earlier_conflict {

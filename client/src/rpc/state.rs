@@ -26,12 +26,14 @@ pub(crate) struct ClientState {
 }
 
 impl ClientState {
+    /// Checks the seeds and creates the state, without connecting to any node. For a tenant's certificate, this turns
+    /// shared memory and RDMA off.
     pub(crate) fn new(mut config: ClientConfig) -> Result<Self, DiscoveryError> {
         if config.seeds.is_empty() {
             return Err(DiscoveryError::NoSeed);
         }
         if config.tenant().is_some() {
-            // These transports have no client certificates: nodes would assign the caller to the default
+            // Shared memory and RDMA have no client certificates, so nodes would assign the tenant to the default
             // namespace.
             config.socket_dir = None;
             config.rdma = RdmaDevices::Off;
@@ -53,7 +55,8 @@ impl ClientState {
         })
     }
 
-    /// The deadline of a call with this timeout.
+    /// Returns the deadline of a call that starts now. `None` stands for the configured timeout, and every timeout is
+    /// limited to [`CALL_DEADLINE_MS_MAX`].
     pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Instant {
         let timeout = timeout.unwrap_or(self.config.deadline);
         Instant::now() + timeout.min(Duration::from_millis(CALL_DEADLINE_MS_MAX))

@@ -18,7 +18,10 @@ const LISTEN_PORT_DEFAULT: u16 = 7400;
 const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ClientState {
-    /// Replaces the cause of each failure whose address is a block port. Returns by `deadline`.
+    /// Improves the error for a user who has configured the block port of a node in place of its gRPC port.
+    ///
+    /// Connects to each suspicious address in `failures` with the block protocol. If that succeeds, the cause of the
+    /// failure becomes `BlockPort`, with the right port if it can be found. Returns by `deadline`.
     pub(crate) async fn detect_block_ports(&self, failures: &mut NodeFailures, deadline: Instant) {
         let deadline = deadline.min(Instant::now() + EXAMINATION_TIMEOUT);
         let tls = self.config.tls.as_ref();
@@ -45,7 +48,8 @@ impl ClientState {
         }
     }
 
-    /// Returns the port at which the node of a block port answers gRPC calls, if that is one of the usual ones.
+    /// Looks for the gRPC port of the `node` whose block port is at `block_address`. Tries the two usual ports, and
+    /// returns the one at which that same node answers.
     async fn find_listen_port(&self, block_address: &str, node: &PeerInfo) -> Option<u16> {
         let (host, block_port) = block_address.rsplit_once(':')?;
         let block_port: u16 = block_port.parse().ok()?;

@@ -23,9 +23,11 @@ pub(super) struct PendingBlock {
     capacity: usize,
     /// A second buffer for the same destination; `None` if the caller's buffer owns its memory.
     spare_buffer: Option<BlockBuf>,
-    /// Node registrations that were asked for the block. A node that has registered again may be asked again.
+    /// The nodes that were asked for the block, each with its incarnation. A node that has registered again since has a
+    /// new incarnation, and may be asked again.
     pub(super) tried: Vec<(NodeId, Incarnation)>,
-    /// Registrations whose RDMA transfer failed or that were too slow. They are asked again once no other replica is left.
+    /// The nodes in `tried` that may still deliver the block, because only their RDMA transfer failed or they were too
+    /// slow. They are asked again once no other replica is left.
     pub(super) last_resorts: Vec<(NodeId, Incarnation)>,
     /// The result of the block if no further node delivers it.
     pub(super) reason: MissReason,
@@ -49,7 +51,8 @@ impl Batch {
         Self { peer, incarnation, pending: Vec::new(), alternatives: Vec::new() }
     }
 
-    /// Adds a block, which the nodes `others` have too.
+    /// Adds a block to the batch. `others` are the other nodes that have the block. They become `alternatives` of the
+    /// batch, in favour of which a slow transfer may be abandoned.
     pub(super) fn push<'a>(&mut self, block: PendingBlock, others: impl Iterator<Item = &'a Arc<DataPeer>>) {
         let mut others = others.peekable();
         let is_only_replica = others.peek().is_none();
@@ -67,7 +70,7 @@ impl Batch {
         self.pending.push(block);
     }
 
-    /// A batch of the same node with other blocks.
+    /// Returns a batch for the blocks `pending`, with the node and the alternatives of this batch.
     fn with_blocks(&self, pending: Vec<PendingBlock>) -> Self {
         Self {
             peer: Arc::clone(&self.peer),
@@ -77,7 +80,7 @@ impl Batch {
         }
     }
 
-    /// Returns the size of the transfer, and the location of its destination.
+    /// Returns the size of the transfer and the location of its destination memory, by which a connection is selected.
     pub(super) fn transfer_spec(&self) -> TransferSpec {
         let bytes = self.pending.iter().map(|block| block.capacity as u64).sum();
         self.peer.transfer_spec(bytes, || match self.first_buffer() {
@@ -86,7 +89,7 @@ impl Batch {
         })
     }
 
-    /// Returns a buffer with the destination of the first block, which stands for those of all blocks.
+    /// Returns a buffer of the first block. Callers assume that all blocks of the batch go to the same kind of memory.
     fn first_buffer(&self) -> Option<&BlockBuf> {
         self.pending.first()?.any_buffer()
     }
@@ -104,7 +107,8 @@ impl Batch {
         stripes.into_iter().map(move |blocks| self.with_blocks(blocks))
     }
 
-    /// Marks blocks as missed that were not requested, because the deadline passed or a transfer failed.
+    /// Returns the blocks of a batch that is not requested, because the round has ended or an earlier transfer has
+    /// failed. They count as missed by the deadline, and a later round may still ask this node for them.
     pub(super) fn into_skipped(mut self) -> Vec<PendingBlock> {
         for block in &mut self.pending {
             block.reason = MissReason::Deadline;
@@ -113,8 +117,8 @@ impl Batch {
         self.pending
     }
 
-    /// Splits the batch into portions that are requested a few at a time. Over RDMA, a portion is limited by
-    /// the registered memory that its blocks pass through.
+    /// Splits the batch into portions, each of which is one request to the node. Over RDMA, the blocks of a portion must
+    /// fit into the registered memory that receives them. Other transports take the whole batch as one portion.
     pub(super) fn portions(mut self) -> impl Iterator<Item = Self> {
         let receive_bytes_max = match self.first_buffer() {
             Some(buffer) if self.peer.uses_rdma() => buffer.rdma_request_bytes_max(),
@@ -125,7 +129,8 @@ impl Batch {
     }
 }
 
-/// Splits blocks, in order, so that no portion needs more than `receive_bytes_max` bytes of receive memory.
+/// Splits blocks, in order, so that no portion needs more than `receive_bytes_max` bytes of receive memory. A single
+/// block that exceeds the limit forms a portion of its own.
 fn portions(pending: Vec<PendingBlock>, receive_bytes_max: usize) -> Vec<Vec<PendingBlock>> {
     let mut portions = Vec::new();
     let mut portion = Vec::new();
@@ -161,12 +166,14 @@ impl PendingBlock {
         }
     }
 
-    /// Returns a buffer with the block's destination.
+    /// Returns the caller's buffer, or else the spare buffer, so that the destination memory of the block can be
+    /// examined.
     fn any_buffer(&self) -> Option<&BlockBuf> {
         self.buffer.as_ref().or(self.spare_buffer.as_ref())
     }
 
-    /// The length of the block as far as its buffer shows it; zero if the buffer accepts any length.
+    /// Returns the expected length of the block, which is the capacity of its buffer. Returns zero if the buffer accepts
+    /// blocks of any length, because the length is then unknown.
     pub(super) fn known_len(&self) -> usize {
         if self.capacity < BLOCK_BYTES_MAX { self.capacity } else { 0 }
     }
@@ -194,20 +201,23 @@ impl PendingBlock {
         self.has_left = status == BlockStatus::Miss;
     }
 
-    /// Whether the transfer failed, as opposed to the node reporting a miss.
+    /// Whether the last request for the block has timed out or has not reached the node. It is false if the node has
+    /// answered, for example with a miss.
     pub(super) fn is_lost(&self) -> bool {
         matches!(self.reason, MissReason::Deadline | MissReason::Unreachable)
     }
 
-    /// Remembers a registration whose transfer was lost over RDMA or abandoned, so that it can be asked again.
+    /// Allows a node to be asked for the block again after all other replicas, if its transfer has timed out or was
+    /// disconnected. Callers use this if the node itself may work, for example after an RDMA failure.
     pub(super) fn keep_last_resort(&mut self, node: NodeId, incarnation: Incarnation) {
         if self.is_lost() {
             self.last_resorts.push((node, incarnation));
         }
     }
 
-    /// Returns the replicas that may be asked next, each node with its fastest tier. If all were tried, these are the last
-    /// resorts, which are then used up.
+    /// Returns the replicas from which the block may be requested next: one for each untried node, on its fastest tier.
+    ///
+    /// If all nodes were tried, returns the replicas on the nodes in `last_resorts` instead, and clears that list.
     pub(super) fn take_candidates(&mut self, replicas: &[Replica]) -> Vec<Replica> {
         let untried = replicas.iter().filter(|replica| !self.has_tried(replica));
         let mut candidates: Vec<Replica> = untried.copied().collect();
@@ -230,16 +240,19 @@ impl PendingBlock {
         self.tried.contains(&(replica.node, replica.incarnation))
     }
 
-    /// Whether no replica is left to try.
+    /// Whether all replicas of the block were tried, and none may be asked again. `replicas` has the known replicas of
+    /// each block, by its position in the chain.
     pub(super) fn is_exhausted(&self, replicas: &BTreeMap<usize, Vec<Replica>>) -> bool {
         self.last_resorts.is_empty() && replicas[&self.index].iter().all(|replica| self.has_tried(replica))
     }
 
+    /// Gives up on the block: passes a miss to the caller's callback, with the reason of the last failure and the buffer.
     pub(super) fn report_miss(self, done: &mut impl FnMut(usize, GetResult)) {
         done(self.index, GetResult::Miss { reason: self.reason, buffer: self.buffer });
     }
 }
 
+/// Translates the status of a failed request into the reason of the miss that the caller sees.
 fn reason_of(status: BlockStatus) -> MissReason {
     match status {
         BlockStatus::Miss | BlockStatus::Stale => MissReason::NotStored,

@@ -124,6 +124,8 @@ struct RoundOptions {
 }
 
 impl ClientState {
+    /// Looks a chain up, and reads its stored prefix into new buffers of `block_bytes` each. The lookup and the get share
+    /// one timeout. Returns one result for each block of that prefix.
     pub(crate) async fn get_chain(
         self: &Arc<Self>,
         chain: &Chain,
@@ -143,6 +145,10 @@ impl ClientState {
         results.into_iter().flatten().collect()
     }
 
+    /// Reads `blocks`, each given by its position in the chain of `lookup`, and calls `done` once for each.
+    ///
+    /// Each round requests every missing block from one of its replicas. A block that fails is requested from another
+    /// replica in the next round, and is reported as a miss when no replica, round or time is left.
     pub(crate) async fn get(
         self: &Arc<Self>,
         lookup: &LookupResult,
@@ -163,6 +169,7 @@ impl ClientState {
             pending.iter().map(|block| (block.index, lookup.replicas[block.index].clone())).collect();
         for round_number in 1..=CALL_ATTEMPTS_MAX {
             let RoundPlan { batches, unavailable, probes } = self.plan_round(&replicas, pending);
+            // Probes measure the speed of nodes that this round does not read from, so that later gets can choose them.
             for probe in probes {
                 self.spawn_probe(lookup.chain.keys(), probe);
             }
@@ -192,7 +199,8 @@ impl ClientState {
         Ok(())
     }
 
-    /// Requests all batches of a round in parallel, and returns the blocks that are still missing.
+    /// Requests all batches of a round in parallel, and passes each hit to `done` as it arrives. Returns the blocks that
+    /// are still missing.
     async fn fetch_round(
         &self,
         lookup: &LookupResult,
@@ -219,8 +227,8 @@ impl ClientState {
         }
     }
 
-    /// Requests a stripe from its node, a few portions at a time. Sends hits to `hits` as they arrive, and returns the missing
-    /// blocks.
+    /// Requests a stripe, which is the part of a batch for one connection. At most [`PORTIONS_IN_FLIGHT`] of its requests
+    /// run at a time. Sends hits to `hits` as they arrive, and returns the missing blocks.
     async fn fetch_stripe(
         &self,
         keys: &[BlockKey],
@@ -234,8 +242,9 @@ impl ClientState {
         fetches.buffered(PORTIONS_IN_FLIGHT).concat().await
     }
 
-    /// Requests a portion, unless the round has ended or the transfer of an earlier portion of its stripe has failed. Returns the
-    /// missing blocks.
+    /// Requests one portion of a stripe, and returns the missing blocks. Skips the request if the round has ended or
+    /// `has_lost_portion` is set. The portions of a stripe share that flag, and a portion sets it when its transfer
+    /// fails.
     async fn fetch_or_skip_portion(
         &self,
         keys: &[BlockKey],
@@ -255,8 +264,10 @@ impl ClientState {
         missing
     }
 
-    /// Repeats the lookup for blocks whose node has registered again or may have moved them. The answer only
-    /// adds to the known replicas, so that a failed lookup loses none that are still untried.
+    /// Repeats the lookup for the `pending` blocks whose locations are outdated, because their node has registered again
+    /// or may have moved them. Updates `replicas` for the next round.
+    ///
+    /// The answer replaces only the entries of the nodes that it lists, so that no untried replica is lost.
     async fn refresh_stale(
         self: &Arc<Self>,
         lookup: &LookupResult,

@@ -50,7 +50,8 @@ struct PortionCall<'a> {
 }
 
 impl ClientState {
-    /// Requests a portion from its node. Sends hits to `hits` as they arrive, and returns the missing blocks.
+    /// Requests a portion of blocks from its node in one call. Sends hits to `hits` as they arrive, and returns the
+    /// missing blocks, each with the reason of its failure. Records the speed and the health of the node.
     pub(super) async fn fetch_portion(
         &self,
         keys: &[BlockKey],
@@ -78,7 +79,8 @@ impl ClientState {
         };
 
         let mut items = take_get_items(&mut pending, keys, &peer);
-        // The wait for registered memory is a wait for the blocks of other gets, so it does not count against this node.
+        // RDMA needs registered memory to receive the blocks. Other gets may occupy all of it, so a timeout here does not
+        // count against this node.
         let reserved = tokio::time::timeout_at(round.until.into(), connection.reserve(&mut items)).await;
         if reserved.is_err() {
             for (block, item) in pending.iter_mut().zip(items) {
@@ -88,6 +90,7 @@ impl ClientState {
             return pending;
         }
 
+        // The transfer is measured twice: in the log for the router, and in the node's speed for the choice of replicas.
         let requested_bytes = pending.iter().map(|block| block.known_len() as u64).sum();
         let is_from_own_node = self.topology.local_node() == Some(peer.node);
         let logged_transfer =
@@ -118,7 +121,8 @@ impl ClientState {
 }
 
 impl PortionCall<'_> {
-    /// Receives blocks until all have completed, RDMA is silent, or one of the `alternatives` is much faster.
+    /// Passes arriving blocks to the caller until all have completed. Ends early if an RDMA connection stays silent, or
+    /// if one of the `alternatives`, the other nodes with these blocks, is much faster than this transfer.
     async fn receive(
         &mut self,
         completions: &mut GetStream,
@@ -163,6 +167,7 @@ impl PortionCall<'_> {
     /// Passes a block that has arrived to the caller, or records why it has not.
     fn handle_completion(&mut self, completion: GetCompletion, measured: &mut MeasuredTransfer<'_>) {
         let Some(slot) = self.blocks.get_mut(completion.index as usize) else { return };
+        // The call has the best outcome of its blocks, because a single answer shows that the node works.
         self.outcome = self.outcome.max(CallOutcome::from_result(&completion.result));
         let metadata = match completion.result {
             Ok(metadata) => metadata,
@@ -184,12 +189,15 @@ impl PortionCall<'_> {
         let Some(block) = &mut self.blocks[completion.index as usize] else { return };
         let key = self.keys[block.index];
 
-        // A node that finds the damage itself sends no block.
+        // A node that finds the damage itself sends no bytes. If bytes have arrived, the checksum has failed on this
+        // side.
         let has_arrived_corrupt = status == BlockStatus::Corrupt && completion.block_len > 0;
         if has_arrived_corrupt && !uses_rdma {
+            // RDMA was not involved, so the stored bytes are damaged. The record keeps later gets from blaming RDMA.
             self.peer.record_damaged_block(key);
         } else if has_arrived_corrupt && !self.peer.is_damaged_block(key) {
-            // The stored bytes may be intact, so the same node may be asked again through the next path.
+            // The stored bytes may be intact, so the same node may be asked again through the next of the paths
+            // GPUDirect, RDMA to host memory, and TCP.
             block.last_resorts.push((self.peer.node, self.incarnation));
             // The fabric pauses GPUDirect by itself, and the connection remains usable.
             if completion.buffer.gpu_path() != Some(GpuPath::GpuDirect) {
@@ -199,7 +207,8 @@ impl PortionCall<'_> {
         block.record_failure(status, completion.buffer);
     }
 
-    /// Records what the call shows about the node and the connection, and returns the missing blocks.
+    /// Ends the call, and returns the blocks that have not arrived. Records the outcome in the health of the node, unless
+    /// the call was abandoned for a faster replica.
     fn finish(mut self) -> Vec<PendingBlock> {
         let has_delivered = self.blocks.iter().any(Option::is_none);
         let mut missing: Vec<PendingBlock> = std::mem::take(&mut self.blocks).into_iter().flatten().collect();
@@ -222,6 +231,8 @@ impl PortionCall<'_> {
         }
 
         self.record_health();
+        // If no block has arrived in time, one of them is remembered. The breaker of the store requests that block again
+        // to find out whether the node has recovered.
         if has_delivered {
             self.peer.clear_late_blocks();
         } else if let Some(block) = missing.first()
@@ -233,7 +244,8 @@ impl PortionCall<'_> {
         missing
     }
 
-    /// Records the outcome in the health of the node, or of its RDMA route.
+    /// Records the outcome in the health of the node, or of its RDMA route. A block that RDMA has corrupted counts as a
+    /// disconnection, so that the route is paused.
     fn record_health(&mut self) {
         // An RDMA connection may have closed after it delivered some blocks.
         if self.uses_rdma() && self.connection.is_closed() {
@@ -262,7 +274,8 @@ impl PortionCall<'_> {
     }
 }
 
-/// Moves the buffers of blocks into the items of a request to `peer`.
+/// Returns the items of a get request to `peer`, one for each of the `blocks`. The buffers move from the blocks into the
+/// items. `keys` are those of the whole chain.
 fn take_get_items(blocks: &mut [PendingBlock], keys: &[BlockKey], peer: &DataPeer) -> Vec<GetItem> {
     let mut items = Vec::with_capacity(blocks.len());
     for block in blocks {
@@ -270,7 +283,8 @@ fn take_get_items(blocks: &mut [PendingBlock], keys: &[BlockKey], peer: &DataPee
         block.reason = MissReason::Deadline;
         let key = keys[block.index];
         let mut buffer = block.take_buffer();
-        // A block that is damaged in the node would pause GPUDirect again with every load.
+        // A corrupt arrival pauses GPUDirect. A block whose stored bytes are damaged would cause that with every load, so
+        // it avoids GPUDirect.
         if peer.is_damaged_block(key) {
             buffer = buffer.without_gpudirect();
         }

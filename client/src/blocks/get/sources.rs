@@ -71,7 +71,10 @@ pub(super) struct MeasuredTransfer<'a> {
 }
 
 impl ClientState {
-    /// Groups blocks by the node to ask next.
+    /// Chooses a replica for each `pending` block, records that replica as tried, and groups the blocks by node. The plan
+    /// also has the blocks without a usable replica, and the probes that measure nodes which were not chosen.
+    ///
+    /// `replicas` has the known replicas of each block, by its position in the chain.
     pub(super) fn plan_round(
         &self,
         replicas: &BTreeMap<usize, Vec<Replica>>,
@@ -107,6 +110,7 @@ impl ClientState {
                 candidates.iter().map(|candidate| nodes.source(candidate)).collect();
             let chosen = choose_source(&sources).expect("there is a candidate");
 
+            // A node that is never chosen is never measured, so the block may also be read from it as a probe.
             for (position, candidate) in candidates.iter().enumerate() {
                 if position != chosen
                     && is_worth_probing(&sources[position], &sources[chosen], best_rate(&sources))
@@ -129,7 +133,8 @@ impl ClientState {
         }
     }
 
-    /// Reads blocks in the background and discards them. No call waits for this, and it ends by a deadline.
+    /// Starts a background task that reads the blocks of `probe` and discards them, only to measure the speed of their
+    /// node. The task ends after [`PROBE_TIMEOUT`] at most.
     pub(super) fn spawn_probe(self: &Arc<Self>, keys: &[BlockKey], probe: Batch) {
         let state = Arc::clone(self);
         let keys = keys.to_vec();
@@ -163,7 +168,8 @@ impl RoundNodes {
         }
     }
 
-    /// Describes a replica on a reachable node.
+    /// Returns what the choice among replicas needs to know about one of them. The node of the replica must have been
+    /// examined and found reachable.
     fn source(&self, replica: &Replica) -> ReadSource {
         let is_on_disk = replica.tier > Tier::Host;
         ReadSource { is_on_disk, ..self.reachable[&replica.node].source }
@@ -174,7 +180,8 @@ impl RoundNodes {
         &self.reachable[&node].peer
     }
 
-    /// Returns the block services of reachable replicas, except for that of one node.
+    /// Returns the block services of the nodes of `replicas`, without the node `except`. All these nodes must be
+    /// reachable.
     fn other_peers(&self, replicas: &[Replica], except: NodeId) -> impl Iterator<Item = &Arc<DataPeer>> {
         let others = replicas.iter().filter(move |replica| replica.node != except);
         others.map(|replica| self.peer(replica.node))
@@ -189,7 +196,9 @@ impl RoundNodes {
 }
 
 impl RoundProbes {
-    /// Adds a block to the probe of a replica's node, if that probe is due and still too small.
+    /// Adds a block to the probe that measures the node of `replica`. Does nothing if the node needs no measurement yet,
+    /// or if its probe is large enough. The probe reads into a buffer of its own. `alternatives` are the other nodes with
+    /// the block.
     fn add<'a>(
         &mut self,
         block: &PendingBlock,
@@ -213,8 +222,11 @@ impl RoundProbes {
     }
 }
 
-/// Whether a source that was not chosen should be measured, because it may now be faster than the chosen one. Regular gets
-/// measure neither an avoided source nor a farther one.
+/// Whether a source that was not chosen should be measured, because regular gets would never notice that it is faster
+/// than the `chosen` one.
+///
+/// That is the case for a source that is avoided as much slower than `best_rate`, and for a farther source while the
+/// chosen one is slow.
 fn is_worth_probing(source: &ReadSource, chosen: &ReadSource, best_rate: f64) -> bool {
     if source.speed.is_avoided(best_rate) {
         return true;
@@ -255,11 +267,14 @@ impl<'a> MeasuredTransfer<'a> {
         self.missing_blocks -= 1;
     }
 
-    /// Checks whether one of the `alternatives` is much faster than this transfer, even if its next block arrived now.
+    /// Compares this transfer with the fastest of the `alternatives`, and counts a failed check if that node would have
+    /// delivered far more bytes in the same time. A passed check resets the count, which [`Self::is_straggling`]
+    /// evaluates.
     pub(super) fn check_progress(&mut self, alternatives: &[Arc<DataPeer>]) {
         let speeds = alternatives.iter().map(|peer| peer.speed());
         let Some(fastest) = speeds.max_by(|one, other| one.rate.total_cmp(&other.rate)) else { return };
 
+        // The next block may be about to arrive, so it counts in favour of this transfer.
         let next_block_bytes = if self.block_bytes > 0 { self.block_bytes } else { fastest.block_bytes };
         let delivered_bytes = self.peer.speed().delivered_bytes - self.delivered_bytes_before;
         let best_case_bytes = (delivered_bytes + next_block_bytes) as f64;
@@ -276,8 +291,8 @@ impl<'a> MeasuredTransfer<'a> {
         self.failed_checks >= FAILED_CHECKS_MAX
     }
 
-    /// Records the rate of the transfer. A transfer without blocks counts only if it `has_stalled`, because misses do not show
-    /// that a node is slow.
+    /// Ends the measurement, and records the rate in the speed of the node. If no bytes have arrived, the rate is
+    /// recorded only if the transfer `has_stalled`, because misses do not show that a node is slow.
     pub(super) fn end(self, has_stalled: bool) {
         let mut speed = self.peer.lock_speed();
         let bytes = speed.delivered_bytes - self.delivered_bytes_before;

@@ -33,8 +33,8 @@ use crate::trace::{self, with_trace};
 use node_call::{NodeCall, UnacknowledgedBlock};
 use split::{BlockDestination, PutNodes, split_put};
 
-/// A request without payloads takes at most 1/N of the time of a put, where N is this value. The remaining time is enough to
-/// store the blocks if a node does not answer.
+/// A request without payloads, such as the lookup, takes at most 1/N of the time of a put, where N is this value. The
+/// remaining time is enough to store the blocks if a node does not answer.
 const QUERY_TIME_DIVISOR: usize = 4;
 /// Time limit of a request without payloads in a put with a long deadline. Such a request does not get slower with the size of
 /// the put, so a silent node need not cost more.
@@ -113,6 +113,7 @@ impl NotStoredReason {
 }
 
 impl ClientState {
+    /// Stores blocks of a chain, and returns their results in the order of `blocks`.
     pub(crate) async fn put(
         self: &Arc<Self>,
         chain: &Chain,
@@ -124,6 +125,8 @@ impl ClientState {
         Ok(results)
     }
 
+    /// Validates and stores blocks of a chain. Calls `done` once for each block, with its position in `blocks`, as soon
+    /// as its result is final. After an error, nothing was sent.
     pub(crate) async fn put_each(
         self: &Arc<Self>,
         chain: &Chain,
@@ -151,7 +154,7 @@ impl ClientState {
             trace: trace::current_or_new(),
             results: result_sender,
         };
-        // This ends when the put has ended and dropped its sender.
+        // This future passes the results to the caller while the put runs. It ends when the put has dropped its sender.
         let report = async {
             while let Some((position, result)) = result_receiver.recv().await {
                 done(position, result);
@@ -162,7 +165,9 @@ impl ClientState {
         Ok(())
     }
 
-    /// Returns the nodes for new blocks, the caller's own first. Runs a discovery if no node is known yet.
+    /// Returns the nodes for new blocks in the order of preference, usually the caller's own node first. If no node is
+    /// known to be up, first fetches the list of nodes, in at most half of the time until `deadline`. The result may be
+    /// empty.
     pub(super) async fn write_targets(
         self: &Arc<Self>,
         chain: &Chain,
@@ -177,12 +182,12 @@ impl ClientState {
             return targets;
         }
 
-        // A failed discovery shows as "unreachable" in every result.
+        // The error is ignored: without targets, a put reports every block as unreachable.
         let _ = tokio::time::timeout_at(halfway_to(deadline).into(), self.nodes()).await;
         self.topology.write_targets(spread)
     }
 
-    /// Stores the blocks, and reports one result for each.
+    /// Plans and executes a put, and sends exactly one result for each block to `put.results`.
     async fn run_put(&self, put: PutCall<'_>) {
         let unstored = if put.targets.is_empty() {
             (0..put.blocks.len()).map(UnacknowledgedBlock::new).collect()
@@ -205,7 +210,11 @@ impl ClientState {
         }
     }
 
-    /// Chooses a node for each block, with a lookup if necessary. The put has at least one target.
+    /// Chooses a node for each block. A block that is stored already goes to its node, and a new block goes to the first
+    /// target unless that node names others with more space. The put must have at least one target.
+    ///
+    /// The plan needs a lookup, unless this client has just missed all blocks and they fit on the first target. If the
+    /// lookup fails, all blocks count as new.
     async fn plan_put(&self, put: &PutCall<'_>) -> PutPlan {
         debug_assert!(!put.targets.is_empty(), "`run_put` plans no put without targets");
         let first = put.targets[0].node;
@@ -236,12 +245,14 @@ impl ClientState {
         for (position, destination) in positions.into_iter().zip(destinations) {
             plan.add(position, destination);
         }
-        // The last nodes have the smallest parts, or none.
+        // Failed blocks go to the nodes of the overflow in reverse order, because its last nodes receive few blocks or
+        // none.
         plan.spare_nodes = overflow.iter().rev().map(|part| NodeId(part.node_id)).collect();
         plan
     }
 
-    /// Returns the nodes of a lookup whose replicas can complete the put, the preferred one first.
+    /// Returns the targets of the put that have a replica in `lookup` and can give the requested acknowledgement. Such a
+    /// node only has to confirm its blocks. Nodes whose last call has failed come last.
     fn usable_replica_nodes(&self, put: &PutCall<'_>, lookup: &LookupResult) -> Vec<NodeId> {
         let listed: BTreeSet<NodeId> =
             lookup.replicas().iter().flatten().map(|replica| replica.node).collect();
@@ -261,9 +272,10 @@ impl ClientState {
         healthy
     }
 
-    /// Returns the parts of the overflow whose nodes can take them.
+    /// Returns the usable parts of the lookup's overflow, which names other nodes for the bytes that do not fit on the
+    /// answering node. A part is usable if its node is up, is not slow, and can give the requested acknowledgement.
     fn usable_overflow(&self, put: &PutCall<'_>, lookup: &LookupResult) -> Vec<v1::PutOverflow> {
-        // Only the first target knows its own space.
+        // New blocks go to the first target, so an overflow that another node has computed for itself does not apply.
         let is_from_first = lookup.source().is_some_and(|source| source.node == put.targets[0].node);
         if lookup.overflow.is_empty() || !is_from_first {
             return Vec::new();
@@ -296,7 +308,7 @@ struct PutPlan {
 }
 
 impl PutPlan {
-    /// Returns the plan that sends all payloads to one node.
+    /// Returns a plan that treats all blocks at `positions` as new, and sends them to `node`.
     fn all_new(node: NodeId, positions: &[usize]) -> Self {
         let mut plan = Self::default();
         for &position in positions {
@@ -330,8 +342,8 @@ struct PutCall<'a> {
 }
 
 impl PutCall<'_> {
-    /// Calls all nodes of the plan at once, and then others for the blocks that have failed. Returns the blocks that remain
-    /// without a result.
+    /// Calls all nodes of the plan concurrently, and then sends the blocks that have failed to other nodes. Reports each
+    /// stored block at once. Returns the blocks without a final result, which the caller must report.
     async fn execute(&self, plan: PutPlan) -> Vec<UnacknowledgedBlock> {
         let mut calls = Vec::new();
         for (&node, blocks) in &plan.blocks_by_node {
@@ -357,7 +369,8 @@ impl PutCall<'_> {
             return pending;
         }
 
-        // A listed block counts as new if its node has not confirmed it.
+        // A block that the directory lists was sent without its payload. Its node has not confirmed it, so the retry
+        // includes the payload.
         for block in &mut pending {
             block.is_listed = false;
         }
@@ -365,7 +378,8 @@ impl PutCall<'_> {
         self.retry(pending, &plan.spare_nodes, &failed_nodes).await
     }
 
-    /// Returns the call to a node of the plan, with the time that the node may take.
+    /// Prepares the call that sends `blocks` to a node of the plan. The deadline of the call depends on the role of the
+    /// node, and leaves time for other nodes in case it fails.
     fn planned_call(&self, node: NodeId, blocks: &[UnacknowledgedBlock]) -> NodeCall<'_> {
         let peer = self.target(node).expect("a plan names only targets");
         if node == self.targets[0].node {
@@ -375,7 +389,8 @@ impl PutCall<'_> {
         }
         let is_overflow = blocks.iter().any(|block| !block.is_listed);
         if is_overflow {
-            // Half of the time remains for the first target, in case the node of an overflow is slow.
+            // This node takes new blocks for which the first target lacks space. If it is slow, half of the time remains
+            // to store them elsewhere.
             return NodeCall { put: self, peer, deadline: halfway_to(self.deadline), time_shares: 2 };
         }
 
@@ -389,7 +404,9 @@ impl PutCall<'_> {
         }
     }
 
-    /// Sends blocks to one node after the other: first to spare nodes, then to the targets. Returns the blocks that remain.
+    /// Sends the `pending` blocks to one node after the other, until they are stored or the attempts are used up. The
+    /// `spare_nodes`, which have free space, come before the other targets, and the `failed_nodes` are left out. Returns
+    /// the blocks that still have no result.
     async fn retry(
         &self,
         mut pending: Vec<UnacknowledgedBlock>,
@@ -407,6 +424,7 @@ impl PutCall<'_> {
             if attempts_left == 0 || pending.is_empty() {
                 break;
             }
+            // The nodes that can still be tried share the remaining time equally.
             let time_shares = attempts_left.min(peers.len() - position);
             let call = NodeCall { put: self, peer, deadline: self.deadline, time_shares };
             // A paused node is skipped, and uses no attempt.
@@ -418,7 +436,8 @@ impl PutCall<'_> {
         pending
     }
 
-    /// Returns the nodes that have not failed in this put, in the order in which they are tried.
+    /// Returns the nodes for a retry in the order of the attempts: up to [`SPARE_NODES_MAX`] of the `spare_nodes`, and
+    /// then the other targets. The `failed_nodes` are left out.
     fn retry_peers(&self, spare_nodes: &[NodeId], failed_nodes: &[NodeId]) -> Vec<&Arc<DataPeer>> {
         let usable_spares = spare_nodes.iter().copied().filter(|node| !failed_nodes.contains(node));
         let spares: Vec<NodeId> = usable_spares.take(SPARE_NODES_MAX).collect();
@@ -431,6 +450,7 @@ impl PutCall<'_> {
         peers
     }
 
+    /// Returns the block service of a node; `None` unless the node is a target of this put.
     fn target(&self, node: NodeId) -> Option<&Arc<DataPeer>> {
         self.targets.iter().find(|peer| peer.node == node)
     }
@@ -442,7 +462,8 @@ impl PutCall<'_> {
     }
 }
 
-/// Returns the deadline of a request without payloads, within a put that ends at `deadline`.
+/// Returns the deadline of a request without payloads, such as the lookup, within a put that ends at `deadline`. It is
+/// early, so that a silent node leaves enough time to store the blocks.
 fn query_deadline(deadline: Instant) -> Instant {
     attempt_deadline(deadline, QUERY_TIME_DIVISOR).min(Instant::now() + QUERY_TIME_MAX)
 }

@@ -60,7 +60,8 @@ pub(super) struct NodeCall<'a> {
 }
 
 impl NodeCall<'_> {
-    /// Sends blocks and reports their final results. Returns `None` if the node is paused or no time is left.
+    /// Sends blocks to the node, and reports those that get a final result to the caller of the put. The returned outcome
+    /// has the other blocks. Returns `None`, without sending anything, if the node is paused or no time is left.
     pub(super) async fn send(&self, blocks: &[UnacknowledgedBlock]) -> Option<NodeCallOutcome> {
         let now = Instant::now();
         // Checked directly before the call: at the end of a pause, the breaker admits only one call.
@@ -69,13 +70,14 @@ impl NodeCall<'_> {
         }
         let outcome = self.send_striped(blocks.to_vec()).await;
         if outcome.has_lost_rdma && !outcome.pending.is_empty() && Instant::now() < self.deadline {
-            // The second call uses TCP.
+            // The failure has removed the RDMA connections, so this second call uses TCP.
             return Some(self.send_striped(outcome.pending).await);
         }
         Some(outcome)
     }
 
-    /// Sends blocks in parallel over several RDMA devices, if the node has them.
+    /// Distributes blocks over the RDMA connections to the node, sends the parts concurrently, and merges their outcomes.
+    /// A small put, or one without RDMA, has a single part.
     async fn send_striped(&self, blocks: Vec<UnacknowledgedBlock>) -> NodeCallOutcome {
         let stripes = self.peer.stripes(self.transfer_spec(&blocks));
         let mut calls = Vec::new();
@@ -92,7 +94,10 @@ impl NodeCall<'_> {
         total
     }
 
-    /// Sends blocks over one connection.
+    /// Sends blocks over one connection, and handles each acknowledgement as it arrives. Stops waiting when the node has
+    /// been silent for its share of the time, so that other nodes can still be tried.
+    ///
+    /// Records the result in the health of the node. The outcome has the blocks without a final result.
     async fn send_stripe(&self, blocks: Vec<UnacknowledgedBlock>) -> NodeCallOutcome {
         let connect_deadline = attempt_deadline(self.deadline, self.time_shares);
         let connected =
@@ -118,7 +123,7 @@ impl NodeCall<'_> {
             let completion = tokio::select! {
                 biased;
                 completion = completions.next() => completion,
-                // The last node gets all of the remaining time.
+                // With a single share no further attempt follows, so the call waits until its deadline.
                 () = &mut idle_timer, if time_shares > 1 => {
                     if uses_rdma {
                         // Earlier acknowledgements do not prove that the RDMA connection still works.
@@ -152,7 +157,8 @@ impl NodeCall<'_> {
         outcome
     }
 
-    /// Reports the final result of a block, or adds the block to those that remain.
+    /// Handles the node's answer for one block. A final result is reported to the caller of the put. Otherwise the block
+    /// is added to `outcome.pending`, so that another node can be tried.
     fn handle_answer(
         &self,
         block: UnacknowledgedBlock,
@@ -163,12 +169,14 @@ impl NodeCall<'_> {
             Ok(PutAck { existed, .. }) => {
                 self.put.report(block.position, PutResult::Stored { node: self.peer.node, existed });
             }
-            // The key is stored with another length, and a second node must not store another version. A new block of a
-            // durable put continues, because a node without a disk gives the same answer.
+            // `BadRequest` means that the key is stored with another length. That is final, because a second node must
+            // not store another version. A new block of a durable put is retried, because a node without a disk gives the
+            // same answer.
             Err(BlockStatus::BadRequest) if block.is_listed || self.put.ack == AckLevel::Host => {
                 self.put.report(block.position, PutResult::NotStored(NotStoredReason::Failed));
             }
-            // The directory was stale.
+            // The node no longer has the block that the directory lists there. That is no failure, and the retry sends
+            // the payload.
             Err(BlockStatus::Miss) if block.is_listed => outcome.pending.push(block),
             Err(status) => {
                 outcome.pending.push(UnacknowledgedBlock { reason: reason_of(status), ..block });
@@ -177,7 +185,8 @@ impl NodeCall<'_> {
         }
     }
 
-    /// Returns the size and the location of the payloads that are sent.
+    /// Returns the total size and the memory location of the payloads, by which a connection is selected. Blocks that the
+    /// directory lists on the node do not count, because they are sent without their payloads.
     fn transfer_spec(&self, blocks: &[UnacknowledgedBlock]) -> TransferSpec {
         let new_blocks = blocks.iter().filter(|block| !block.is_listed);
         let payloads: Vec<&[u8]> =
@@ -189,6 +198,8 @@ impl NodeCall<'_> {
         })
     }
 
+    /// Returns the item of a put request for one block. A block that the directory lists on the node is marked as stored,
+    /// so that the connection leaves its payload out.
     fn put_item(&self, pending: &UnacknowledgedBlock) -> PutItem {
         let block = &self.put.blocks[pending.position];
         PutItem {
@@ -202,6 +213,8 @@ impl NodeCall<'_> {
     }
 }
 
+/// Translates the status of a failed block into the reason that the caller sees. After a timeout or a disconnection the
+/// reason is `Unknown`, because the node may have stored the block.
 fn reason_of(status: BlockStatus) -> NotStoredReason {
     match status {
         BlockStatus::DeadlineExceeded | BlockStatus::Disconnected => NotStoredReason::Unknown,

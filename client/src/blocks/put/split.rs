@@ -25,7 +25,9 @@ pub(super) struct PutNodes<'a> {
 
 /// Returns the destination of each block. `payload_lens` and `replicas` have one entry per block, in chain order.
 ///
-/// The overflow is the end of the chain. A block is useless without those before it, so the start stays on the first node.
+/// A block with a replica on one of `nodes.replica_nodes` goes to that node. New blocks go to `nodes.first`, except for
+/// the bytes that `nodes.overflow` assigns to other nodes. These are taken from the end of the chain, because a block is
+/// useless without those before it.
 pub(super) fn split_put(
     payload_lens: &[usize],
     replicas: &[Vec<Replica>],
