@@ -42,7 +42,7 @@ pub trait Host: Send + Sync + 'static {
     /// Whether this node has registered with its cluster, so that the directory can list its blocks.
     fn is_registered(&self) -> bool;
 
-    /// A member of the cluster.
+    /// Returns the record of a member of the cluster; `None` if this node knows no member with that id.
     fn node(&self, id: NodeId) -> Option<v1::Node>;
 
     /// All members.
@@ -51,22 +51,23 @@ pub trait Host: Send + Sync + 'static {
     /// A number that changes whenever [`Host::nodes`] does.
     fn nodes_revision(&self) -> u64;
 
-    /// The node that receives the reports of free space.
+    /// Returns the node that collects the reports of free space and names the targets of moves; `None` if none is known.
     fn coordinator(&self) -> Option<NodeId>;
 
     /// The number of replicas, and the rate of transfers.
     fn policy(&self) -> ReplicationPolicy;
 
-    /// The nodes that can store replicas now.
+    /// Returns the assignment of replicas to the nodes that can store them now.
     fn assignment(&self) -> ReplicaAssignment;
 
     /// The namespaces with a quota.
     fn quotas(&self) -> Vec<v1::NamespaceSpec>;
 
-    /// The interval at which each node may do something that all nodes together may do `per_second` times.
+    /// Returns how long each node must wait between two runs of an action, so that all nodes together run it at most
+    /// `per_second` times per second.
     fn paced_interval(&self, per_second: u32) -> Duration;
 
-    /// Gives stored blocks the pins that the cluster has for them.
+    /// Pins those of the blocks `ids` in this node's store for which the cluster has a pin.
     fn apply_pins(&self, ids: &[BlockId]);
 
     /// Runs work that may hold the locks of the store for milliseconds, without delaying transfers.
@@ -78,7 +79,8 @@ pub trait Host: Send + Sync + 'static {
     /// The replicas that the directory lists for each block, on nodes that are not down.
     fn find_replicas(&self, ids: &[BlockId]) -> impl Future<Output = Option<Vec<Vec<NodeReplica>>>> + Send;
 
-    /// Sends a report to the coordinator, which is another node.
+    /// Sends a report of this node's space to the coordinator, and returns its answer. It is called only if another node
+    /// is the coordinator.
     fn report_space(
         &self,
         report: v1::ReportSpaceRequest,

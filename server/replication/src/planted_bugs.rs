@@ -15,7 +15,7 @@ hearth_planted_bugs::planted_bugs! {
     UsesNotShared,
 }
 
-/// The mistake of [`PlantedBug::RankNotSent`].
+/// Resets the idle time of a block, as if it had just been used. This is the mistake of [`PlantedBug::RankNotSent`].
 pub(crate) fn as_just_used(mut block: RankedBlock) -> RankedBlock {
     block.rank.idle_ms = 0;
     block

@@ -39,7 +39,7 @@ struct Arrival {
 }
 
 impl Arrivals {
-    /// Why a block has just arrived; `None` if no copy of it has.
+    /// Returns why another node has copied a block here; `None` unless a copy has arrived within [`ARRIVAL_LIFETIME`].
     pub(crate) fn purpose_of(&self, id: &BlockId) -> Option<CopyPurpose> {
         let arrival = self.by_id.get(id)?;
         if arrival.at.elapsed() >= ARRIVAL_LIFETIME {
@@ -48,7 +48,8 @@ impl Arrivals {
         Some(arrival.purpose)
     }
 
-    /// The bytes of each namespace that have moved here, and that the latest reports of their sources may still include.
+    /// Returns, for each namespace, the bytes that other nodes have moved here within [`STALE_REPORT_TIME`]. The latest
+    /// reports of those nodes may still include these bytes, and the coordinator must not count them twice.
     pub(crate) fn recently_moved_bytes(&self) -> BTreeMap<NamespaceId, u64> {
         let now = Instant::now();
         let mut sums = BTreeMap::new();
@@ -56,6 +57,7 @@ impl Arrivals {
             if now >= *at + STALE_REPORT_TIME {
                 break;
             }
+            // An entry of `order` counts only if it is the latest arrival of its block.
             if let Some(arrival) = self.by_id.get(id)
                 && arrival.at == *at
                 && arrival.purpose == CopyPurpose::Move
@@ -66,13 +68,15 @@ impl Arrivals {
         sums
     }
 
-    /// Records that a client relies on this node for a block, so that the sender of its copy cannot withdraw it.
+    /// Records that a client has put a block whose copy has just arrived. The client relies on this node for the block,
+    /// so the sender of the copy can no longer withdraw it. Does nothing for other blocks.
     pub(crate) fn claim(&mut self, id: &BlockId) {
         if let Some(arrival) = self.by_id.get_mut(id) {
             arrival.is_claimed = true;
         }
     }
 
+    /// Whether a client has put the block here since its copy arrived, so that the copy must not be withdrawn.
     pub(crate) fn is_claimed(&self, id: &BlockId) -> bool {
         self.by_id.get(id).is_some_and(|arrival| arrival.is_claimed)
     }
@@ -81,6 +85,8 @@ impl Arrivals {
         self.by_id.remove(id);
     }
 
+    /// Records that a copy of a block arrives now, in place of any earlier arrival of that block. `charged_bytes` is what
+    /// the copy counts for the quota of its namespace.
     pub(crate) fn insert(&mut self, id: BlockId, purpose: CopyPurpose, charged_bytes: u64) {
         let now = Instant::now();
         self.forget_old(now);

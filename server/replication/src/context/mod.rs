@@ -74,7 +74,7 @@ pub(crate) struct NodeContext<H> {
     directory_full_at: Mutex<Option<Instant>>,
 }
 
-/// This node's decisions about space, and their input.
+/// The [`PoolMember`], which decides about this node's moves and overflows, and how much of the store's puts it has seen.
 struct MemberState {
     member: PoolMember,
     /// The bytes of the store's puts that the member knows of.
@@ -117,6 +117,7 @@ impl<H: Host> NodeContext<H> {
         }
     }
 
+    /// Returns the latest snapshot of the replication policy and of the state of the nodes.
     pub(crate) fn plan(&self) -> Arc<ReplicationPlan> {
         Arc::clone(&self.plan.lock())
     }
@@ -130,7 +131,8 @@ impl<H: Host> NodeContext<H> {
         self.plan.lock().policy.replicas_of(namespace)
     }
 
-    /// Whether the store has received its pins since it opened. Until then, this crate must not make it evict blocks.
+    /// Whether the store has received the cluster's pins since it opened. Until then a pinned block looks like any other,
+    /// so this crate must not make the store evict blocks.
     pub(crate) fn has_pins(&self) -> bool {
         self.has_pins.load(Ordering::Relaxed)
     }
@@ -139,12 +141,15 @@ impl<H: Host> NodeContext<H> {
         self.has_pins.store(true, Ordering::Relaxed);
     }
 
+    /// Records that the directory is full, so that the store counts as full too for [`DIRECTORY_FULL_TIME`].
     pub(crate) fn record_full_directory(&self) {
         *self.directory_full_at.lock() = Some(Instant::now());
     }
 
-    /// Calls `decide` with the member, the current space of the store, and the time. The member first receives the puts
-    /// since the previous call.
+    /// Locks the [`PoolMember`], which decides about this node's moves and overflows, and returns the result of `decide`.
+    /// `decide` receives the member, the current space of the store's last tier, and the time since the node started.
+    ///
+    /// The member is first updated with the bytes that were put since the previous call.
     pub(crate) fn with_member<T>(&self, decide: impl FnOnce(&mut PoolMember, TierSpace, Duration) -> T) -> T {
         let mut state = self.member.lock();
         let tier = self.store.last_tier();
@@ -163,20 +168,25 @@ impl<H: Host> NodeContext<H> {
         self.with_member(|member, _, _| member.target_for(rank, |_| true).is_some())
     }
 
-    /// Whether each further block evicts another one, whatever space the store has. A drain would never end if its copies
-    /// were accepted and then evicted first.
+    /// Whether this node has recently evicted blocks because the directory is full. Each further block then evicts
+    /// another one, so the free space of the store does not count.
+    ///
+    /// Without this check, the node would accept the copies of a drain and then evict them first, and the drain would
+    /// never end.
     pub(crate) fn is_directory_full(&self) -> bool {
         self.directory_full_at.lock().is_some_and(|at| at.elapsed() < DIRECTORY_FULL_TIME)
     }
 
-    /// Asks the store for the rank of its next victim. This waits for evictions in progress.
+    /// Returns the rank of the block that the store would evict next; `None` if it can evict none. This waits for
+    /// evictions in progress, so the result is also cached for callers that must not wait.
     pub(crate) fn lowest_rank(&self) -> Option<v1::BlockRank> {
         let lowest = self.store.next_victim().map(|victim| victim.rank);
         *self.known_lowest.lock() = lowest.map(|rank| KnownLowest { rank, at: Instant::now() });
         lowest
     }
 
-    /// Like [`NodeContext::lowest_rank`], but reuses a very recent answer.
+    /// Returns the rank of the block that the store would evict next. Asks the store only if the cached rank is older
+    /// than [`LOWEST_RANK_LIFETIME`], so that a stream of incoming copies rarely waits for the store.
     pub(crate) fn recent_lowest_rank(&self) -> Option<v1::BlockRank> {
         let known = *self.known_lowest.lock();
         match known {
@@ -185,21 +195,26 @@ impl<H: Host> NodeContext<H> {
         }
     }
 
-    /// The rank of the next victim a moment ago, without a wait for the store.
+    /// Returns the cached rank of the block that the store would evict next. It never waits for the store, so the rank is
+    /// that of the last call of [`NodeContext::lowest_rank`].
     pub(crate) fn rank_to_evict(&self) -> v1::BlockRank {
         match *self.known_lowest.lock() {
             Some(known) => known.rank,
-            // Without a victim, a put would cost another new block, so the rank is that of a new block.
+            // No block is known that could be evicted. A put would then displace another new block, so the rank is that
+            // of a new block.
             None => v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() },
         }
     }
 
-    /// For how long the next victim had been unused a moment ago.
+    /// Returns for how long the block that the store would evict next has been unused, according to its cached rank. This
+    /// shows how long an unused block stays in the cache.
     pub(crate) fn eviction_age(&self) -> Duration {
         Duration::from_millis(self.rank_to_evict().idle_ms)
     }
 
-    /// Whether this node may give up its copy of a block, which has `replicas` in the directory.
+    /// Whether this node may delete its copy of a block for `reason`, without leaving the block with too few copies.
+    /// `replicas` are the copies that the directory lists. This collects the facts, and [`hearth_pool::may_release`]
+    /// decides.
     pub(crate) fn may_release(
         &self,
         block: &RankedBlock,
@@ -207,7 +222,8 @@ impl<H: Host> NodeContext<H> {
         reason: ReleaseReason,
     ) -> bool {
         let is_durable = self.store.contains(&block.id).nvme;
-        // A restart keeps the blocks on disk, but not the times of their arrivals.
+        // A restart keeps the blocks on disk, but not the times of their arrivals. Shortly after the start, every block
+        // on disk therefore counts as just arrived.
         let may_have_arrived_before_restart = is_durable && self.started_at.elapsed() < ARRIVAL_LIFETIME;
         let own = OwnCopy {
             node: self.host.node_id(),
@@ -232,7 +248,8 @@ impl<H: Host> NodeContext<H> {
         self.arrivals.lock().purpose_of(id) == Some(CopyPurpose::Move)
     }
 
-    /// Whether a client has removed a block from this node.
+    /// Whether the store's record of a block shows that a client has removed it, as opposed to an eviction or a move. The
+    /// copies of such a block must be withdrawn from other nodes.
     pub(crate) fn was_removed(&self, id: &BlockId) -> bool {
         let record = self.store.eviction_records(&[*id]).pop().flatten();
         planted_bug!(RemovedBlockKept => return false);
@@ -251,7 +268,8 @@ impl<H: Host> NodeContext<H> {
         ids.len()
     }
 
-    /// The record of this node, if it accepts moves, overflowing puts and copies of popular blocks.
+    /// Returns the cluster's record of this node if the node accepts moves, overflowing puts and copies of popular
+    /// blocks. Returns `None` if pooling is off, the node is not up, or it exists only to vote in Raft.
     pub(crate) fn accepting_node(&self) -> Option<v1::Node> {
         let record = self.host.node(self.host.node_id())?;
         let is_accepting = self.config.is_pooled
@@ -260,7 +278,8 @@ impl<H: Host> NodeContext<H> {
         is_accepting.then_some(record)
     }
 
-    /// Memory and disks of the largest node that is up.
+    /// Returns the capacity, in memory and on disks, of the largest node that is up. The value is cached until the list
+    /// of nodes changes.
     fn largest_node_bytes(&self) -> u64 {
         let nodes_revision = self.host.nodes_revision();
         let mut largest = self.largest_node.lock();

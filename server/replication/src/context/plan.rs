@@ -7,7 +7,7 @@ use hearth_proto::{BlockId, Fingerprint, NamespaceId, NodeId};
 
 use crate::host::Host;
 
-/// The cluster at one moment.
+/// A snapshot of the policy and the nodes, from which repairs determine the missing replicas and their targets.
 #[derive(Default)]
 pub(crate) struct ReplicationPlan {
     pub(crate) policy: ReplicationPolicy,
@@ -23,6 +23,8 @@ pub(crate) struct ReplicationPlan {
 }
 
 impl ReplicationPlan {
+    /// Takes a snapshot of the nodes that `host` knows. The assignment of replicas is computed only if this node can have
+    /// work: it is registered, and it is draining or the policy requires several replicas.
     pub(crate) fn new(host: &impl Host, policy: ReplicationPolicy) -> Self {
         let own_id = host.node_id();
         let mut plan = Self { policy, ..Self::default() };
@@ -42,12 +44,14 @@ impl ReplicationPlan {
         plan
     }
 
-    /// Whether the blocks of a namespace that this node has should have a replica on another one.
+    /// Whether this node's blocks of a namespace need a replica on another node, because this node is draining or the
+    /// policy requires several replicas.
     pub(crate) fn needs_other_replicas(&self, namespace: NamespaceId) -> bool {
         self.is_draining || self.policy.replicas_of(namespace) > 1
     }
 
-    /// Returns which replicas a block lacks beside its `replicas`; `None` if it has enough.
+    /// Compares the existing `replicas` of a block with the policy. Returns how many are missing and which node must
+    /// create them; `None` if the block has enough.
     pub(crate) fn find_shortage(&self, id: &BlockId, replicas: &[NodeReplica]) -> Option<ReplicaShortage> {
         self.assignment.find_shortage(&Fingerprint::of(id), replicas, self.policy.replicas_of(id.namespace))
     }

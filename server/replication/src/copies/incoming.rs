@@ -42,7 +42,8 @@ impl<H: Host> IncomingCopies<H> {
         Self { node, popular }
     }
 
-    /// Decides whether the store takes a copy. Call this before memory is reserved for it, which may evict blocks.
+    /// Decides whether this node accepts a copy. A pinned block is always accepted, and so is a block that is stored here
+    /// already. Call this before memory is reserved for the copy, because the reservation may evict blocks.
     ///
     /// # Errors
     /// [`BlockStatus::Outranked`] if the node is full of more valuable blocks. [`BlockStatus::Full`] if it is beyond its
@@ -54,7 +55,8 @@ impl<H: Host> IncomingCopies<H> {
         self.check_space(copy)
     }
 
-    /// Runs `put`, which stores an admitted copy with its rank, and records where the block came from.
+    /// Runs `put`, which stores an admitted copy with its rank, and returns its result. A new block is recorded as a copy
+    /// that has just arrived, so that this node does not replicate it or move it on at once.
     ///
     /// # Errors
     /// That of `put`.
@@ -64,11 +66,12 @@ impl<H: Host> IncomingCopies<H> {
         put: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         if self.is_stored(copy) {
-            // Only the rank changes.
+            // The put only updates the rank of the stored block, so there is no arrival to record.
             return put.await;
         }
 
-        // The store reports the new block before the put ends, and it must not count as a client's block then.
+        // The arrival is recorded before the put, because the store reports the new block before the put ends. The block
+        // would otherwise be taken for a client's block.
         if copy.purpose == CopyPurpose::Popular {
             self.popular.record_copy(copy.id);
         }
@@ -78,7 +81,7 @@ impl<H: Host> IncomingCopies<H> {
         if result.is_err() {
             self.node.arrivals.lock().remove(&copy.id);
         } else if copy.ack == AckLevel::Durable {
-            // The arena is reserved for blocks that engines read here.
+            // The copy is on disk now, and leaves the memory to the blocks that engines read here.
             self.node.store.evict_from_arena(&copy.id);
         }
         result
@@ -89,7 +92,8 @@ impl<H: Host> IncomingCopies<H> {
         self.node.arrivals.lock().claim(id);
     }
 
-    /// Removes copies that their sender has withdrawn.
+    /// Removes copies that their sender has withdrawn, because the original was removed or has changed. A block stays if
+    /// a client has put it here since the copy arrived (INV-ACK).
     pub async fn remove_withdrawn(&self, ids: &[BlockId]) {
         let unclaimed = ids.iter().filter(|id| !self.node.arrivals.lock().is_claimed(id));
         join_all(unclaimed.map(|id| self.node.store.remove(id))).await;
@@ -100,7 +104,8 @@ impl<H: Host> IncomingCopies<H> {
         self.node.was_moved_here(id)
     }
 
-    /// Whether this node has the block on the tier that the sender asks for.
+    /// Whether this node already has the block as durably as the sender requires: on disk, or in memory if that is
+    /// enough.
     fn is_stored(&self, copy: &IncomingCopy) -> bool {
         let here = self.node.store.contains(&copy.id);
         here.nvme || (here.host && copy.ack == AckLevel::Host)
@@ -110,10 +115,12 @@ impl<H: Host> IncomingCopies<H> {
     /// The errors are those of [`admit`](Self::admit).
     fn check_space(&self, copy: &IncomingCopy) -> Result<(), BlockStatus> {
         let tier = self.node.store.last_tier();
+        // The rest of the write budget is reserved for this node's own clients, and for drains.
         if tier.is_over_budget && copy.ack == AckLevel::Durable && copy.purpose != CopyPurpose::Drain {
             return Err(BlockStatus::Full);
         }
 
+        // The space that a copy may use without a comparison of ranks depends on its purpose.
         let free_bytes = match copy.purpose {
             // An engine needs these blocks here.
             CopyPurpose::Prefetch | CopyPurpose::Popular => return Ok(()),
@@ -135,7 +142,7 @@ impl<H: Host> IncomingCopies<H> {
         }
     }
 
-    /// Whether a copy would displace blocks of its own namespace.
+    /// Whether a copy would take its namespace beyond its quota on this node, and so displace blocks of that namespace.
     fn exceeds_quota(&self, copy: &IncomingCopy) -> bool {
         let Some(quota_bytes) = self.node.quotas.lock().get(&copy.id.namespace).copied() else {
             return false;

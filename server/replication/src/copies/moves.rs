@@ -34,7 +34,8 @@ use crate::transfer::{
 /// Number of pieces that are moved at a time. A piece is a set of blocks that are chosen together. Some pieces are being
 /// copied while others wait for the directory.
 const PIECES_MAX: usize = 4;
-/// A piece ends with the request that exceeds this many windows of transfers.
+/// Limit of the bytes in a piece, in multiples of the bytes that may be in flight. The blocks of one request stay
+/// together, so the last request of a piece may exceed the limit.
 const PIECE_WINDOWS_MAX: u64 = 4;
 /// Pause after a check that has found nothing to move, so that a stream of puts causes few checks.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
@@ -84,12 +85,13 @@ impl<H: Host> Moves<H> {
         }
     }
 
-    /// Causes a check whether the node lacks space.
+    /// Wakes a task that checks whether the node lacks space, and moves blocks if so. Does not wait for that task.
     pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
     }
 
-    /// Ends the move of a chosen block, whether the block has left or not.
+    /// Removes a block from the chosen blocks, whether it has left this node or not, so that it can be chosen again. Must
+    /// be called exactly once for each block of a piece.
     fn finish(&self, block: &RankedBlock) {
         let mut chosen = self.chosen.lock();
         let was_chosen = chosen.ids.remove(&block.id);
@@ -97,11 +99,13 @@ impl<H: Host> Moves<H> {
         chosen.bytes -= u64::from(block.payload_len);
     }
 
+    /// Runs [`PIECES_MAX`] concurrent loops that move blocks while the node lacks space. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         join_all((0..PIECES_MAX).map(|_| self.move_pieces())).await;
     }
 
-    /// Moves one piece after another while the node lacks space. Never returns.
+    /// Waits until the node may lack space, chooses a piece, which is a set of blocks that move together, and moves it.
+    /// Repeats this for ever.
     async fn move_pieces(self: &Arc<Self>) {
         loop {
             self.wakeup.notified().await;
@@ -112,18 +116,21 @@ impl<H: Host> Moves<H> {
                 continue;
             }
 
-            // The node may need more than this piece.
+            // The node may need more space than this piece frees, so another loop is woken to choose the next piece
+            // meanwhile.
             self.wake();
             let released_count = self.move_piece(piece).await;
             if released_count == 0 {
-                // The same blocks would fail again before the next report.
+                // The same blocks would fail again until the coordinator names new targets, in its answer to the next
+                // report.
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
             self.wake();
         }
     }
 
-    /// Chooses the next blocks, in the order in which they are sent. Empty if nothing needs to move or can move.
+    /// Chooses the next blocks to move, in the order in which they are sent, and marks them as chosen. The caller must
+    /// call [`Self::finish`] for each. The result is empty if nothing needs to move or can move.
     fn choose_piece(&self) -> Vec<RankedBlock> {
         let _choosing = self.choosing.lock();
         let bytes_max = PIECE_WINDOWS_MAX * self.node.config.window_bytes;
@@ -141,7 +148,8 @@ impl<H: Host> Moves<H> {
         piece
     }
 
-    /// Chooses blocks that wait for the write budget, unless all targets are beyond their budgets too.
+    /// Chooses about `bytes_max` of the blocks that wait in memory because this node has used up its write budget.
+    /// Chooses none if all targets are beyond their budgets too.
     fn choose_deferred(&self, bytes_max: u64) -> Vec<RankedBlock> {
         let are_all_over_budget =
             self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget));
@@ -151,8 +159,10 @@ impl<H: Host> Moves<H> {
         self.node.store.deferred(bytes_max, |id| self.must_stay(id))
     }
 
-    /// Chooses the blocks that the store would evict next, if it lacks space and a target would take them.
+    /// Chooses the blocks that the store would evict next, as many as the node lacks space for, up to about `bytes_max`.
+    /// Chooses none unless some target would accept the least valuable block.
     fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
+        // The blocks of other pieces are about to leave, so their space counts as free.
         let chosen_bytes = self.chosen.lock().bytes;
         let bytes_to_move = self.node.with_member(|member, space, now| {
             member.bytes_to_move(TierSpace { free_bytes: space.free_bytes + chosen_bytes, ..space }, now)
@@ -173,14 +183,15 @@ impl<H: Host> Moves<H> {
         piece
     }
 
-    /// Whether a block is in another piece, or has just arrived. The sender of a new arrival may still withdraw it, and
-    /// looks for it here.
+    /// Whether a block must not be chosen for a move, because it is in another piece or has just arrived as a copy. The
+    /// sender of such a copy may still withdraw it, which works only while the copy is on this node.
     fn must_stay(&self, id: &BlockId) -> bool {
         let is_chosen = self.chosen.lock().ids.contains(id);
         is_chosen || self.node.arrivals.lock().purpose_of(id).is_some()
     }
 
-    /// Moves blocks, or releases them if enough other nodes have them. Returns how many have left this node.
+    /// Moves the blocks of a piece to other nodes. A block of which other nodes have enough copies is released without a
+    /// transfer, and a block that no target would accept stays. Returns how many blocks have left this node.
     async fn move_piece(&self, piece: Vec<RankedBlock>) -> usize {
         let ids: Vec<BlockId> = piece.iter().map(|block| block.id).collect();
         let Some(replicas) = self.node.host.find_replicas(&ids).await else {
@@ -207,7 +218,8 @@ impl<H: Host> Moves<H> {
             }
         }
 
-        // Blocks are released while later ones are still being copied. The piece bounds the channel.
+        // Blocks are released while later ones are still being copied. The channel holds at most one entry for each block
+        // of the piece.
         let (sender, receiver) = mpsc::unbounded_channel();
         let (surplus_count, (), moved_count) = tokio::join!(
             self.release_surplus(surplus),
@@ -217,12 +229,14 @@ impl<H: Host> Moves<H> {
         surplus_count + moved_count
     }
 
-    /// Releases blocks of which other nodes have enough copies, and returns their number.
+    /// Releases blocks of which other nodes seem to have enough copies, if a second lookup confirms that. Ends the moves
+    /// of all `blocks`, and returns how many were released.
     async fn release_surplus(&self, blocks: Vec<RankedBlock>) -> usize {
         if blocks.is_empty() {
             return 0;
         }
-        // The directory lists a replica twice while it moves. Such a move has ended before the second lookup.
+        // While another node moves a replica, the directory lists it twice, so the block only seems to have a surplus
+        // copy. After this wait, such a move has ended.
         if blocks.iter().any(|block| self.node.replicas_of(block.id.namespace) > 1) {
             tokio::time::sleep(DOUBLE_LISTING_TIME).await;
         }
@@ -245,7 +259,9 @@ impl<H: Host> Moves<H> {
         released_count
     }
 
-    /// Chooses the target of a block: that of the previous block if possible, so that a chain stays on one node.
+    /// Chooses the target of a block, records the move in `member`, and returns the transfer; `None` if no target would
+    /// accept the block. `previous_target`, the target of the block before, is preferred, so that a chain stays on one
+    /// node.
     fn plan_move(
         &self,
         member: &mut PoolMember,
@@ -267,7 +283,8 @@ impl<H: Host> Moves<H> {
         Some(Transfer { block: *block, target, purpose: CopyPurpose::Move, ack })
     }
 
-    /// Whether a target has none of a block's `replicas`, and the move keeps these in different zones.
+    /// Whether a block may move to `target`. The target must have none of the block's `replicas`, and must be in this
+    /// node's zone if the policy requires several replicas.
     fn may_move_to(&self, target: &v1::NodeSpace, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
         // Replicas are in different zones, and stay so if each moves within its own.
         let keeps_zones =
@@ -285,7 +302,10 @@ impl<H: Host> Moves<H> {
         }
     }
 
-    /// Copies one block unless its target is `closed`. A target that is full or fails becomes closed.
+    /// Copies one block of a piece to its target, and returns the outcome.
+    ///
+    /// `closed` has the pairs of a target and a namespace for which this piece sends nothing more. The block is skipped
+    /// if its pair is there, and the pair is added if the target is full or fails.
     async fn copy_moved_block(&self, transfer: Transfer, closed: &ClosedTargets) -> EndedTransfer {
         let destination = (transfer.target, transfer.block.id.namespace);
         let bytes = u64::from(transfer.block.payload_len);
@@ -296,10 +316,12 @@ impl<H: Host> Moves<H> {
         match outcome {
             CopyOutcome::Stored => self.moved_bytes.add(bytes),
             CopyOutcome::AlreadyThere | CopyOutcome::Refused => {}
+            // Nothing was sent, so other blocks may move in place of this one.
             CopyOutcome::Unneeded => self.node.with_member(|member, _, _| member.cancel_move(bytes)),
             CopyOutcome::Full => {
                 closed.lock().insert(destination);
             }
+            // Other pieces avoid the target too, until the coordinator names it again.
             CopyOutcome::Outranked | CopyOutcome::Unacknowledged => {
                 closed.lock().insert(destination);
                 self.node.with_member(|member, _, _| member.drop_target(transfer.target.0));
@@ -308,7 +330,8 @@ impl<H: Host> Moves<H> {
         EndedTransfer { transfer, outcome }
     }
 
-    /// Releases the blocks whose copies have arrived, and returns their number.
+    /// Receives the ended transfers of a piece from `copied`, and releases the blocks that their targets have newly
+    /// stored. All other blocks stay on this node. Returns the number of released blocks.
     async fn release_piece(&self, mut copied: mpsc::UnboundedReceiver<EndedTransfer>) -> usize {
         let mut released_count = 0;
         let mut batch = Vec::new();
@@ -316,7 +339,8 @@ impl<H: Host> Moves<H> {
             let mut stored = Vec::new();
             let mut removed = Vec::new();
             for EndedTransfer { transfer, outcome } in batch.drain(..) {
-                // A copy that the target had before may be a replica that the policy requires, so it replaces nothing.
+                // Only a new copy replaces the one on this node. A copy that the target had before may be another replica
+                // that the policy requires.
                 if outcome == CopyOutcome::Stored {
                     stored.push(transfer);
                     continue;
@@ -345,8 +369,10 @@ impl<H: Host> Moves<H> {
         let store = &self.node.store;
         planted_bug!(ReleasedBeforeListed => for copy in stored { store.release_moved(&copy.block); });
         let first_listed = self.transfers.await_listing(stored).await;
+        // Lookups on other nodes must find the new copies too before the blocks disappear here.
         tokio::time::sleep(LISTING_GRACE).await;
-        // The first copies were listed long before the last ones, and may be gone again.
+        // The directory is read again, because the first copies were listed long before the last ones, and may be gone
+        // again.
         let ids: Vec<BlockId> = stored.iter().map(|transfer| transfer.block.id).collect();
         let listed = self.node.host.find_replicas(&ids).await.unwrap_or_else(|| vec![Vec::new(); ids.len()]);
 
@@ -368,7 +394,8 @@ impl<H: Host> Moves<H> {
 
         self.transfers.withdraw(&withdrawn).await;
         for transfer in &withdrawn {
-            // The use may have been passed on to the withdrawn copy instead of a replica.
+            // A use of the block may have been sent to the withdrawn copy instead of a replica, so the rank is sent
+            // again.
             store.mark_rank_changed(&transfer.block.id);
         }
 
@@ -379,7 +406,8 @@ impl<H: Host> Moves<H> {
         released_count
     }
 
-    /// Whether a block was used, pinned, replaced or removed since it was chosen. The copy of an evicted block stays.
+    /// Whether a block was used, pinned, replaced or removed since it was chosen, so that its copy must be withdrawn. An
+    /// eviction does not count, because the copy on the target should then stay.
     fn has_changed(&self, block: &RankedBlock) -> bool {
         match self.node.store.ranked(&block.id) {
             Some(current) => !block.is_unchanged_in(&current),

@@ -83,23 +83,27 @@ impl<H: Host> PopularCopies<H> {
         }
     }
 
-    /// Records that a copy is about to be stored.
+    /// Records that an additional copy of a popular block is about to be stored here, so that it is removed when it is no
+    /// longer used.
     pub(crate) fn record_copy(&self, id: BlockId) {
         self.copies.lock().insert(id, Instant::now());
     }
 
-    /// Records that a client has read a block over the network.
+    /// Counts a client's read of a block over the network. Only blocks with enough such reads are copied to other nodes.
     pub fn record_remote_read(&self, id: &BlockId) {
         self.reads.increment(id);
     }
 
-    /// Whether a block is only an additional copy here. It is not pinned, or a pinned prompt would stay on every host.
+    /// Whether this node has a block only as an additional copy of a popular block, and not as a replica. Such a copy
+    /// must not be pinned, or a pinned prompt would stay on every host.
     pub fn is_copy(&self, id: &BlockId) -> bool {
         let is_listed = self.copies.lock().contains_key(id);
         is_listed && !self.node.store.contains(id).nvme
     }
 
-    /// Sends the popular ones of some blocks to `target`, up to `bytes_max`.
+    /// Serves the request of `target` for copies of the blocks `ids`. Sends only the blocks that clients have often read
+    /// from this node, in order and up to `bytes_max`, and stops at the first failure. Does nothing if this node is
+    /// already serving too many requests.
     ///
     /// *Cancel safety*: the target may have stored some copies.
     pub async fn send_copies(&self, target: NodeId, mut ids: Vec<BlockId>, bytes_max: u64) {
@@ -120,7 +124,9 @@ impl<H: Host> PopularCopies<H> {
         }
     }
 
-    /// Keeps the copies that a lookup has found here, and requests those that it has found elsewhere repeatedly.
+    /// Records a client's lookup of `keys`, for which `blocks` has the replicas. Copies on this node count as used, so
+    /// that they stay. Blocks that were repeatedly found only on other nodes are handed to the background task that
+    /// requests copies.
     pub(crate) fn record_demand(
         &self,
         namespace: NamespaceId,
@@ -165,7 +171,8 @@ impl<H: Host> PopularCopies<H> {
         }
     }
 
-    /// Chooses the node of any replica, so that new copies serve further ones. The clock stands in for a random number.
+    /// Chooses the node to request a copy from, at random among `replicas`, so that nodes with new copies share the load.
+    /// The clock stands in for a random number. `replicas` must not be empty.
     fn choose_source(&self, replicas: &[v1::Replica], now: Instant) -> NodeId {
         let choice = (now - self.node.started_at).subsec_micros() as usize;
         NodeId(replicas[choice % replicas.len()].node_id)
@@ -177,6 +184,7 @@ impl<H: Host> PopularCopies<H> {
         ids.iter().filter_map(|id| self.node.store.payload_len(id)).map(u64::from).sum()
     }
 
+    /// Requests wanted copies from other nodes, and removes copies that are no longer used. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.request_copies(), self.review_copies());
     }
@@ -192,7 +200,8 @@ impl<H: Host> PopularCopies<H> {
         outcome
     }
 
-    /// Requests the wanted copies that this node lacks, within its budget. Never returns.
+    /// Waits until lookups have named blocks that are worth a copy, and requests those that this node lacks, within its
+    /// memory budget for copies. Never returns.
     async fn request_copies(self: &Arc<Self>) {
         loop {
             self.has_wanted.notified().await;
@@ -210,7 +219,8 @@ impl<H: Host> PopularCopies<H> {
         }
     }
 
-    /// The bytes of further copies that this node may hold.
+    /// Returns how many bytes of further copies this node may request: the unused part of the arena's share for copies,
+    /// or half of the free memory if that is more. Returns zero if the node accepts no blocks from others.
     fn copy_budget_bytes(&self) -> u64 {
         if self.node.accepting_node().is_none() {
             return 0;
@@ -222,7 +232,8 @@ impl<H: Host> PopularCopies<H> {
         unused_share_bytes.max(free_bytes / 2)
     }
 
-    /// Ages the counters, and reviews each copy periodically. Never returns.
+    /// Periodically halves the counters of reads and lookups, and decides for each copy on this node whether it stays.
+    /// Never returns.
     async fn review_copies(&self) {
         let mut halved_at = Instant::now();
         loop {
@@ -244,7 +255,10 @@ impl<H: Host> PopularCopies<H> {
         }
     }
 
-    /// Removes a copy that has cooled down. A copy that the cluster needs becomes an ordinary block.
+    /// Decides what happens to one additional copy, given the `replicas` that the directory lists for its block.
+    ///
+    /// While other nodes have enough replicas, the copy stays until it has not been looked up for [`COOL_DOWN`], and is
+    /// then removed. Otherwise the copy becomes an ordinary block, which is written to disk and can be pinned.
     fn review_copy(&self, id: &BlockId, replicas: &[NodeReplica]) {
         let Some(used_at) = self.copies.lock().get(id).copied() else { return };
         let is_cold = used_at.elapsed() >= COOL_DOWN;
@@ -288,8 +302,8 @@ impl PopularityCounters {
         self.counter(id).load(Ordering::Relaxed)
     }
 
-    /// Returns the new count. It stops at a small value, so that two halvings end a block's popularity. Concurrent calls
-    /// may count once.
+    /// Increments the counter of a block, and returns the new count. The count stops at a small value, so that two
+    /// halvings end a block's popularity. Concurrent calls may count as one.
     fn increment(&self, id: &BlockId) -> u8 {
         let count = (self.count(id) + 1).min(2 * READS_MIN);
         self.counter(id).store(count, Ordering::Relaxed);

@@ -46,7 +46,8 @@ impl<H: Host> Prefetcher<H> {
         Self { node, transfers, permits: PrefetchPermits::new() }
     }
 
-    /// Brings blocks of this node to a target in the order of their chain, and returns the result for each.
+    /// Brings blocks of this node to a target in the order of their chain, and returns the result for each. Only as many
+    /// blocks as fill half of the target's tier are prefetched, and the others get the outcome `Full`.
     ///
     /// *Cancel safety*: a dropped call stops. Blocks that have arrived stay where they are.
     pub async fn prefetch(
@@ -69,13 +70,14 @@ impl<H: Host> Prefetcher<H> {
         outcomes
     }
 
-    /// Prefetches one block, and fails at the `deadline`, also while the block waits for its turn.
+    /// Prefetches one block, and returns `Failed` if that has not ended by `deadline`. The wait for a permit counts too.
     async fn prefetch_by(&self, id: BlockId, target: &PrefetchTarget, deadline: Instant) -> PrefetchOutcome {
         let prefetch = self.prefetch_block(id, target, deadline);
         tokio::time::timeout_at(deadline, prefetch).await.unwrap_or(PrefetchOutcome::Failed)
     }
 
-    /// Waits for the turn of a block, and brings the block to the target.
+    /// Waits until the limits on concurrent prefetches allow one more, and brings a block to the target, which may be
+    /// this node.
     async fn prefetch_block(
         &self,
         id: BlockId,
@@ -83,7 +85,8 @@ impl<H: Host> Prefetcher<H> {
         deadline: Instant,
     ) -> PrefetchOutcome {
         let _permits = self.permits.acquire(id.namespace).await;
-        // An engine is about to need the block.
+        // An engine is about to need the block, so the prefetch counts as a use. The call returns false if the block is
+        // not stored.
         if !self.node.store.mark_used(&id) {
             return PrefetchOutcome::NotStored;
         }
@@ -109,6 +112,7 @@ impl<H: Host> Prefetcher<H> {
         let transfer =
             Transfer { block, target: NodeId(target.node.node_id), purpose: CopyPurpose::Prefetch, ack };
         let outcome = self.transfers.copy_block(&transfer).await;
+        // A client may have removed or used the block during the transfer, which must reach the copy too.
         self.transfers.correct_copies(&[transfer]).await;
         match outcome {
             CopyOutcome::Stored | CopyOutcome::AlreadyThere => PrefetchOutcome::Ready,
@@ -140,6 +144,7 @@ impl PrefetchPermits {
         Some((namespace_permit, node_permit))
     }
 
+    /// Returns the semaphore that limits the prefetches of a namespace, and creates it on first use.
     fn semaphore_of(&self, namespace: NamespaceId) -> Arc<Semaphore> {
         let mut namespaces = self.namespaces.lock();
         let semaphore =

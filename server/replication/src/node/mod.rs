@@ -105,7 +105,8 @@ impl<H: Host> PoolNode<H> {
         &self.node.counters
     }
 
-    /// Takes the changes of the store. New blocks may have a waiting retention, need replicas, and cause moves.
+    /// Handles the blocks that the store has added or removed. Each added block receives a retention that has waited for
+    /// it, and is queued if it needs replicas. Additions also wake the moves, because the node may now lack space.
     pub fn observe_deltas(&self, deltas: &[BlockDelta]) {
         let added: Vec<&BlockDelta> = deltas.iter().filter(|delta| delta.added).collect();
         if added.is_empty() {
@@ -121,12 +122,14 @@ impl<H: Host> PoolNode<H> {
         self.repairs.record_lost_deltas();
     }
 
-    /// Records that the store has received the pins of the cluster.
+    /// Records that the store has received the pins of the cluster. Until this call, the node applies no quotas and
+    /// evicts nothing for a drain or a full directory, because it could hit a pinned block.
     pub fn notify_pins_applied(&self) {
         self.node.record_pins_applied();
     }
 
-    /// Evicts the `count` least valuable blocks, to make space for new ones in a full directory.
+    /// Evicts the `count` least valuable blocks, to make space for new ones in a full directory. The node then reports no
+    /// free space for a while. Nothing is evicted before the store has received its pins.
     pub fn evict_for_directory(&self, count: usize) {
         self.node.record_full_directory();
         if self.node.has_pins() {
@@ -140,7 +143,8 @@ impl<H: Host> PoolNode<H> {
         self.popular.record_demand(namespace, keys, blocks);
     }
 
-    /// The payload bytes of new blocks that this node takes without an overflow.
+    /// Returns how many payload bytes of new blocks this node takes without directing some of them to other nodes. A
+    /// client whose put is no larger need not ask for [`PoolNode::overflow`].
     pub fn put_space_bytes(&self) -> u64 {
         if self.node.store.last_tier().has_deferred_writes {
             // `overflow` directs no put elsewhere while writes are deferred.
@@ -150,15 +154,19 @@ impl<H: Host> PoolNode<H> {
         self.node.with_member(|member, space, now| member.put_space_bytes(space, &lowest, now))
     }
 
-    /// Returns the nodes for the part of a put that would evict blocks here, with payload bytes. Empty if the put fits, or
-    /// if no other node has less valuable blocks.
+    /// Decides which other nodes should take the part of a put that would evict blocks here. The put has `new_blocks`
+    /// blocks of `block_bytes` each.
+    ///
+    /// Returns each of these nodes with the payload bytes to send there. The result is empty if the put fits, or if no
+    /// other node has less valuable blocks.
     pub fn overflow(
         &self,
         namespace: NamespaceId,
         new_blocks: u64,
         block_bytes: u64,
     ) -> Vec<v1::PutOverflow> {
-        // The end of a chain must not reach a disk while its start waits for the write budget. Such blocks move instead.
+        // While blocks wait here for the write budget, no put is split: the end of a chain would reach the disk of
+        // another node before its start is written. The waiting blocks are moved instead.
         if self.node.store.last_tier().has_deferred_writes {
             return Vec::new();
         }

@@ -35,13 +35,15 @@ impl<H: Host> SpaceReports<H> {
         Self { node, transfers, moves, usage, coordinator: Mutex::default() }
     }
 
-    /// Answers a report as the coordinator.
+    /// Handles the report of a node while this node is the coordinator. The answer has the targets for that node's moves,
+    /// and its shares of the quotas of namespaces.
     pub fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
         let quotas = self.node.host.quotas();
         self.coordinator.lock().report(report, &quotas, self.node.started_at.elapsed())
     }
 
-    /// Reports periodically, and applies the answers. Never returns.
+    /// Periodically reports this node's space to the coordinator, applies the answer, and wakes the moves, which may have
+    /// new targets. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -57,7 +59,8 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
-    /// Describes this node's space, and its usage by each namespace with a quota.
+    /// Builds the report to the coordinator: this node's space, its usage by each namespace with a quota, and the nodes
+    /// that it cannot reach.
     fn build_report(&self) -> v1::ReportSpaceRequest {
         let moved_bytes = self.node.arrivals.lock().recently_moved_bytes();
         let mut namespaces = Vec::new();
@@ -74,9 +77,12 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
-    /// Describes this node to others. A node that accepts no blocks reports no space.
+    /// Returns the space that this node offers to others, and the rank of the block that it would evict next. A node that
+    /// accepts no blocks reports only its id.
     fn node_space(&self) -> v1::NodeSpace {
         let node_id = self.node.host.node_id().0;
+        // This comes before the early return, because the call also refreshes the cached rank that other parts of the
+        // node read.
         let lowest = self.node.lowest_rank();
         let Some(record) = self.node.accepting_node() else {
             return v1::NodeSpace { node_id, ..Default::default() };
@@ -94,7 +100,8 @@ impl<H: Host> SpaceReports<H> {
         })
     }
 
-    /// Returns the coordinator's answer; `None` if there is no coordinator, or it does not answer.
+    /// Delivers a report to the coordinator, which may be this node, and returns the answer. Returns `None` if there is
+    /// no coordinator, or if it does not answer.
     async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
         let coordinator = self.node.host.coordinator()?;
         if coordinator == self.node.host.node_id() {
@@ -103,6 +110,8 @@ impl<H: Host> SpaceReports<H> {
         self.node.host.report_space(report).await
     }
 
+    /// Applies the coordinator's answer: the targets for moves and overflowing puts, and this node's shares of the
+    /// quotas. Also updates the statistics of evictions, which depend on the targets.
     fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
         let targets = if self.node.config.is_pooled { answer.targets } else { Vec::new() };
         self.node.with_member(|member, _, _| member.set_targets(targets));
@@ -110,7 +119,8 @@ impl<H: Host> SpaceReports<H> {
         self.apply_shares(&answer.shares);
     }
 
-    /// Gives the store its quotas. A namespace without a share keeps its last one, or has the quota of the whole cluster.
+    /// Sets the quotas of the store to this node's `shares` of the cluster-wide quotas. A namespace that is missing in
+    /// `shares` keeps its previous quota. If it had none, it gets the quota of the whole cluster.
     fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
         let last_quotas = self.node.quotas.lock().clone();
         let mut quotas = BTreeMap::new();

@@ -76,7 +76,8 @@ impl<H: Host> PoolUsage<H> {
         }
     }
 
-    /// The nodes that a client has found slow since this node started.
+    /// Returns the nodes that a client has found slow at any time since this node started. The metrics need them to reset
+    /// the series of nodes that have recovered.
     pub fn ever_slow_node_ids(&self) -> Vec<u64> {
         self.slow_nodes.lock().keys().copied().collect()
     }
@@ -86,7 +87,7 @@ impl<H: Host> PoolUsage<H> {
         self.overflow_bytes.value()
     }
 
-    /// This node's figures.
+    /// Returns this node's capacity, evictions, moves and slow peers, for its status and its metrics.
     pub fn status(&self) -> v1::PoolStatus {
         let tier = self.node.store.last_tier();
         let now = self.node.started_at.elapsed();
@@ -107,7 +108,8 @@ impl<H: Host> PoolUsage<H> {
         }
     }
 
-    /// Counts the evictions since the previous call. They were avoidable if a target could store the next victim.
+    /// Adds the store's evictions since the previous call to the recent figures. They also count as avoidable if another
+    /// node would accept the block that the store evicts next, because moves could then have saved the evicted blocks.
     pub(crate) fn record_evictions(&self) {
         let tier = self.node.store.last_tier();
         let now = self.node.started_at.elapsed();

@@ -38,7 +38,9 @@ struct AwaitedRetention {
 }
 
 impl AwaitedRetentions {
-    /// Adds or replaces a retention. Returns false if its namespace has used up its share.
+    /// Stores the retention for a block that has not appeared yet. It replaces an earlier retention, unless that has the
+    /// same priority and ends later. Returns false, and stores nothing, if the namespace has used up its share of the
+    /// table.
     pub(super) fn insert(&mut self, id: BlockId, retention: Retention, now: Instant) -> bool {
         let by_key = &mut self.namespaces.entry(id.namespace).or_default().by_key;
         if let Some(earlier) = by_key.get_mut(&id.key) {
@@ -60,7 +62,8 @@ impl AwaitedRetentions {
         true
     }
 
-    /// What remains of the retention for a block.
+    /// Returns the retention that waits for a block, with the rest of its duration; `None` if there is none or it has
+    /// ended.
     pub(super) fn find(&self, id: &BlockId, now: Instant) -> Option<Retention> {
         self.namespaces.get(&id.namespace)?.by_key.get(&id.key)?.remaining(now)
     }
@@ -72,8 +75,9 @@ impl AwaitedRetentions {
         }
     }
 
-    /// Returns the next blocks to look for, in turn, and removes the retentions among them that have ended. Each namespace
-    /// gets an equal share of the batch (INV-TENANT).
+    /// Returns up to `count_max` awaited blocks that the caller should look up in the directory. Successive calls cycle
+    /// through all awaited blocks, and remove the retentions that have ended. Each namespace gets an equal share of the
+    /// batch (INV-TENANT).
     pub(super) fn next_batch(&mut self, count_max: usize, now: Instant) -> Vec<BlockId> {
         let waiting_count = self.namespaces.values().filter(|awaited| !awaited.by_key.is_empty()).count();
         let share = count_max / waiting_count.max(1);

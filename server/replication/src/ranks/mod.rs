@@ -91,7 +91,8 @@ impl<H: Host> RankExchange<H> {
         Self { node, transfers, repairs, popular, looked_up: Mutex::default(), awaited: Mutex::default() }
     }
 
-    /// Sets the retention of a block for a client.
+    /// Sets the retention of a block for a client. If this node does not store the block, it keeps the retention until
+    /// the block appears on any node, or refuses it if too many retentions wait.
     pub fn retain(&self, id: BlockId, retention: Retention) -> RetainOutcome {
         // The lock is held across both steps, so that a block that arrives in between finds the retention.
         let mut awaited = self.awaited.lock();
@@ -104,7 +105,8 @@ impl<H: Host> RankExchange<H> {
         if is_accepted { RetainOutcome::Awaited } else { RetainOutcome::Refused }
     }
 
-    /// Applies ranks from another node. Returns the positions of the blocks that this node does not store.
+    /// Applies ranks from another node to the blocks of this node. `source` determines which parts of a rank apply.
+    /// Returns the positions in `updates` of the blocks that this node does not store.
     pub fn update_ranks(&self, source: RankSource, updates: &[(BlockId, BlockRank)]) -> Vec<u32> {
         let mut absent = Vec::new();
         for (position, (id, rank)) in updates.iter().enumerate() {
@@ -148,20 +150,23 @@ impl<H: Host> RankExchange<H> {
         looked_up.extend(remote.into_iter().map(|id| (id, now)));
     }
 
-    /// Gives new blocks of this node the retentions that have waited for them.
+    /// Applies the retentions that clients have set for blocks before these were stored. `added` are the additions that
+    /// the store has just reported.
     pub(crate) fn apply_awaited_retentions(&self, added: &[&BlockDelta]) {
         let now = Instant::now();
         let mut awaited = self.awaited.lock();
         for delta in added {
             let Some(retention) = awaited.find(&delta.id, now) else { continue };
             let is_stored = self.node.store.retain(&delta.id, retention);
-            // The original of a popular copy needs the retention too.
+            // If the block here is only an additional copy of a popular block, the retention keeps waiting, so that it is
+            // also sent to the replicas on other nodes.
             if is_stored && !self.popular.is_copy(&delta.id) {
                 awaited.remove(&delta.id);
             }
         }
     }
 
+    /// Sends changed ranks to other nodes, and saves them to disk. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.share_changes(), self.save_changes());
     }
@@ -179,7 +184,8 @@ impl<H: Host> RankExchange<H> {
     async fn save_changes(&self) {
         let mut saved_at = Instant::now();
         loop {
-            // The interval is checked often, because the eviction age falls when the cache becomes full.
+            // The interval depends on the eviction age, which falls when the cache becomes full. It is therefore
+            // recomputed often, instead of sleeping for the whole interval.
             tokio::time::sleep(SAVE_INTERVAL_MIN).await;
             let interval = (self.node.eviction_age() / SAVE_AGE_DIVISOR).min(SAVE_INTERVAL_MAX);
             if saved_at.elapsed() >= interval {
@@ -189,10 +195,12 @@ impl<H: Host> RankExchange<H> {
         }
     }
 
-    /// Sends the changes and the awaited retentions to other nodes, in rounds. Never returns.
+    /// Periodically sends changed ranks and awaited retentions to the nodes with replicas. A change that fails is sent
+    /// again in the next round, in at most [`ATTEMPTS_MAX`] rounds. Never returns.
     async fn share_changes(self: &Arc<Self>) {
         let mut unsent = Vec::new();
         loop {
+            // The sooner unused blocks are evicted, the sooner the other replicas must learn of a use.
             let interval = self.node.eviction_age() / SHARE_AGE_DIVISOR;
             tokio::time::sleep(interval.clamp(SHARE_INTERVAL_MIN, SHARE_INTERVAL_MAX)).await;
 
@@ -212,7 +220,8 @@ impl<H: Host> RankExchange<H> {
         }
     }
 
-    /// Takes the lookups of remote blocks, and the changed ranks of those stored blocks that should have other replicas.
+    /// Removes and returns the changes that other nodes need to learn of. These are the lookups of blocks that only other
+    /// nodes have replicas of, and the changed ranks of this node's blocks that should have replicas elsewhere.
     fn take_changes(&self) -> Vec<RankChange> {
         let looked_up = std::mem::take(&mut *self.looked_up.lock());
         let mut changes = Vec::new();
@@ -234,8 +243,8 @@ impl<H: Host> RankExchange<H> {
         changes
     }
 
-    /// Sends changes to the replicas of their blocks, and has missing replicas created. Returns the blocks that need
-    /// another attempt.
+    /// Looks up the replicas of the changed blocks, and sends them the changes. Also queues a repair for each changed
+    /// block of this node that lacks a replica. Returns the blocks whose change must be sent again.
     async fn share_batch(&self, changes: &[RankChange]) -> FxHashSet<BlockId> {
         let ids: Vec<BlockId> = changes.iter().map(|change| change.id).collect();
         let Some(replicas) = self.find_replicas(&ids).await else { return ids.into_iter().collect() };
@@ -245,12 +254,15 @@ impl<H: Host> RankExchange<H> {
         for (change, replicas) in changes.iter().zip(&replicas) {
             let required_count = self.node.replicas_of(change.id.namespace);
             if let Some(looked_up_at) = change.looked_up_at {
+                // This node has no rank of the block, and knows only the time of the lookup. The receiver applies only
+                // that use.
                 let idle_ms = looked_up_at.elapsed().as_millis() as u64;
                 let rank = BlockRank::new(Retention::default(), EvictionQueue::Protected, idle_ms);
                 for target in self.replica_nodes(replicas, required_count) {
                     of_lookups.push(OutgoingRank { target, id: change.id, rank });
                 }
             } else if let Some(block) = self.node.store.ranked(&change.id) {
+                // If the copy here is one of the required replicas, one other node less needs the rank.
                 let is_one_of_required = self.has_replica(&block.id) && !self.node.plan().is_draining;
                 let other_count = if is_one_of_required { required_count - 1 } else { required_count };
                 for target in self.replica_nodes(replicas, other_count) {
@@ -273,7 +285,8 @@ impl<H: Host> RankExchange<H> {
         let mut replicas = Vec::with_capacity(ids.len());
         for ids in ids.chunks(CHAIN_BLOCKS_MAX) {
             replicas.extend(self.node.host.find_replicas(ids).await?);
-            // A directory node answers without waiting, and must not keep its thread for all blocks.
+            // On a directory node, the lookup above never waits. Without this yield, a long list would keep the thread
+            // until it ends.
             tokio::task::yield_now().await;
         }
         Some(replicas)
@@ -302,7 +315,8 @@ impl<H: Host> RankExchange<H> {
         nodes
     }
 
-    /// Sends awaited retentions to the other nodes on which their blocks have appeared.
+    /// Looks up one batch of the blocks for which retentions wait, and sends each retention to the other nodes on which
+    /// its block has appeared. A retention stops waiting once all these nodes have applied it.
     async fn forward_awaited_retentions(&self) {
         let ids = self.awaited.lock().next_batch(BATCH_BLOCKS, Instant::now());
         let replicas = self.find_replicas(&ids).await.unwrap_or_default();

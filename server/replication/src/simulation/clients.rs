@@ -41,7 +41,8 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-/// Reads the stored start of a chain, and puts the rest.
+/// Simulates one request of an engine: looks its chain up, reads the stored prefix, and puts the remaining blocks.
+/// Returns what it has found and stored. The request is skipped if the engine's own node does not run.
 async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcome {
     let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
     let home_id = home.host().id;
@@ -85,7 +86,8 @@ async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcom
     outcome
 }
 
-/// Returns the nodes of each block, the engine's own first. The lookup counts as a use.
+/// Simulates a lookup on the engine's own node `home`, and returns the nodes that store each block, `home` first. The
+/// lookup counts as a use, both on the node and in the records against which the invariants are checked.
 async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> Vec<Vec<NodeId>> {
     tokio::time::sleep(LATENCY).await;
     let locations: Vec<Vec<NodeId>> = chain.iter().map(|id| locate(world, home, id)).collect();
@@ -103,7 +105,8 @@ async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> 
     locations
 }
 
-/// Returns the nodes of a block. The engine's own node comes first, and answers from its store instead of the directory.
+/// Returns the nodes that store a block. The engine's own node `home` comes first, and is included if its store has the
+/// block, whatever the directory lists.
 fn locate(world: &World, home: &SimulatedPoolNode, id: &BlockId) -> Vec<NodeId> {
     let mut nodes = world.listed(id);
     nodes.retain(|node| *node != home.host().id);
@@ -113,7 +116,8 @@ fn locate(world: &World, home: &SimulatedPoolNode, id: &BlockId) -> Vec<NodeId> 
     nodes
 }
 
-/// Reads a block, with a second lookup if it has moved. Returns the node that has served it.
+/// Reads a block from the first node that has it, and checks its bytes. Tries `nodes`, and then the current locations,
+/// because the block may have moved since the lookup. Returns the node that has served the block.
 async fn read_block(
     world: &World,
     home: &SimulatedPoolNode,
@@ -164,7 +168,8 @@ async fn plan_puts(
     puts
 }
 
-/// Puts a block on a node, or on another one if that node takes none. Returns the node, unless it had the block before.
+/// Puts a block on the node `preferred`, or on the next node if that one is not up. Returns the node that has stored the
+/// new block; `None` if the put has failed or the node had the block before.
 async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -> Option<NodeId> {
     let node = writable_node(world, preferred)?;
     let deadline = (Instant::now() + PUT_TIMEOUT).into_std();
@@ -183,7 +188,8 @@ async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -
     if outcome.existed { None } else { Some(node.host().id) }
 }
 
-/// Returns the first node that runs and is up, from the `preferred` one on in a circle.
+/// Returns the node `preferred` if it runs and is up, or else the next such node. The search wraps around after the last
+/// node.
 fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> {
     let state = world.state();
     let start = preferred.0 as usize - 1;
@@ -192,7 +198,8 @@ fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> 
     node.process.as_ref().map(|process| Arc::clone(&process.pool))
 }
 
-/// The id of a block. Its bits are well distributed, as those of a hash are.
+/// Returns the id of the block with this number. The number is mixed, so that the bits of the key are as well distributed
+/// as those of a real hash.
 fn block_id(number: u32) -> BlockId {
     let mut key = [0; 32];
     let mut word = u64::from(number);

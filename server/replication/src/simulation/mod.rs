@@ -120,6 +120,8 @@ pub fn simulate(scenario: &Scenario) -> Result<SimulationReport, String> {
     simulate_with(scenario, Disturbances::default())
 }
 
+/// Runs a scenario with `disturbances` on a new single-threaded runtime, whose paused clock makes the time virtual. The
+/// error is the first violated invariant.
 fn simulate_with(scenario: &Scenario, disturbances: Disturbances) -> Result<SimulationReport, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.map_err(|error| error.to_string())?;
@@ -131,7 +133,8 @@ fn simulate_with(scenario: &Scenario, disturbances: Disturbances) -> Result<Simu
     })
 }
 
-/// Starts the nodes, runs the requests and the events, and checks the cluster at rest.
+/// Starts the nodes, runs the requests and the events, and checks the invariants once all transfers have ended. The error
+/// is the first violated invariant.
 async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
     for capacity_blocks in &world.scenario.capacity_blocks {
         world.add_node(*capacity_blocks);

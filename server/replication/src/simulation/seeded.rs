@@ -21,7 +21,7 @@ const BLOCK_BYTES: u64 = 16 << 20;
 /// Interval between requests. A run then lasts 40 seconds, in which repairs follow a failure.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Simulates the cluster of a seed.
+/// Generates a small cluster with its requests and faults from `seed`, and simulates it. Equal seeds give equal runs.
 ///
 /// # Errors
 /// The first violated invariant.
@@ -51,7 +51,9 @@ pub fn simulate_seed(seed: u64) -> Result<SimulationReport, String> {
     simulate_with(&scenario, disturbances)
 }
 
-/// Sessions that grow with each request, and that are replaced when they are long enough.
+/// Generates the requests of several chat sessions, whose engines are on the first `writer_count` nodes. Each request
+/// adds a few new blocks to the chain of a random session. A session that has become too long starts again with an empty
+/// chain.
 fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<SimulatedRequest> {
     let mut sessions: Vec<Vec<u32>> = vec![Vec::new(); SESSION_COUNT];
     let mut next_block = 0;
@@ -70,7 +72,8 @@ fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<Simulated
     requests
 }
 
-/// Restarts, a new node, and at most one node that leaves.
+/// Generates random changes of the cluster, each with the index of the request at which it begins: restarts, a new node,
+/// and at most one node that leaves. They begin after a quarter of the requests, when the nodes have filled.
 fn generate_events(rng: &mut ChaCha8Rng, node_count: usize) -> Vec<(usize, ClusterEvent)> {
     let leaving = rng.random_range(0..node_count);
     let staying = (leaving + 1) % node_count;

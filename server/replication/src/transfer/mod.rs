@@ -111,16 +111,18 @@ impl<H: Host> Transfers<H> {
         Self { queue: TransferQueue::new(node.config.window_bytes), failed_at: Mutex::default(), node }
     }
 
-    /// Changes the rate of all transfers. Zero is the default.
+    /// Changes the limit on the rate of all transfers together. Zero selects the default rate.
     pub(crate) fn set_rate(&self, bytes_per_second: u64) {
         self.queue.set_rate(bytes_per_second);
     }
 
-    /// Number of the waiting transfers that are no replicas or drains.
+    /// Returns the number of waiting prefetches, popular copies and moves. Replicas and drains are left out, because the
+    /// backlog of repairs counts them.
     pub(crate) fn count_other_than_repairs(&self) -> usize {
         self.queue.count_waiting(&[CopyPurpose::Prefetch, CopyPurpose::Popular, CopyPurpose::Move])
     }
 
+    /// Records that a transfer to a node has failed, which pauses the transfers to it and names it in the next reports.
     fn record_failure(&self, node: NodeId) {
         self.failed_at.lock().insert(node, Instant::now());
     }
@@ -136,18 +138,22 @@ impl<H: Host> Transfers<H> {
         failed_at.iter().filter(|(_, at)| at.elapsed() < FAILURE_PAUSE).map(|(node, _)| *node).collect()
     }
 
-    /// The nodes that the coordinator should not name as targets.
+    /// Returns the nodes to which a transfer has failed within [`UNREACHABLE_PAUSE`], and forgets older failures. The
+    /// reports name these nodes, so that the coordinator does not choose them as targets.
     pub(crate) fn unreachable_node_ids(&self) -> Vec<u64> {
         let mut failed_at = self.failed_at.lock();
         failed_at.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
         failed_at.keys().map(|node| node.0).collect()
     }
 
+    /// Runs the queue, without which no transfer gets its turn. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         self.queue.run().await;
     }
 
-    /// Copies a block to another node when it is its turn.
+    /// Waits for the turn of a transfer in the queue, reads the block, and sends it to the target. Returns when the
+    /// target has answered or the transfer has failed. A target that does not answer is paused, and transfers to it fail
+    /// without being sent.
     ///
     /// *Cancel safety*: the target may have stored the copy.
     pub(crate) async fn copy_block(&self, transfer: &Transfer) -> CopyOutcome {
@@ -190,7 +196,8 @@ impl<H: Host> Transfers<H> {
         }
     }
 
-    /// Waits for the directory to list copies. Returns the replicas of each block at the end, which may lack the copy.
+    /// Polls the directory until it lists each of the `copies` on its target, for at most [`LISTING_TIMEOUT`]. Returns
+    /// the replicas that were last seen for each block. The caller must check them, because they may still lack the copy.
     pub(crate) async fn await_listing(&self, copies: &[Transfer]) -> Vec<Vec<NodeReplica>> {
         let deadline = Instant::now() + LISTING_TIMEOUT;
         let mut pause = LISTING_INTERVAL;
@@ -251,7 +258,8 @@ impl<H: Host> Transfers<H> {
         );
     }
 
-    /// Removes copies from their targets.
+    /// Asks the targets of `copies` to remove them again. The calls are not repeated, so a target that does not answer
+    /// may keep its copies.
     pub(crate) async fn withdraw(&self, copies: &[Transfer]) {
         let mut by_target: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
         for copy in copies {

@@ -95,7 +95,7 @@ impl TransferQueue {
         Self(Arc::new(SharedQueue { state: Mutex::new(state), changed: Notify::new() }))
     }
 
-    /// Changes the rate at once. Zero is the default.
+    /// Changes the limit on the rate, also for the transfers that already wait. Zero selects the default rate.
     pub(super) fn set_rate(&self, bytes_per_second: u64) {
         let bytes_per_second =
             if bytes_per_second == 0 { BYTES_PER_SECOND_DEFAULT } else { bytes_per_second };
@@ -107,7 +107,8 @@ impl TransferQueue {
         }
     }
 
-    /// Waits for the turn of a transfer. Each caller limits how many of its transfers wait, which bounds the queue.
+    /// Waits for the turn of a transfer of `bytes` to `target`. The transfer counts as in flight until the returned
+    /// permit is dropped. Each caller limits how many of its transfers wait, which bounds the queue.
     ///
     /// *Cancel safety*: the transfer leaves the queue.
     pub(super) async fn acquire(&self, purpose: CopyPurpose, target: NodeId, bytes: u64) -> TransferPermit {
@@ -127,7 +128,8 @@ impl TransferQueue {
         self.0.state.lock().waiting.keys().filter(|key| purposes.contains(&key.purpose)).count()
     }
 
-    /// Grants permits. Never returns.
+    /// Grants permits to the waiting transfers, as fast as the rate and the limit on the bytes in flight allow. Never
+    /// returns.
     pub(super) async fn run(&self) {
         loop {
             let step = self.0.state.lock().next_step(Instant::now());
@@ -146,7 +148,8 @@ impl TransferQueue {
 }
 
 impl QueueState {
-    /// Takes the next transfer out of the queue and counts it as in flight, if the window and the rate allow one.
+    /// Decides what the queue does next. If the limits allow a transfer to start, removes it from the queue, counts it as
+    /// in flight, and returns it. Otherwise returns what to wait for.
     fn next_step(&mut self, now: Instant) -> QueueStep {
         // The callers of cancelled transfers have dropped their receivers.
         self.waiting.retain(|_, waiting| !waiting.permit.is_closed());
@@ -164,7 +167,11 @@ impl QueueState {
         QueueStep::Grant(next)
     }
 
-    /// The next transfer for which the window has space. The last block in a window may exceed it.
+    /// Returns the transfer that should start next; `None` if none waits whose target has space, or if the window, the
+    /// limit on the bytes in flight, is full. The last block that starts may exceed the window.
+    ///
+    /// The most urgent purpose goes first, except that the oldest transfer gets every [`OLDEST_TURN`]th turn, so that no
+    /// purpose starves.
     fn next_key(&self) -> Option<WaiterKey> {
         // One block may be larger than the window of a small node. The window is therefore full only with two blocks or
         // more, so that a block for a target that hangs does not stop all transfers.
@@ -179,7 +186,8 @@ impl QueueState {
         if is_turn_of_oldest { keys.min_by_key(|key| key.arrival_number) } else { keys.next() }
     }
 
-    /// Whether a target uses less than its part of the window.
+    /// Whether another transfer to `target` may start, because its blocks and bytes in flight are below the limits for
+    /// one target.
     fn has_space_for(&self, target: NodeId) -> bool {
         let Some(load) = self.by_target.get(&target) else { return true };
         load.blocks < TARGET_BLOCKS_MAX && load.bytes < self.window_bytes / TARGET_DIVISOR as u64

@@ -23,8 +23,8 @@ pub(crate) struct OutgoingRank {
 }
 
 impl<H: Host> Transfers<H> {
-    /// Sends each rank to the copy of its block on a node. Returns the blocks for which a node has failed, or no longer has
-    /// its copy.
+    /// Sends each rank to its target, so that the copy of the block there gets that rank. Several nodes are called at a
+    /// time. Returns the blocks for which a target has not answered, or no longer has a copy.
     pub(crate) async fn send_ranks(
         &self,
         source: RankSource,

@@ -95,7 +95,8 @@ impl RepairTask {
 }
 
 impl RepairBacklog {
-    /// Adds a block unless it is known. A full backlog drops its least valuable block.
+    /// Adds a task, unless its block already waits or is being copied. If the backlog is then too long, it drops its
+    /// least valuable task and counts that block as omitted, so that a later search finds it again.
     pub(super) fn insert(&mut self, task: RepairTask, now: Instant) {
         let was_unknown = self.known.insert(task.id);
         if !was_unknown {
@@ -120,7 +121,8 @@ impl RepairBacklog {
         }
     }
 
-    /// Takes the least valuable task of the longer queue. If no task is ready, it takes the one that would wait longest.
+    /// Removes and returns the task to drop from a full backlog. This is the least valuable ready task, either of the new
+    /// blocks or of the repairs, whichever are more. If no task is ready, it is the one whose delay ends last.
     fn pop_least_valuable(&mut self) -> Option<RepairTask> {
         let is_mostly_new = self.ready_new.len() > self.ready_repairs.len();
         let longer_queue = if is_mostly_new { &mut self.ready_new } else { &mut self.ready_repairs };
@@ -130,7 +132,8 @@ impl RepairBacklog {
         self.delayed.pop_last().map(|(_, task)| task)
     }
 
-    /// Takes up to `count_max` of the most valuable blocks whose delay has passed. New blocks and repairs get half each.
+    /// Takes up to `count_max` of the most valuable tasks whose delay has passed. New blocks and repairs get half of the
+    /// batch each. The caller must end each task with [`RepairBacklog::finish`] or [`RepairBacklog::retry`].
     pub(super) fn take_batch(&mut self, count_max: usize, now: Instant) -> Vec<RepairTask> {
         while let Some(first) = self.delayed.first_entry()
             && first.get().ready_at <= now
@@ -155,6 +158,7 @@ impl RepairBacklog {
         batch
     }
 
+    /// Puts a task whose delay has passed into the queue of new blocks or into that of repairs.
     fn make_ready(&mut self, task: RepairTask) {
         let queue = if task.is_new() { &mut self.ready_new } else { &mut self.ready_repairs };
         queue.insert((task.order, task.id), task);
@@ -165,7 +169,8 @@ impl RepairBacklog {
         self.delayed.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Ends a task that was taken.
+    /// Ends a task that is in no queue any more. Its block no longer counts as missing a replica, and can be inserted
+    /// again.
     pub(super) fn finish(&mut self, task: &RepairTask) {
         let was_known = self.known.remove(&task.id);
         debug_assert!(was_known, "a task finishes once, or the totals would be wrong");
@@ -194,7 +199,8 @@ impl RepairBacklog {
         self.delayed.retain(|_, task| task.is_new());
     }
 
-    /// Drops the blocks that have not been taken.
+    /// Drops all waiting tasks, and forgets the omitted blocks. Tasks that were taken remain until their callers finish
+    /// them.
     pub(super) fn clear(&mut self) {
         let mut ready = std::mem::take(&mut self.ready_new);
         ready.append(&mut self.ready_repairs);
@@ -231,7 +237,8 @@ impl RepairBacklog {
         self.known.len() - self.new_blocks.len()
     }
 
-    /// The blocks that are known to lack a replica.
+    /// Returns the number and the size of the blocks that are known to lack a replica, including those that the backlog
+    /// has dropped. New blocks count only after their first attempt has failed.
     pub(super) fn missing(&self) -> MissingTotals {
         MissingTotals {
             blocks: self.missing.blocks + self.omitted.blocks,

@@ -55,7 +55,8 @@ impl BlockRepair {
 }
 
 impl<H: Host> Repairs<H> {
-    /// Copies blocks to the nodes that need a replica. A block is done when the directory lists its copies.
+    /// Makes one attempt to create the missing replicas of each task's block, and returns the outcomes in the order of
+    /// `tasks`. A block is done only when the directory lists its new copies.
     ///
     /// This checks the directory again, because replicas may have appeared while a task waited. Two nodes may act on the
     /// same block. That is harmless: they choose the same target, or one copy is surplus and ages.
@@ -106,11 +107,12 @@ impl<H: Host> Repairs<H> {
     ) -> BlockRepair {
         let own_id = self.node.host.node_id();
         let Some(block) = self.node.store.ranked(&task.id) else { return BlockRepair::UNNEEDED };
-        // The store is more recent than the directory.
+        // The store is more recent than the directory, so it replaces the directory's entry for this node.
         let here = self.node.store.contains(&task.id);
         replicas.retain(|replica| replica.node != own_id);
         replicas.push(NodeReplica { node: own_id, host: here.host, nvme: here.nvme });
         let Some(shortage) = plan.find_shortage(&task.id, &replicas) else { return BlockRepair::UNNEEDED };
+        // Every node with a replica finds the block in its own search, so only the responsible node acts.
         if task.cause == RepairCause::Search && shortage.responsible != own_id {
             return BlockRepair::UNNEEDED;
         }
@@ -118,7 +120,8 @@ impl<H: Host> Repairs<H> {
         let mut attempt = self.begin_attempt(plan, &block, &shortage);
         if self.is_outranked_everywhere(plan, &block) {
             attempt.is_outranked = true;
-            // The reports leave out the space that nodes keep free. A drain uses that too before it evicts a block.
+            // The reports leave out the space that nodes keep free. A drain tries that space on the emptiest node before
+            // it evicts the block.
             if attempt.purpose == CopyPurpose::Drain
                 && let Some(emptiest) = plan.assignment.emptiest()
             {
@@ -131,14 +134,15 @@ impl<H: Host> Repairs<H> {
         BlockRepair { outcome, sent: attempt.sent }
     }
 
-    /// Determines the purpose and the tier of the copies, and the nodes that are not worth asking.
+    /// Returns the initial state of an attempt to create the replicas of `shortage`: the purpose of the copies, the
+    /// acknowledgement that they need, and the nodes that are not worth asking.
     fn begin_attempt(
         &self,
         plan: &ReplicationPlan,
         block: &RankedBlock,
         shortage: &ReplicaShortage,
     ) -> RepairAttempt {
-        // Without a settled replica, the block depends on a draining node.
+        // Replicas on draining nodes are not settled. If the block has no other replica, its copy is part of a drain.
         let purpose = if shortage.settled.is_empty() { CopyPurpose::Drain } else { CopyPurpose::Replica };
         let is_durable = shortage.durable && plan.assignment.has_durable();
 
@@ -150,6 +154,7 @@ impl<H: Host> Repairs<H> {
                 avoided.extend(over_budget.map(|target| NodeId(target.node_id)));
             });
         }
+        // A node that is skipped only for now may take the block in a later attempt, unless it is draining.
         let may_succeed_later = avoided.iter().any(|node| plan.assignment.keeps_blocks(*node));
         avoided.push(self.node.host.node_id());
 
@@ -165,7 +170,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Whether the reports show that every node would refuse a block, which saves its transfer.
+    /// Whether the latest reports show that all other nodes are full of more valuable blocks, and would refuse this one.
+    /// The caller then saves the transfers. A pinned block is never refused.
     fn is_outranked_everywhere(&self, plan: &ReplicationPlan, block: &RankedBlock) -> bool {
         if block.is_pinned {
             return false;
@@ -221,8 +227,11 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Returns the node for the next replica, usually that of the assignment. The assignment knows nothing of ranks, so
-    /// after a refusal a node with less valuable blocks is preferred, unless the block would then be in fewer zones.
+    /// Returns the node for the next replica; `None` if no node is left to ask.
+    ///
+    /// Usually this is the node that the replica assignment chooses. The assignment ignores ranks, so once a node has
+    /// refused the block for its rank, nodes with less valuable blocks are preferred, unless the block would then be in
+    /// fewer zones.
     fn choose_replica_node(
         &self,
         plan: &ReplicationPlan,
@@ -255,7 +264,8 @@ impl<H: Host> Repairs<H> {
         })
     }
 
-    /// Decides whether a block needs another attempt. A draining node evicts a block that no other node values enough.
+    /// Decides whether a block needs another attempt. If this node is draining and all other nodes have refused the block
+    /// as less valuable than their own, this evicts the block, so that the drain can end.
     fn conclude_attempt(&self, block: &RankedBlock, attempt: &RepairAttempt) -> RepairOutcome {
         if self.needs_no_more_replicas(block, attempt) {
             return RepairOutcome::Done;

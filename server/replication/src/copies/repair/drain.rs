@@ -18,7 +18,8 @@ use crate::transfer::{LISTING_GRACE, OutgoingRank};
 const DRAIN_NOTICE: Duration = Duration::from_secs(5);
 
 impl<H: Host> Repairs<H> {
-    /// Records whether this node is draining now.
+    /// Records when this node began to drain, and clears that time when the drain ends. Blocks are released only
+    /// [`DRAIN_NOTICE`] after that time.
     pub(super) fn observe_drain(&self) {
         let mut draining_since = self.draining_since.lock();
         if !self.node.plan().is_draining {
@@ -28,7 +29,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Releases those of some blocks that have their replicas on other nodes, if this node is draining.
+    /// On a draining node, releases the blocks among `ids` that have enough replicas on other nodes. These replicas first
+    /// receive the rank that the block has here. Does nothing until all nodes can know of the drain.
     pub(super) async fn release_drained(&self, ids: &[BlockId]) {
         // Until the store has received its pins, it cannot tell which blocks are pinned, so nothing is released.
         if ids.is_empty() || !self.is_drain_known() || !self.node.has_pins() {

@@ -79,9 +79,12 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Queues the blocks that clients have stored on the last tier.
+    /// Queues the blocks that clients have just stored here, if they need replicas on other nodes. `added` are the
+    /// additions that the store has reported. A block is queued only when it has reached the last tier, which is the disk
+    /// if there is one.
     pub(crate) fn replicate_new_blocks(&self, added: &[&BlockDelta]) {
-        // A client may put blocks right after it has changed the policy. They must not wait for a search.
+        // A client may put blocks right after it has changed the policy. The plan is updated at once, so that these
+        // blocks do not have to wait for a search.
         let policy = self.node.host.policy();
         if policy != self.node.plan().policy {
             self.node.set_plan(ReplicationPlan::new(&self.node.host, policy));
@@ -93,7 +96,7 @@ impl<H: Host> Repairs<H> {
             if !self.node.plan().needs_other_replicas(delta.id.namespace) {
                 continue;
             }
-            // The sender of a copy makes the other replicas too.
+            // A copy from another node is not queued, because its sender creates the other replicas too.
             let is_copy = self.node.arrivals.lock().purpose_of(&delta.id).is_some();
             if !is_copy && let Some(block) = self.node.store.ranked(&delta.id) {
                 self.queue_repair(&block, RepairCause::NewBlock);
@@ -101,8 +104,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Queues a block that an engine has used, if it has too few `replicas` in the directory. One of them may have been
-    /// evicted while the block was old.
+    /// Queues a block that an engine has used, if the directory lists too few `replicas` of it. Another node may have
+    /// evicted its replica while the block was unused.
     pub(crate) fn replicate_used_block(&self, block: &RankedBlock, replicas: &[NodeReplica]) {
         let is_listed_here = replicas.iter().any(|replica| replica.node == self.node.host.node_id());
         if !is_listed_here {
@@ -118,11 +121,13 @@ impl<H: Host> Repairs<H> {
         }
     }
 
+    /// Watches the cluster for changes, searches for missing replicas, and creates them. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.watch_cluster(), self.run_searches(), self.run_batches());
     }
 
-    /// Whether the nodes have been unchanged for long enough to consider missing replicas lost.
+    /// Whether the nodes have been unchanged for long enough to consider missing replicas lost. Before that, a node that
+    /// only restarts may return with its replicas.
     fn is_stable(&self) -> bool {
         self.stabilization.lock().has_elapsed(Instant::now())
     }
@@ -144,7 +149,8 @@ impl<H: Host> Repairs<H> {
         self.has_work.notify_one();
     }
 
-    /// Follows the nodes and the policy, and updates the gauges.
+    /// Polls the nodes and the policy at every [`TICK`]. After a change, it replaces the plan and restarts the repairs.
+    /// Each tick also updates the rate of transfers and the gauges. Never returns.
     async fn watch_cluster(&self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -183,7 +189,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Whether the plan needs new figures of free space. An idle node keeps its plan for longer.
+    /// Whether the plan, which was created at `planned_at`, should be replaced because its figures of free space are
+    /// outdated. While no block waits, a large cluster keeps its plans for longer, because each plan lists every node.
     fn is_plan_old(&self, planned_at: Instant) -> bool {
         let age = planned_at.elapsed();
         if age < PLAN_AGE_MAX || !self.node.plan().is_active {
@@ -192,7 +199,8 @@ impl<H: Host> Repairs<H> {
         self.backlog.lock().len() > 0 || age >= self.node.host.paced_interval(IDLE_PLANS_PER_SECOND)
     }
 
-    /// Reacts to a new plan: retries the failed copies at once, or drops all work if the plan has none, and searches again.
+    /// Restarts the repairs after the nodes or the policy have changed. Failed copies are retried at once, and the
+    /// searches begin again. If the new plan needs no replicas, the backlog is cleared instead.
     fn restart_repairs(&self) {
         if self.node.plan().is_active {
             self.backlog.lock().retry_now();
@@ -203,6 +211,7 @@ impl<H: Host> Repairs<H> {
         self.has_work.notify_one();
     }
 
+    /// Publishes the size and the lag of the backlog in the node's counters.
     fn update_gauges(&self) {
         let other_transfers = self.transfers.count_other_than_repairs();
         let backlog = self.backlog.lock();
@@ -212,7 +221,8 @@ impl<H: Host> Repairs<H> {
         self.node.counters.lag_ms.set(backlog.lag(Instant::now()).as_millis() as u64);
     }
 
-    /// Copies the blocks of the backlog.
+    /// Takes batches of ready blocks from the backlog and creates their replicas, up to [`BATCHES_MAX`] batches at a
+    /// time. Never returns.
     async fn run_batches(&self) {
         let mut batches = FuturesUnordered::new();
         loop {
@@ -236,7 +246,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Makes one attempt for each task, and ends the task or schedules its next attempt.
+    /// Makes one attempt for each task, and ends the task or schedules its next attempt. A draining node also releases
+    /// the blocks that now have enough replicas elsewhere.
     async fn run_batch(&self, tasks: Vec<RepairTask>) {
         let outcomes = self.repair_batch(&tasks).await;
         assert_eq!(outcomes.len(), tasks.len(), "each task has an outcome");

@@ -53,8 +53,10 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Searches until the backlog has all missing replicas, and then waits until another search is due. A draining node
-    /// searches until its drain ends.
+    /// Runs a series of searches for missing replicas, and then waits until the next series is due.
+    ///
+    /// A series has at least [`SEARCHES_MIN`] searches, and continues while the backlog has omitted blocks or this node
+    /// is draining. The pause between searches grows while they make no progress.
     async fn search_and_rest(self: &Arc<Self>) {
         let mut pause = SEARCH_PAUSE_MIN;
         let mut previous_missing_count = u64::MAX;
@@ -101,7 +103,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Checks every block of this node once. Returns how many lack replicas.
+    /// Looks up every block of this node in the directory, and queues those within `scope` whose missing replicas this
+    /// node has to create. Returns their number.
     async fn search(self: &Arc<Self>, scope: SearchScope) -> u64 {
         self.backlog.lock().begin_search();
         let mut missing_count = 0;
@@ -111,6 +114,8 @@ impl<H: Host> Repairs<H> {
             let (ids, end_shard) = self.node.host.run_blocking(move || list_blocks(&store, next_shard)).await;
             next_shard = end_shard;
             for batch in ids.chunks(BATCH_BLOCKS) {
+                // All nodes search after the same event, so each is paced to protect the directory. A drain is not slowed
+                // down.
                 if !self.node.plan().is_draining {
                     tokio::time::sleep(self.node.host.paced_interval(BATCHES_PER_SECOND)).await;
                 }
@@ -120,7 +125,10 @@ impl<H: Host> Repairs<H> {
         missing_count
     }
 
-    /// Queues those of some blocks whose missing replicas this node has to create, and returns their number.
+    /// Looks up the blocks `ids`, and queues those within `scope` whose missing replicas this node has to create. Returns
+    /// their number. A draining node also releases the blocks that have enough replicas elsewhere.
+    ///
+    /// A failed lookup is recorded in the backlog, so that another search follows.
     async fn search_batch(&self, ids: &[BlockId], scope: SearchScope) -> u64 {
         let Some(replicas) = self.node.host.find_replicas(ids).await else {
             self.backlog.lock().record_unknown_omission();
@@ -159,7 +167,8 @@ impl<H: Host> Repairs<H> {
     }
 }
 
-/// Lists shards of the store from `shard` on, until there are blocks for a batch. Returns them with the next shard.
+/// Lists the blocks of whole shards of the store, from `shard` on, until there are at least [`BATCH_BLOCKS`] or no shard
+/// is left. Returns the blocks, and the shard at which the next call continues.
 fn list_blocks(store: &Store, mut shard: usize) -> (Vec<BlockId>, usize) {
     let mut ids = Vec::new();
     while shard < Store::SHARDS && ids.len() < BATCH_BLOCKS {

@@ -39,7 +39,8 @@ impl StabilizationPeriod {
         Self { grace, known_nodes: None, changes: None }
     }
 
-    /// Updates the list of nodes. Returns whether it changed; the first call counts as a change.
+    /// Compares `nodes` with those of the previous call, and restarts the period if a node has joined or left, or has a
+    /// new state or incarnation. Returns whether that is the case. The first call counts as a change.
     pub(super) fn observe(&mut self, nodes: &[v1::Node], now: Instant) -> bool {
         let nodes: Vec<NodeVersion> = nodes
             .iter()
@@ -58,7 +59,8 @@ impl StabilizationPeriod {
         true
     }
 
-    /// Whether missing replicas can be considered lost.
+    /// Whether repairs may begin: the nodes have been unchanged for the grace period, or repeated changes have postponed
+    /// the repairs for [`REPAIR_GRACES_MAX`] periods.
     pub(super) fn has_elapsed(&self, now: Instant) -> bool {
         let Some(changes) = self.changes else { return true };
         let is_stable = now.saturating_duration_since(changes.last) >= self.grace;

@@ -26,7 +26,8 @@ pub(super) fn check_releases(world: &World, node: &SimulatedPoolNode, deltas: &[
     }
 }
 
-/// Checks one block that the node `source` has released.
+/// Records a violation if the node `source` has released a block that no other node stores, or that the directory lists
+/// on no other node.
 fn check_release(world: &World, source: NodeId, id: &BlockId) {
     let state = world.state();
     let other_nodes = state.nodes.iter().filter(|node| node.record.node_id != source.0);
@@ -49,7 +50,9 @@ fn check_release(world: &World, source: NodeId, id: &BlockId) {
     }
 }
 
-/// Lets the cluster come to rest, and checks its blocks.
+/// Waits until all transfers and exchanges of ranks have ended, and records a violation if a copy seems more recently
+/// used than its block was. In a run without faults, also checks that no removed block has returned, and that replicas
+/// have equal ranks.
 pub(in crate::simulation) async fn check_at_rest(world: &World) {
     tokio::time::sleep(REST).await;
     let state = world.state();
@@ -84,7 +87,8 @@ pub(in crate::simulation) async fn check_at_rest(world: &World) {
     }
 }
 
-/// Checks that as many copies as the policy requires have the latest use (INV-RANK).
+/// Checks that the replicas of one block agree on the time of its last use (INV-RANK). Only the most recently used
+/// `copies` are compared, as many as the policy requires, because surplus copies receive no ranks.
 fn check_equal_ranks(world: &World, copies: &[RankedBlock]) {
     let mut ages_ms: Vec<u64> = copies.iter().map(|copy| copy.rank.idle_ms).collect();
     ages_ms.sort_unstable();

@@ -29,7 +29,8 @@ pub(in crate::simulation) struct SimulatedHost {
 }
 
 impl SimulatedHost {
-    /// Delivers a message, and returns its receiver. `None` if the message is lost or the node does not run.
+    /// Simulates the delay of one message to `target`, and returns that node so that the caller can call it. Returns
+    /// `None` if the node does not run, or after the timeout of a call if the message is lost.
     async fn deliver(&self, target: NodeId) -> Option<SimulatedPoolNode> {
         tokio::time::sleep(LATENCY).await;
         let is_lost = self.world.state().rng.random_bool(self.world.disturbances.loss);

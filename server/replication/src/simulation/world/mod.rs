@@ -113,7 +113,7 @@ impl World {
         self.state().violation.clone()
     }
 
-    /// Converts real bytes to those of the simulation.
+    /// Converts a real size or rate in bytes to that of the simulation, in which every block has only [`PAYLOAD_BYTES`].
     pub(super) fn scale(&self, bytes: u64) -> u64 {
         (u128::from(bytes) * PAYLOAD_BYTES as u128).div_ceil(self.scenario.block_bytes.into()) as u64
     }
@@ -132,7 +132,8 @@ impl World {
         nodes.iter().copied().filter(|node| state.node(*node).serves_blocks()).collect()
     }
 
-    /// Waits until the link of a node has sent one more block.
+    /// Simulates sending one block over the network link of `node`. Waits for the blocks that are queued on the link, and
+    /// then for the time that this block takes.
     pub(super) async fn send_block_from(&self, node: NodeId) {
         let seconds = self.scenario.block_bytes as f64 / self.scenario.link_bytes_per_second as f64;
         let sent_at = {
@@ -167,7 +168,8 @@ impl World {
         tokio::time::sleep(3 * REPORT_INTERVAL).await;
     }
 
-    /// Runs the events. `latest_started` has the index of the latest request, and closes after the last one.
+    /// Runs the events of the scenario in order, each when its request has started. `latest_started` has the index of the
+    /// latest request. It closes after the last request, and the remaining events then run without waiting.
     pub(super) async fn run_events(self: &Arc<Self>, mut latest_started: watch::Receiver<usize>) {
         for (at_request, event) in self.scenario.events.clone() {
             latest_started.wait_for(|index| *index >= at_request).await.ok();
@@ -189,14 +191,14 @@ impl World {
         }
     }
 
-    /// A report with the totals so far, and without requests.
+    /// Returns a report with the numbers of blocks that were moved and written so far. Its list of requests is empty.
     pub(super) fn count_transfers(&self) -> SimulationReport {
         let state = self.state();
         let written_blocks = state.nodes.iter().map(|node| node.store.stats().puts).sum();
         SimulationReport { requests: Vec::new(), moved_blocks: state.moved_blocks, written_blocks }
     }
 
-    /// Ends all processes, which refer to this world.
+    /// Stops the processes of all nodes. They hold references to this world, which would otherwise never be freed.
     pub(super) fn stop_all(&self) {
         let count = self.state().nodes.len();
         for index in 0..count {
@@ -204,7 +206,8 @@ impl World {
         }
     }
 
-    /// Removes a block as a client does, from the nodes on which the directory lists it.
+    /// Removes a block as a client does, from the running nodes on which the directory lists it. Unless a node has an
+    /// unlisted copy, the block is recorded as removed, so that the final check notices if it returns.
     async fn remove_block(&self, id: &BlockId) {
         let listed = self.listed(id);
         let running_nodes: Vec<_> = listed.iter().filter_map(|node| self.running(*node)).collect();
@@ -279,7 +282,7 @@ impl World {
         tasks.spawn(Arc::clone(self).report_blocks(Arc::clone(&pool)));
         node.process = Some(NodeProcess { pool, _tasks: tasks });
 
-        // A node that registers compares its inventory with the directory.
+        // As at a real registration, the blocks in the store replace all entries that the directory has for this node.
         let inventory = node.store.inventory();
         for nodes in state.directory.values_mut() {
             nodes.remove(&id);
@@ -301,7 +304,8 @@ impl World {
         self.fail(format!("the tasks of a node have ended: {ended:?}"));
     }
 
-    /// Passes the changes of a store to its pool at once, and to the directory after a delay.
+    /// Passes the changes of a node's store to its pool at once, and to the directory after a random delay. Also checks
+    /// each block that the node releases. Never returns.
     async fn report_blocks(self: Arc<Self>, pool: SimulatedPoolNode) {
         let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let take = async {
