@@ -94,6 +94,7 @@ impl WorkerNumber {
 }
 
 impl EvictionRecord {
+    /// Packs the record into one word, so that a slot can store it atomically. The result is never zero.
     fn to_word(self) -> u64 {
         let at_ms = self.at_ms.min((1 << TIME_BITS) - 1);
         // The numbers of tiers start at one.
@@ -127,7 +128,9 @@ impl EvictionHistory {
         }
     }
 
-    /// Records the removal of a block.
+    /// Records that a worker has removed the block with this hash. The record replaces the worker's earlier record of
+    /// the block if there is one. Otherwise it takes an empty slot of the block's set, or replaces the oldest record
+    /// there.
     pub(super) fn record(&self, hash: u64, record: EvictionRecord) {
         let slots = self.slots.get_or_init(|| (0..SLOTS).map(|_| HistorySlot::default()).collect());
         let set = &slots[set_range(hash)];
@@ -137,6 +140,7 @@ impl EvictionHistory {
 
         let word = record.to_word();
         let old_word = slot.word.swap(word, Ordering::Relaxed);
+        // A slot's key is the block's hash XOR its word, so XOR with the old word gives the hash of the old block.
         let replaces_other_block = old_word != 0 && slot.key.load(Ordering::Relaxed) ^ old_word != hash;
         if replaces_other_block {
             self.forgotten_until_ms.fetch_max(time_ms(old_word), Ordering::Relaxed);
@@ -177,7 +181,8 @@ impl HistorySlot {
         Some(EvictionRecord::from_word(word))
     }
 
-    /// Ranks the slot for a new record of this block and worker.
+    /// Returns how suitable this slot is for a new record of this block and worker. The caller overwrites the slot with
+    /// the lowest result.
     fn replacement_order(&self, hash: u64, worker: WorkerNumber) -> ReplacementOrder {
         let word = self.word.load(Ordering::Relaxed);
         if self.read(hash).is_some_and(|record| record.worker == worker) {

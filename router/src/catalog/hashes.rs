@@ -30,8 +30,9 @@ pub fn sequence_hashes(locals: &[u64]) -> Vec<u64> {
     sequence
 }
 
-/// Appends the sequence hashes of consecutive blocks to `sequence`. `parent` is the sequence hash of the block before
-/// them.
+/// Appends the sequence hashes of consecutive blocks to `sequence`. A sequence hash covers a block and all blocks
+/// before it. `locals` has the hash of each block's own tokens. `parent` is the sequence hash of the preceding block,
+/// or `None` at the start of a chain.
 #[inline]
 pub(super) fn push_sequence_hashes(
     mut parent: Option<u64>,
@@ -55,7 +56,8 @@ fn chain_hash(parent: Option<u64>, local: u64) -> u64 {
     xxh3_64_with_seed(&bytes, SEED)
 }
 
-/// Returns the seed for local hashes.
+/// Returns the seed with which the tokens of each block are hashed. The seed depends on the adapter and the salt, so
+/// that equal tokens get different hashes under different adapters or salts.
 pub(super) fn block_seed(lora: Option<&str>, salt: Option<&str>) -> u64 {
     SEED.wrapping_add(name_hash(lora, LORA_SEED)).wrapping_add(name_hash(salt, SALT_SEED))
 }
@@ -68,7 +70,8 @@ fn name_hash(name: Option<&str>, seed: u64) -> u64 {
     }
 }
 
-/// Returns the local hash of each whole block. `block_size` must not be zero.
+/// Returns the local hash of each whole block, which covers only that block's tokens. `block_size` must not be zero.
+/// `scratch_bytes` is a buffer that the caller reuses to avoid allocations.
 pub(super) fn hash_blocks(
     tokens: &[u32],
     block_size: u32,

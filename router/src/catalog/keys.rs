@@ -140,7 +140,8 @@ impl WorkerKey {
         Ok(Self { instance: check_name("instance", instance)?, dp_rank, publisher: 0 })
     }
 
-    /// Returns the key for the blocks that another publisher reports for this worker. Zero is the publisher that was
+    /// Returns the key under which the catalog keeps the blocks that `publisher` reports for this worker. A publisher
+    /// is a source of KV events, and may report ranks other than its own. Zero stands for the publisher that was
     /// registered with the worker.
     #[must_use]
     pub fn with_publisher(self, publisher: u64) -> Self {

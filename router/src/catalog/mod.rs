@@ -184,12 +184,14 @@ impl Catalog {
     pub fn unregister(&self, key: &PartitionKey, worker: &WorkerKey) -> Option<usize> {
         let mut partitions = self.write();
         let at = position(&partitions, key).ok()?;
+        // From here on, new queries no longer list the worker. Its blocks stay in the index until `retire_worker`
+        // below.
         let worker = partitions[at].registry.remove(worker)?;
         let partition = Arc::clone(&partitions[at]);
         if partition.registry.current().entries().is_empty() {
             partitions.remove(at);
         }
-        // Removing the blocks visits all runs, and must not delay the selection of partitions.
+        // Removing the worker's blocks scans the whole index, so the lock that every query needs is released first.
         drop(partitions);
 
         Some(partition.retire_worker(&worker))
@@ -240,7 +242,8 @@ impl Catalog {
     }
 }
 
-/// Returns the partitions whose keys `compare` finds equal to what it searches. `partitions` is ordered by key.
+/// Returns the consecutive partitions for whose keys `compare` returns `Equal`. `partitions` is ordered by key, and
+/// `compare` must be consistent with that order, as for a binary search.
 fn equal_range(
     partitions: &[Arc<Partition>],
     compare: impl Fn(&PartitionKey) -> Ordering,
@@ -251,7 +254,8 @@ fn equal_range(
     &rest[..len]
 }
 
-/// Returns the partitions with the requested block size. Without a request, all partitions must have the same size.
+/// Returns the partitions with this block size. If `block_size` is `None`, returns all partitions, or
+/// [`SelectError::Ambiguous`] if their block sizes differ.
 fn filter_by_block_size(
     partitions: &[Arc<Partition>],
     block_size: Option<u32>,

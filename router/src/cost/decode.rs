@@ -33,7 +33,8 @@ impl DecodeSpeed {
         })
     }
 
-    /// Returns the duration of one token. The numbers of sequences and blocks include the sequence of this token.
+    /// Returns the time in which a worker generates one token of a sequence. `sequences` and `blocks` are the size of
+    /// the worker's whole batch, including that sequence.
     ///
     /// *Units*: seconds.
     #[inline]

@@ -59,8 +59,8 @@ enum FactorState {
 }
 
 impl<const N: usize> LeastSquaresFit<N> {
-    /// Creates a fit with all factors at one. After `window` newer measurements, the weight of an older one has
-    /// dropped to about a third.
+    /// Creates a fit with all factors at one, which predicts what the prior does. The weight of a measurement drops to
+    /// about a third after `window` newer measurements.
     pub(super) fn new(window: u32) -> Self {
         let forgetting_factor = 1.0 - 1.0 / f64::from(window);
         Self {
@@ -77,17 +77,21 @@ impl<const N: usize> LeastSquaresFit<N> {
         self.factors
     }
 
-    /// Learns from a measurement.
+    /// Updates the factors with one measured duration. `shares` has the share of each term in the duration that the
+    /// prior predicts, and `ratio` is the measured duration divided by that prediction.
     ///
     /// *Invariants*: shares are not negative and add up to one; the ratio is finite and positive.
     pub(super) fn learn(&mut self, shares: [f64; N], ratio: f64) {
         let mut expected = dot(&shares, &self.factors);
         if self.measurements < FIRST_MEASUREMENTS {
-            // An early measurement that is slower than the prior is no outlier: its error is relative to itself.
+            // The prior may be far too fast, so an early measurement that is slower than the prior must not count as an
+            // outlier. Such a measurement serves as its own expectation.
             expected = ratio.clamp(expected.min(1.0), FACTOR_MAX);
         }
         self.measurements = self.measurements.saturating_add(1);
 
+        // An outlier counts as if it were at the limit. It also fades the earlier measurements faster, so that a series
+        // of outliers changes the fit quickly.
         let clamped = ratio.clamp(expected / MODEL_OUTLIER_FACTOR, expected * MODEL_OUTLIER_FACTOR);
         let is_outlier = clamped != ratio;
         let forgetting_factor = if is_outlier {
@@ -107,16 +111,19 @@ impl<const N: usize> LeastSquaresFit<N> {
         self.factors = self.solve_within_bounds(self.prior_weights());
     }
 
-    /// Returns the weights of the prior, which counts like a measurement of each term alone. The weight decreases for
-    /// large factors, so that the prior hardly distorts a fit that is far from it.
+    /// Returns how strongly each factor is pulled towards one, its value in the prior. The pull is weaker for a large
+    /// factor, so that the prior hardly distorts a fit that is far from it.
     fn prior_weights(&self) -> [f64; N] {
         self.factors.map(|factor| PRIOR_WEIGHT / factor.max(1.0).powi(2))
     }
 
-    /// Returns the optimal factors within their bounds.
+    /// Returns the factors between `FACTOR_MIN` and `FACTOR_MAX` with the least squared error. Each factor of that
+    /// optimum is either at a bound or free, so the function solves every combination of these states and keeps the
+    /// best valid solution.
     fn solve_within_bounds(&self, prior_weights: [f64; N]) -> [f64; N] {
         let mut products = self.products;
         let mut moments = self.moments;
+        // The prior counts as one measurement of each term alone, with a ratio of one.
         for (at, weight) in prior_weights.into_iter().enumerate() {
             products[at][at] += weight;
             moments[at] += weight;
@@ -156,7 +163,8 @@ impl FactorState {
     }
 }
 
-/// Returns half of the weighted squared error of some factors, without the part that is equal for all factors.
+/// Returns a value by which candidate `factors` are compared, where lower is better. It is half of their weighted
+/// squared error, without the constant term that does not depend on the factors.
 fn comparable_error<const N: usize>(products: &[[f64; N]; N], moments: &[f64; N], factors: &[f64; N]) -> f64 {
     let mut error = 0.0;
     for at in 0..N {
@@ -165,7 +173,8 @@ fn comparable_error<const N: usize>(products: &[[f64; N]; N], moments: &[f64; N]
     error
 }
 
-/// Returns the optimal factors if some of them are at their bounds.
+/// Solves the least-squares equations `rows * factors = right_sides`, with each factor that `states` puts at a bound
+/// fixed to that bound. The free factors of the result may be out of bounds.
 fn solve_case<const N: usize>(
     mut rows: [[f64; N]; N],
     mut right_sides: [f64; N],

@@ -92,18 +92,20 @@ impl LinkModel {
         Self { prior, fit, in_flight_bytes: 0 }
     }
 
-    /// Learns from a measured transfer.
+    /// Updates the estimates of the link's latency and bandwidth with a measured transfer.
     ///
     /// # Errors
-    /// [`RangeError`] if the report is impossible: no bytes, more than `LINK_TRANSFER_BYTES_MAX`, or a duration that
-    /// is not a number, not positive, or above `PLACEMENT_SECONDS_MAX`. The report is counted and ignored. It
-    /// indicates a defect of its sender.
+    /// [`RangeError`] if the report is impossible: no bytes, more than `LINK_TRANSFER_BYTES_MAX`, or a duration that is
+    /// not a number, not positive, or above `PLACEMENT_SECONDS_MAX`. The model is unchanged. Such a report indicates a
+    /// defect of its sender.
     pub fn report(&mut self, transfer: TransferReport) -> Result<(), RangeError> {
         let TransferReport { bytes, ahead_bytes, seconds } = transfer;
         check_count("bytes of a transfer", bytes, 1, LINK_TRANSFER_BYTES_MAX)?;
         check_count("bytes ahead of a transfer", ahead_bytes, 0, LINK_TRANSFER_BYTES_MAX)?;
         check("seconds of a transfer", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
 
+        // The fit learns one factor for the prior's latency and one for its time per byte. The transfer has also waited
+        // for the bytes that were ahead of it.
         let terms = [self.prior.start_s, self.prior.byte_s * (bytes + ahead_bytes) as f64];
         let prior_s: f64 = terms.iter().sum();
         let shares = terms.map(|term| term / prior_s);
@@ -111,7 +113,8 @@ impl LinkModel {
         Ok(())
     }
 
-    /// Adds the bytes of a transfer that begins.
+    /// Counts the bytes of a transfer as in flight, so that later transfers are predicted to wait for them. The caller
+    /// passes the same number to [`Self::end_transfer`] later.
     pub fn begin_transfer(&mut self, bytes: u64) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
     }
@@ -126,7 +129,8 @@ impl LinkModel {
         self.in_flight_bytes
     }
 
-    /// Returns the speed for the next transfer.
+    /// Returns the predicted speed of a transfer that starts now. Its start time includes the wait for the bytes in
+    /// flight.
     pub fn speed(&self) -> LinkSpeed {
         let [latency_factor, byte_factor] = self.fit.factors();
         let latency_s = self.prior.start_s * latency_factor;

@@ -103,17 +103,19 @@ impl PrefillModel {
         Self { prior, curve: prior, fit: LeastSquaresFit::new(PREFILL_WINDOW_REPORTS) }
     }
 
-    /// Learns from a measured prefill.
+    /// Updates the curve with a measured prefill.
     ///
     /// # Errors
-    /// [`RangeError`] if the report is impossible: no new tokens, more than any prompt has, or a duration that is not
-    /// a number, not positive, or above `PLACEMENT_SECONDS_MAX`. The report is counted and ignored. It indicates a
-    /// defect of its sender.
+    /// [`RangeError`] if the report is impossible: no new tokens, more than any prompt has, or a duration that is not a
+    /// number, not positive, or above `PLACEMENT_SECONDS_MAX`. The model is unchanged. Such a report indicates a defect
+    /// of its sender.
     pub fn report(&mut self, report: PrefillReport) -> Result<(), RangeError> {
         let work = PrefillWork::new(report.new_tokens, report.cached_tokens)?;
         let seconds =
             check("seconds of a prefill", report.seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
 
+        // The fit learns one factor for each coefficient of the prior, from the ratio of the measured duration to the
+        // prior's prediction.
         let terms = self.prior.terms(work);
         let prior_s: f64 = terms.iter().sum();
         let shares = terms.map(|term| term / prior_s);
@@ -169,10 +171,11 @@ impl PrefillWork {
         Self { requests: 1, tokens: new, pairs_twice: new * (2 * cached + new) }
     }
 
-    /// Estimates the work of prefills from their number and total tokens, as if all had the same length and nothing
-    /// cached.
+    /// Estimates the work of `requests` prefills with `tokens` new tokens in total, for a worker that reports only
+    /// these sums. The estimate assumes prompts of equal length without cached tokens.
     pub(crate) fn from_totals(requests: u64, tokens: u64) -> Self {
-        // Twice the pairs of each prefill are the square of `tokens / requests`.
+        // For one prefill of n tokens, `pairs_twice` is n squared. With n = `tokens / requests`, the sum for all
+        // prefills is `tokens` squared divided by `requests`.
         let pairs_twice = u128::from(tokens) * u128::from(tokens) / u128::from(requests.max(1));
         Self { requests, tokens, pairs_twice: u64::try_from(pairs_twice).unwrap_or(u64::MAX) }
     }

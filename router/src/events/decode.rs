@@ -157,6 +157,7 @@ impl PartialBatch {
     }
 }
 
+/// Reads the time of a batch in seconds since 1970, which may be encoded as any kind of number.
 fn read_time(reader: &mut MessagePackReader<'_>) -> Result<f64, DecodeError> {
     let at = reader.position();
     match reader.read_header()? {
@@ -167,6 +168,7 @@ fn read_time(reader: &mut MessagePackReader<'_>) -> Result<f64, DecodeError> {
     }
 }
 
+/// Reads the data-parallel rank of a batch. Returns `None` if the value is nil.
 fn read_rank(reader: &mut MessagePackReader<'_>) -> Result<Option<u32>, DecodeError> {
     let mut value = reader.next_value()?;
     if value.is_nil() {
@@ -179,6 +181,8 @@ fn read_rank(reader: &mut MessagePackReader<'_>) -> Result<Option<u32>, DecodeEr
     }
 }
 
+/// Reads the array of events. An event that cannot be used is omitted and counted, and does not affect the others. An
+/// unreadable removal is replaced by [`Event::UnknownRemoval`].
 fn read_events(reader: &mut MessagePackReader<'_>) -> Result<DecodedEvents, DecodeError> {
     let at = reader.position();
     let ValueHeader::Array(count) = reader.read_header()? else {

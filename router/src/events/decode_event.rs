@@ -18,10 +18,11 @@ pub(super) fn build_event(fields: &EventFields<'_>) -> Result<Event, DropReason>
     }
 }
 
+/// Decodes the fields of a `BlockStored` event, or returns the reason why the event is omitted.
 fn build_stored(fields: &EventFields<'_>) -> Result<StoredEvent, DropReason> {
     let tier = read_tier(fields)?;
     let tokens = read_tokens(fields)?;
-    // Some versions of SGLang store other values in this position.
+    // A value that is no text is not an error here, because some versions of SGLang use this position for other values.
     let lora_name = read_text(fields, EventField::LoraName).unwrap_or(None);
     let extra_keys = ExtraKeys::read(fields, lora_name.as_deref())?;
 
@@ -76,8 +77,12 @@ enum ExtraKey<'a> {
 const SALT_PREFIX: &str = "dynamo-cache-salt:";
 
 impl ExtraKeys {
-    /// Reads the field, which has nothing or a list of keys for each block. Only the first block of a chain has a salt.
-    /// SGLang stores text in this position.
+    /// Reads the event's field `extra_keys`, which lists for each block the inputs of its hash besides the tokens.
+    /// Returns the salt, and the first block with any input other than the salt and the adapter, such as an image. From
+    /// that block on, the tokens do not identify the blocks.
+    ///
+    /// Only the first block of a chain has a salt. If the field is not a list, as in SGLang, all blocks count as having
+    /// other inputs.
     ///
     /// *Source*: `generate_block_hash_extra_keys` and `to_event_extra_keys` of vLLM.
     fn read(fields: &EventFields<'_>, lora_name: Option<&str>) -> Result<Self, ParseError> {
@@ -114,7 +119,8 @@ impl ExtraKeys {
 }
 
 impl<'a> ExtraKey<'a> {
-    /// Reads a key. Events have bare names and salts; in later versions, a list with the kind of the key before them.
+    /// Classifies one input of a block's hash. Older engines state the adapter's name or the salt as bare text. Newer
+    /// ones state a list of the kind and the value, such as `["cache_salt", salt]`.
     fn read(mut value: MessagePackReader<'a>) -> Self {
         if let Some(text) = value.as_str() {
             return match text.strip_prefix(SALT_PREFIX) {
@@ -134,7 +140,8 @@ impl<'a> ExtraKey<'a> {
     }
 }
 
-/// Reads the salt that SGLang stores in place of an adapter's name.
+/// Returns the salt of an SGLang event, which has a map with the key `cache_salt` in the field for the adapter's name.
+/// Returns `None` if that field is not such a map.
 ///
 /// *Source*: `BlockStoredNamespace` of dynamo-kv-router 1.6.1.
 fn salt_beside_lora(fields: &EventFields<'_>) -> Result<Option<Box<str>>, DropReason> {
@@ -152,6 +159,8 @@ fn salt_beside_lora(fields: &EventFields<'_>) -> Result<Option<Box<str>>, DropRe
     Ok(salt)
 }
 
+/// Decodes the fields of a `BlockRemoved` event. The result omits the blocks of which the engine still has another
+/// copy.
 fn build_removed(fields: &EventFields<'_>) -> Result<RemovedEvent, DropReason> {
     let tier = read_tier(fields)?;
     let mut hashes = read_hashes(fields)?;
@@ -162,7 +171,8 @@ fn build_removed(fields: &EventFields<'_>) -> Result<RemovedEvent, DropReason> {
     Ok(RemovedEvent { hashes, tier, group })
 }
 
-/// Keeps the hashes of the blocks of which the engine has no copy left. `copy_counts` has a number for each block.
+/// Removes from `hashes` the blocks of which the engine still has a copy, because they must stay in the index.
+/// `copy_counts` is an array with the number of remaining copies of each block.
 fn retain_without_copies(
     hashes: &mut Vec<u64>,
     mut copy_counts: MessagePackReader<'_>,
@@ -182,8 +192,8 @@ fn retain_without_copies(
     Ok(())
 }
 
-/// Checks that the blocks are on the engine's own node and belong to the engine. Both are assumed if the event does
-/// not state them.
+/// Returns a reason to omit the event if its blocks are on another node or belong to a separate store. Such blocks are
+/// no reason to choose this engine. An event without these fields describes the engine's own blocks.
 fn check_ownership(fields: &EventFields<'_>) -> Result<(), DropReason> {
     if let Some(mut locality) = fields.get(EventField::Locality)
         && locality.read_text()? != b"LOCAL"
@@ -201,7 +211,8 @@ fn read_tier(fields: &EventFields<'_>) -> Result<Tier, DropReason> {
     read_medium(fields).map(|tier| tier.unwrap_or(Tier::Gpu))
 }
 
-/// Returns the tier of the event's medium, if the event states one.
+/// Returns the tier that corresponds to the event's storage medium, or `None` if the event states no medium. Fails for
+/// an unknown medium, and for blocks that are not in the engine's own storage.
 ///
 /// *Source*: the media of vLLM and SGLang, and `StorageTier::from_kv_medium` of Dynamo 1.6.1. Dynamo treats an
 /// unknown medium as GPU memory; here such an event is omitted.
@@ -244,7 +255,8 @@ fn read_hashes(fields: &EventFields<'_>) -> Result<Vec<u64>, DropReason> {
     Ok(hashes)
 }
 
-/// Reads one hash, in the forms that [`decode`](super::decode) describes.
+/// Reads the hash of a block as 64 bits. The engine encodes a hash either as a signed or unsigned number, or as a byte
+/// string of which the last eight bytes count.
 #[inline]
 fn read_hash(value: &mut MessagePackReader<'_>) -> Result<u64, ParseError> {
     let at = value.position();
@@ -259,7 +271,8 @@ fn read_hash(value: &mut MessagePackReader<'_>) -> Result<u64, ParseError> {
     }
 }
 
-/// Reads the tokens, which are a list of numbers or a list of pairs.
+/// Reads the token ids of an event. They are a list of numbers or, if the engine hashes bigrams, a list of pairs of
+/// neighbouring tokens.
 fn read_tokens(fields: &EventFields<'_>) -> Result<Tokens, DropReason> {
     let mut value = fields.get(EventField::TokenIds).ok_or(DropReason::Malformed)?;
     let count = value.read_array_len()?;
@@ -276,7 +289,8 @@ fn read_tokens(fields: &EventFields<'_>) -> Result<Tokens, DropReason> {
     Ok(Tokens { ids, is_bigram: false })
 }
 
-/// Reads `count` pairs of neighbouring tokens. Returns the first token of each pair, and the second of the last pair.
+/// Reads `count` overlapping pairs of neighbouring tokens, and returns the `count + 1` tokens. For example,
+/// `[[a, b], [b, c]]` gives `[a, b, c]`.
 fn read_bigrams(mut pairs: MessagePackReader<'_>, count: usize) -> Result<Vec<u32>, DropReason> {
     let mut ids = Vec::with_capacity(count + 1);
     for at in 0..count {

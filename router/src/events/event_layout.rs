@@ -80,7 +80,8 @@ pub(super) struct EventFields<'a> {
 }
 
 impl<'a> EventFields<'a> {
-    /// Skips an event, and records the positions of its fields.
+    /// Advances `reader` past one event, and records the event's tag and where its fields are, without decoding them. A
+    /// value that is neither an array nor a map gets the tag [`EventTag::Missing`].
     pub(super) fn read(reader: &mut MessagePackReader<'a>) -> Result<Self, ParseError> {
         let mut fields = Self { tag: EventTag::Missing, values: [None; FIELD_COUNT] };
         // The copy of the reader looks ahead, so that a value of another type can be skipped from its start.

@@ -58,8 +58,8 @@ impl<'a> MessagePackReader<'a> {
         self.rest.is_empty()
     }
 
-    /// Reads the start of the next value. The payload has enough bytes for the returned length, since each member
-    /// takes at least one byte.
+    /// Reads the start of the next value: a whole scalar, or the length of a text, binary, array or map. A length that
+    /// the remaining bytes cannot hold is refused, so the caller may safely allocate memory for it.
     #[inline]
     pub(super) fn read_header(&mut self) -> Result<ValueHeader, ParseError> {
         let at = self.position();
@@ -130,7 +130,9 @@ impl<'a> MessagePackReader<'a> {
         })
     }
 
-    /// Skips the next value, and returns a reader for it. The memory does not depend on the nesting depth.
+    /// Advances past the next value with everything nested in it, and returns a reader for only that value. The
+    /// function counts the values that remain to be skipped instead of recursing, so that deep nesting cannot overflow
+    /// the stack.
     #[inline]
     pub(super) fn next_value(&mut self) -> Result<Self, ParseError> {
         let begin = *self;

@@ -40,7 +40,8 @@ impl<T: AsRef<[u8]>> ReorderBuffer<T> {
         self.batches.front().map(|(seq, _)| *seq)
     }
 
-    /// Removes and returns the first batch if it has this number. Batches with lower numbers are dropped.
+    /// Drops all batches with numbers below `seq`. Then removes and returns the batch with the number `seq`, if the
+    /// buffer has it.
     pub(super) fn pop(&mut self, seq: u64) -> Option<T> {
         while self.first_seq()? < seq {
             self.pop_first();

@@ -73,15 +73,18 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         }
     }
 
-    /// Requests the batches that were published earlier. The subscription must be established before, so that no
-    /// batch is missed in between.
+    /// Adds an action that requests a replay of the batches that the stream has not applied yet. Does nothing if the
+    /// publisher has no replay or a replay is in progress. The subscription must already be established, so that no
+    /// batch is lost between the replay and the live batches.
     pub fn start(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         if self.has_replay && self.replay.is_none() {
             self.request_replay(now_ms, 1, actions);
         }
     }
 
-    /// Processes a live batch.
+    /// Processes a batch from the subscription, as opposed to a replay, and appends the resulting actions. The next
+    /// batch in sequence is applied, a duplicate is ignored, and a batch after a gap is buffered while the stream
+    /// recovers the gap.
     pub fn receive_live(
         &mut self,
         now_ms: u64,
@@ -93,6 +96,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
 
         let is_repeated = self.newest_live_seq.is_some_and(|newest| seq <= newest);
         if is_repeated {
+            // ZMQ does not reorder messages, so this batch is a duplicate or the publisher has restarted its numbering.
+            // The number 0, or two consecutive repeated numbers, count as a restart.
             let follows_repeated = self.repeated_live_seq.is_some_and(|repeated| repeated + 1 == seq);
             let has_restarted = seq == 0 || follows_repeated;
             if !has_restarted {
@@ -126,7 +131,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         outcome
     }
 
-    /// Processes a batch of a replay.
+    /// Processes a batch that the publisher has resent for a replay, and appends the resulting actions. The batch is
+    /// ignored if it was applied before, or if no replay is in progress.
     pub fn receive_replayed(
         &mut self,
         now_ms: u64,
@@ -147,17 +153,20 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         BatchOutcome::Applied
     }
 
-    /// Processes the end of a replay.
+    /// Processes the publisher's message that a replay is complete. If batches are still missing, the stream requests
+    /// another replay or gives them up.
     pub fn end_replay(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         self.finish_replay(now_ms, ClearReason::Forgotten, actions);
     }
 
-    /// Processes the failure of a replay, for instance of its socket.
+    /// Processes the failure of a replay, for instance of its socket. If batches are still missing, the stream requests
+    /// another replay or gives them up.
     pub fn fail_replay(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         self.finish_replay(now_ms, ClearReason::ReplayLost, actions);
     }
 
-    /// Processes the passage of time. Call it at [`deadline_ms`](Self::deadline_ms); additional calls have no effect.
+    /// Fails the current replay if it has made no progress until [`deadline_ms`](Self::deadline_ms). Call the function
+    /// at that time; earlier calls have no effect.
     pub fn tick(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         if self.deadline_ms().is_some_and(|deadline| now_ms >= deadline) {
             self.fail_replay(now_ms, actions);
@@ -174,7 +183,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.replay.is_some()
     }
 
-    /// Returns whether there are batches that were not applied yet.
+    /// Returns whether the stream has seen a live batch that it has not applied, because earlier batches are missing or
+    /// the batch was dropped.
     pub fn is_behind(&self) -> bool {
         self.newest_live_seq.is_some_and(|newest| newest >= self.next_seq)
     }
@@ -184,7 +194,11 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.stats
     }
 
-    /// Treats replayed numbers as live ones, after live duplicates of them can no longer arrive.
+    /// Raises `newest_live_seq` to the last applied batch once the latest replay has been over for
+    /// `EVENT_REPLAY_STALL_MS`.
+    ///
+    /// Until then, a live batch with a replayed number is an expected duplicate. Afterwards it counts as a repeated
+    /// number, so that the stream detects a restart even if it has received all earlier batches through a replay.
     fn accept_replayed_numbers(&mut self, now_ms: u64) {
         let Some(ended_ms) = self.replay_ended_ms else { return };
         if self.replay.is_some() || now_ms.saturating_sub(ended_ms) < EVENT_REPLAY_STALL_MS {
@@ -195,7 +209,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.newest_live_seq = self.newest_live_seq.max(last_applied_seq);
     }
 
-    /// Applies the batch with the number `next_seq`, and the buffered batches that follow it without a gap.
+    /// Adds actions that apply `payload`, which is the batch with the number `next_seq`, and the buffered batches that
+    /// follow it without a gap.
     fn apply(&mut self, payload: T, actions: &mut Vec<StreamAction<T>>) {
         let mut next_payload = Some(payload);
         while let Some(payload) = next_payload {
@@ -212,7 +227,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         BatchOutcome::Ignored
     }
 
-    /// Requests a replay if there is a gap, or skips the gap if the publisher has no replay.
+    /// Requests a replay if batches are missing. If the publisher has no replay, gives the missing batches up, which
+    /// discards the publisher's blocks with `skip_reason`.
     fn recover_gap(&mut self, now_ms: u64, skip_reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         if self.is_behind() && self.has_replay {
             self.request_replay(now_ms, 1, actions);
@@ -221,8 +237,11 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         }
     }
 
-    /// Ends a replay. If it had no new batches it is requested again, because the missing ones may have been
-    /// published after it.
+    /// Ends the current replay, and decides what happens to batches that are still missing.
+    ///
+    /// After a replay that made progress, the stream requests the rest. A replay without progress is repeated up to
+    /// `EVENT_REPLAY_ATTEMPTS_MAX` attempts, because the missing batches may have been published after it. Then the
+    /// stream gives them up, which discards the publisher's blocks with `skip_reason`.
     fn finish_replay(&mut self, now_ms: u64, skip_reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         let Some(replay) = self.replay.take() else { return };
         self.replay_ended_ms = Some(now_ms);
@@ -236,6 +255,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         }
     }
 
+    /// Adds an action that requests all batches from `next_seq` on. `attempts` counts the consecutive requests without
+    /// progress, including this one.
     fn request_replay(&mut self, now_ms: u64, attempts: u32, actions: &mut Vec<StreamAction<T>>) {
         assert!(self.replay.is_none(), "a stream has one replay at a time");
         self.stats.replays += 1;
@@ -243,7 +264,8 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         actions.push(StreamAction::RequestReplay { from: self.next_seq });
     }
 
-    /// Skips all gaps.
+    /// Gives up all missing batches up to the newest live one, and applies the buffered batches between them. Each gap
+    /// discards the publisher's blocks.
     fn skip_gaps(&mut self, reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         while let Some(newest) = self.newest_live_seq
             && newest >= self.next_seq
@@ -257,14 +279,15 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         }
     }
 
-    /// Skips the batches before `until`.
+    /// Gives up the missing batches before number `until`. The publisher's blocks are discarded, because a lost batch
+    /// may have removed some of them.
     fn skip_to(&mut self, until: u64, reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         self.stats.losses += 1;
         self.push_clear(reason, actions);
         self.next_seq = until;
     }
 
-    /// Forgets all batches of a publisher that has restarted.
+    /// Discards the blocks and the buffered batches of a publisher that has restarted, and expects batch 0 next.
     fn reset(&mut self, actions: &mut Vec<StreamAction<T>>) {
         self.stats.losses += 1;
         self.push_clear(ClearReason::Restarted, actions);
@@ -276,7 +299,7 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.buffer.clear();
     }
 
-    /// Requests that the publisher's blocks are discarded, unless none were added since the last time.
+    /// Adds an action that discards the publisher's blocks, unless no batch was applied since the previous such action.
     fn push_clear(&mut self, reason: ClearReason, actions: &mut Vec<StreamAction<T>>) {
         if !self.is_clear {
             actions.push(StreamAction::Clear { reason });

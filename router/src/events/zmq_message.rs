@@ -79,6 +79,7 @@ impl<'a> EventMessage<'a> {
         }
     }
 
+    /// Builds a message from its sequence number, which is a signed 64-bit number in big-endian order, and its payload.
     fn from_parts(seq: &[u8], payload: &'a [u8]) -> Result<Self, FrameError> {
         let seq: [u8; 8] = seq.try_into().map_err(|_| FrameError::SeqLength { len: seq.len() })?;
         if seq == REPLAY_END_SEQ {

@@ -27,8 +27,8 @@ impl PrefixIndex {
         copied
     }
 
-    /// Sorts blocks by their current locations. Removing many blocks is cheaper in this order, because neighbours are
-    /// removed together.
+    /// Sorts `blocks` by their run and their position in that run. `hash` returns the hash of an element. Removing many
+    /// blocks is cheaper in this order, because neighbours are removed under one lock of their run.
     pub(crate) fn sort_by_location<T>(&self, blocks: &mut [T], hash: impl Fn(&T) -> u64) {
         let guard = &crossbeam_epoch::pin();
         blocks.sort_by_cached_key(|block| self.locate(hash(block), guard).map(|located| located.location));
@@ -41,7 +41,8 @@ impl PrefixIndex {
         body.intervals().any(|interval| interval.has_member(member) && interval.has_block(location.offset))
     }
 
-    /// Adds a block to `to` if `from` holds it. Returns whether `to` has gained the block.
+    /// Adds the block with this hash to member `to` if member `from` holds it. Returns whether `to` has gained the
+    /// block.
     fn copy_block(&self, from: Member, to: Member, hash: u64, guard: &Guard) -> bool {
         while let Some(LocatedBlock { location, body, .. }) = self.locate(hash, guard) {
             let mut is_in_source = false;

@@ -31,8 +31,9 @@ pub(super) struct Divergence<'a> {
 }
 
 impl Divergence<'_> {
-    /// Returns how many leading blocks of the chain equal those of the run, for members that hold `held` blocks of the
-    /// run. Also adds the position at which their match may continue in another run to `pending`.
+    /// Returns how many blocks of the chain match for members that hold `held` blocks of the run. Both numbers count
+    /// from the first compared block. Also adds the position at which their match may continue in another run to
+    /// `pending`.
     #[inline]
     pub(super) fn common_blocks(&mut self, held: usize) -> u32 {
         if held != self.last_held {
@@ -42,13 +43,15 @@ impl Divergence<'_> {
         self.last_common as u32
     }
 
-    /// Compares the first `last_held` blocks, and records where the search continues.
+    /// Counts how many of the first `last_held` blocks of the run equal those of the chain, and stores the count in
+    /// `last_common`. Adds the position after these blocks to `pending` if the chain may continue in another run there.
     fn compare(&mut self) {
         let count = self.last_held.min(self.chain.len());
         let common =
             if self.is_disputed { self.count_equal(0..count) } else { self.common_prefix_by_probes(count) };
         self.last_common = common;
-        // Shorter and longer intervals have the same point of divergence.
+        // The next comparison, for members that hold another number of blocks, tests this result first. The run and the
+        // chain diverge at the same block for all members.
         self.expected_common = common..common;
 
         // If the next block of the chain is the next one of this run, these members do not hold it, so no other run
@@ -74,7 +77,8 @@ impl Divergence<'_> {
         positions.take_while(|at| self.is_same(*at)).count()
     }
 
-    /// Returns how many of the first `count` blocks are equal, with few comparisons.
+    /// Returns the length of the common prefix of the run and the chain, up to `count` blocks. The function narrows the
+    /// range as a binary search does, instead of comparing every block.
     ///
     /// This search requires that one member holds all of these blocks and reported them in this order. Only then do
     /// equal hashes imply that all earlier blocks are equal too.

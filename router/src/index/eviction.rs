@@ -21,8 +21,11 @@ pub struct EvictionCandidate {
 }
 
 impl PrefixIndex {
-    /// Returns the least recently used of the next few runs and, among equals, the one with the fewest held blocks.
-    /// Returns `None` if the next run numbers are free.
+    /// Samples a few runs of blocks, and returns the least recently used one. Among equally old runs, the one with the
+    /// fewest held blocks is chosen. Each call continues after the runs that the previous call has sampled.
+    ///
+    /// Returns `None` if none of the scanned run numbers is in use. The index may still have runs, so the caller can
+    /// try again.
     pub fn eviction_candidate(&self) -> Option<EvictionCandidate> {
         let guard = &crossbeam_epoch::pin();
         let numbers_end = self.runs.numbers_end();

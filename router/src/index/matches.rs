@@ -76,7 +76,7 @@ impl PrefixMatches {
         }
     }
 
-    /// Records that members hold the first `len` blocks of the chain.
+    /// Records that `members` hold the first `len` blocks of the chain. Members that already have a match keep it.
     #[inline]
     pub(super) fn insert(&mut self, members: MemberSet, len: u32) {
         let Some(group) = self.groups.get_mut(members.group as usize) else { return };
@@ -88,8 +88,9 @@ impl PrefixMatches {
         }
     }
 
-    /// Extends the match of those members whose match ends at block `at`. `count_more` returns by how many blocks. It
-    /// is called at most once, and only if there are such members.
+    /// Lengthens the match of those `members` that have matched exactly the first `at` blocks of the chain.
+    /// `count_more` returns the number of further blocks that they hold. The function calls `count_more` at most once,
+    /// and only if there are such members.
     #[inline]
     pub(super) fn extend(&mut self, members: MemberSet, at: u32, mut count_more: impl FnMut() -> u32) {
         let Some(group) = self.groups.get_mut(members.group as usize) else { return };

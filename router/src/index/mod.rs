@@ -149,6 +149,9 @@ impl PrefixIndex {
         let mut pending = PendingPositions::default();
         let mut prediction: Option<RunPrediction> = None;
         let mut at = 0;
+        // Each round finds the run that contains block `at` of the chain, and matches the chain against that run for
+        // all members that hold the block. The comparison adds the positions at which the chain leaves the run to
+        // `pending`.
         loop {
             let predicted_block = self.predicted_block(prediction, at, chain[at], guard);
             let block = predicted_block.or_else(|| self.locate(chain[at], guard));
@@ -173,6 +176,7 @@ impl PrefixIndex {
             }
 
             let Some(next) = self.pop_next_position(chain, &mut pending) else { break };
+            // The chain continues beyond its first run, so predicting and prefetching its last run can save time.
             if at == 0 {
                 prediction = self.predict_run(chain, guard);
             }
@@ -192,7 +196,8 @@ impl PrefixIndex {
         }
     }
 
-    /// Returns false if the chain has no block `at`, or certainly enters no run there.
+    /// Returns whether block `at` of a chain is worth looking up. The result is false if the chain has no such block,
+    /// or if a Bloom filter shows that a search cannot enter any run at that block.
     #[inline]
     fn may_enter_run(&self, chain: &[u64], at: usize) -> bool {
         // A chain can enter a run only at its head or at a recorded branch point. The filter contains both.
@@ -210,7 +215,8 @@ impl PrefixIndex {
         None
     }
 
-    /// Returns block `at` of a chain, if the block at its predicted location has this hash.
+    /// Returns block `at` of a chain from the location that `prediction` expects, which saves a lookup in the table.
+    /// Returns `None` without a prediction, or if the block there does not have this `hash`.
     #[inline]
     fn predicted_block<'g>(
         &'g self,
@@ -234,7 +240,8 @@ impl PrefixIndex {
         self.table.find(self.table.keyed_hash(hash), guard, |location| self.block_at(location, hash, guard))
     }
 
-    /// Returns the block at a location if it has this hash, even if it is not published yet.
+    /// Returns the block at a location if it has this hash. The table stores only a part of each hash, so its entries
+    /// have to be verified in this way. A block that a writer is still appending counts too.
     #[inline]
     fn block_at<'g>(
         &'g self,

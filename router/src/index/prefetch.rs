@@ -30,18 +30,20 @@ pub(super) struct RunPrediction {
 }
 
 impl RunPrediction {
-    /// Returns the predicted location of another block of the chain, if it is in the same run.
+    /// Returns the location that block `at` of the chain has if it is in the same run as the sampled block. Returns
+    /// `None` if that location would be before the start of the run.
     #[inline]
     pub(super) fn location_of(self, at: usize) -> Option<BlockLocation> {
         let offset = (self.location.offset as usize + at).checked_sub(self.sample_at)?;
         Some(BlockLocation { offset: offset as u32, ..self.location })
     }
 
-    /// Estimates the minimum and the maximum number of blocks that chain and run have in common from block `at` on.
-    /// They diverge after the last sample that the table contains, and no later than at the next sample.
+    /// Estimates the minimum and the maximum number of blocks that the chain and the run have in common from block `at`
+    /// on. They diverge after the last sampled block that the table contains, and no later than at the next sampled
+    /// block.
     ///
-    /// Returns `0..0`, which means no estimate, if block `at` is behind that sample or is not at its predicted
-    /// `location`.
+    /// `location` is where block `at` was found. Returns `0..0`, which means no estimate, if that is not the predicted
+    /// location, or if `at` is beyond the sampled block.
     #[inline]
     pub(super) fn common_range(self, at: usize, location: BlockLocation) -> Range<usize> {
         let Some(common_min) = (self.sample_at + 1).checked_sub(at) else { return 0..0 };
@@ -65,8 +67,9 @@ impl PrefixIndex {
         }
     }
 
-    /// Predicts the run in which the match of a long chain ends, and prefetches that run. It is the run of the last of
-    /// the chain's evenly spaced samples that the table contains.
+    /// Predicts the run in which the match of a long chain ends, and prefetches that run's memory. The function looks
+    /// up evenly spaced blocks of the chain, and predicts the run of the last one that the table contains. Returns
+    /// `None` for a short chain, or if the table contains none of these blocks.
     #[inline]
     pub(super) fn predict_run(&self, chain: &[u64], guard: &Guard) -> Option<RunPrediction> {
         let step = sample_distance(chain)?;

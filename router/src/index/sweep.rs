@@ -36,6 +36,7 @@ struct Sweep {
 pub(super) struct ActiveSweeps<'a>(RwLockReadGuard<'a, Vec<Sweep>>);
 
 impl Sweeps {
+    /// Returns the sweeps in progress, and keeps any sweep from starting or ending until the result is dropped.
     pub(super) fn active(&self) -> ActiveSweeps<'_> {
         ActiveSweeps(self.0.read())
     }
@@ -55,7 +56,9 @@ impl Sweeps {
 }
 
 impl ActiveSweeps<'_> {
-    /// Applies the clears in progress to an interval that is being moved. Returns the members that still hold it.
+    /// Returns the members of `interval` without those that a sweep is clearing, and adds the blocks to the counts of
+    /// those sweeps. A writer calls this for blocks that it moves to a new run, because the sweeps may have passed that
+    /// run already.
     pub(super) fn apply_clears(&self, interval: HeldInterval) -> MemberSet {
         planted_bug!(SweepMissesMovedBlocks => return interval.members);
         let mut members = interval.members;
@@ -69,8 +72,9 @@ impl ActiveSweeps<'_> {
         members
     }
 
-    /// Applies the copies in progress to blocks that were moved. `copy_member` adds the moved blocks of its first
-    /// member to its second, and returns their number.
+    /// Calls `copy_member(from, to)` for each sweep that is copying a member, and adds the returned number of blocks to
+    /// that sweep's count. A writer calls this for blocks that it has moved to a new run, because the sweeps may have
+    /// passed that run already.
     pub(super) fn apply_copies(&self, mut copy_member: impl FnMut(Member, Member) -> Option<usize>) {
         planted_bug!(SweepMissesMovedBlocks => return);
         for sweep in self.0.iter() {

@@ -66,6 +66,7 @@ struct ShardCounts {
 pub(super) struct KeyedHash(u64);
 
 impl KeyedHash {
+    /// Returns the number of the shard, which is the highest eight bits.
     #[inline]
     fn shard(self) -> usize {
         (self.0 >> 56) as usize
@@ -102,8 +103,8 @@ impl BlockLocation {
         Self { offset: self.offset + blocks as u32, ..self }
     }
 
-    /// Packs the location. Run numbers are neither zero nor the maximum, so no entry equals [`EMPTY`] or
-    /// [`TOMBSTONE`].
+    /// Packs this location and the tag of the block's hash into an entry of the table. Run numbers are neither zero nor
+    /// the maximum, so no entry equals [`EMPTY`] or [`TOMBSTONE`].
     #[inline]
     fn entry(self, keyed: KeyedHash) -> u64 {
         debug_assert!(self.offset < 1 << OFFSET_BITS, "the offset would overwrite the run number");
@@ -135,7 +136,9 @@ impl BlockTable {
         KeyedHash(keyed_hash(hash, self.keys))
     }
 
-    /// Calls `verify` with the location in each entry that has this hash's tag, and returns the first result.
+    /// Looks up a block without taking a lock. An entry stores only a part of the hash, its tag, so several entries may
+    /// match. The function calls `verify` with the location in each of them, and returns the first result that is not
+    /// `None`.
     #[inline]
     pub(super) fn find<T>(
         &self,
@@ -164,7 +167,8 @@ impl BlockTable {
         }
     }
 
-    /// Returns the location in the first entry with this hash's tag. It may be the location of another block.
+    /// Returns the location in the first entry whose tag equals that of `keyed`. A tag is only a part of the hash, so
+    /// the location may be that of another block.
     #[inline]
     pub(super) fn first_match(&self, keyed: KeyedHash, guard: &Guard) -> Option<BlockLocation> {
         let shard = &self.shards[keyed.shard()];
@@ -181,10 +185,11 @@ impl BlockTable {
         shard.slots.prefetch(at..at + slot_count, guard);
     }
 
-    /// Inserts at most [`BATCH`] neighbouring blocks of a run, up to the first that the table already contains.
-    /// Returns the number of inserted blocks.
+    /// Inserts blocks that are at consecutive locations of a run, from `first` on. Stops after [`BATCH`] blocks, or
+    /// before the first block that the table already contains. Returns the number of inserted blocks.
     ///
-    /// `is_same_block` returns whether the block at a location has a hash.
+    /// `is_same_block(location, hash)` returns whether the block at `location` has this hash. The table cannot decide
+    /// that itself, because an entry stores only a part of the hash.
     pub(super) fn insert(
         &self,
         hashes: &[u64],
@@ -194,7 +199,8 @@ impl BlockTable {
     ) -> usize {
         let hashes = &hashes[..hashes.len().min(BATCH)];
 
-        // Sort the blocks by lock group, and keep their order within each group.
+        // Sort the blocks by lock group, so that each lock is taken only once. Within a group, the blocks keep their
+        // order.
         let mut keyed_hashes = [KeyedHash::default(); BATCH];
         let mut positions_by_group = [[0_u8; BATCH]; LOCK_GROUPS];
         let mut group_sizes = [0; LOCK_GROUPS];
@@ -228,7 +234,8 @@ impl BlockTable {
             }
         }
 
-        // Earlier lock groups may have inserted blocks behind `end`.
+        // The lock groups that were processed before the duplicate was found may have inserted blocks behind `end`.
+        // Those are removed again, because the caller keeps only the blocks before `end`.
         for (at, keyed) in keyed_hashes[..hashes.len()].iter().enumerate().skip(end + 1) {
             self.remove(*keyed, first.advanced_by(at), guard);
         }
@@ -338,8 +345,9 @@ impl TableShard {
         Self { slots: SharedWords::empty(), len: AtomicUsize::new(0) }
     }
 
-    /// Returns the slots of the shard, after resizing them if another entry would fill more than three quarters. With a
-    /// limit of seven eighths, an insertion would pass a dozen entries.
+    /// Returns the slots of the shard, with space for one more entry. Resizes the shard first if entries and tombstones
+    /// would fill more than three quarters of the slots, and updates the memory count `bytes`. With a limit of seven
+    /// eighths, an insertion would pass a dozen entries.
     #[inline]
     fn reserve_slot<'g>(
         &'g self,
@@ -355,8 +363,9 @@ impl TableShard {
         }
     }
 
-    /// Moves the entries to a new array with two and a half slots for each, and returns that array. With fewer slots,
-    /// half of the insertion time goes into resizing.
+    /// Replaces the shard's slots by a new array without tombstones, updates the memory count `bytes`, and returns the
+    /// new array. The array has two and a half slots for each entry, because with fewer slots half of the insertion
+    /// time goes into resizing.
     #[cold]
     fn resize<'g>(
         &'g self,
@@ -388,8 +397,9 @@ impl TableShard {
     /// Returns the slot at which the search for a tag starts.
     #[inline]
     fn home_slot(&self, tag: u64, slots: &[AtomicU64]) -> usize {
-        // The number of slots is stored in front of them, in a separate cache line. The copy in the shard saves the
-        // wait for that line.
+        // `slots.len()` is stored in front of the slots, in a separate cache line. Computing the position from the
+        // shard's copy of the length lets the processor continue while it loads that line. The copy differs only during
+        // a resize.
         let len = self.len.load(Ordering::Relaxed);
         let at = home_slot(tag, len);
         if slots.len() == len { at } else { home_slot_after_resize(tag, slots) }

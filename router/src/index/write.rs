@@ -109,7 +109,11 @@ impl PrefixIndex {
         self.sweep(member, SweepAction::Clear, |locked| locked.clear(member))
     }
 
-    /// Applies an operation to each run with blocks of `member`. Returns the number of affected blocks.
+    /// Calls `change` for each run in which `member` holds blocks, with that run locked. Returns the total number of
+    /// changed blocks.
+    ///
+    /// `action` describes the same operation as `change`. Concurrent writers apply `action` to the blocks that they
+    /// move to a new run, because the sweep may have passed that run already.
     pub(super) fn sweep(
         &self,
         member: Member,
@@ -137,8 +141,9 @@ impl PrefixIndex {
         }
     }
 
-    /// Adds leading blocks that are not in the index. If their parent is the end of its run, they are appended to it;
-    /// otherwise they start a new run. Returns `None` if another writer has added the first block.
+    /// Adds a prefix of `blocks`, whose first block is not in the index, to the index and to a member. If `parent` is
+    /// the last block of its run, the blocks are appended to that run; otherwise they start a new run. Returns `None`
+    /// if another writer has added the first block meanwhile, so that the caller looks the block up again.
     fn add_new(
         &self,
         member: Member,
@@ -171,8 +176,8 @@ impl PrefixIndex {
         }
     }
 
-    /// Locks a run and changes it. Then deletes the run if no member holds any of it, or compacts it if enough blocks
-    /// were removed.
+    /// Calls `change` with the run of this number locked, and returns its result. Afterwards the function deletes the
+    /// run if no member holds any of its blocks, or compacts it if enough blocks were removed.
     pub(super) fn change_run<T>(
         &self,
         number: u32,
@@ -216,7 +221,8 @@ impl<'g> LockedRun<'g, '_> {
         self.index.body_bytes.fetch_sub(old_bytes, Ordering::Relaxed);
     }
 
-    /// Grows the body if its capacities are below `entries` and `blocks`. Returns the body that is current then.
+    /// Replaces the body by a larger copy if it has no capacity for `entries` held intervals or for `blocks` hashes.
+    /// Returns the current body, or `None` if the run was deleted.
     fn reserve(&mut self, entries: usize, blocks: usize) -> Option<RunBody<'g>> {
         let body = self.body()?;
         let capacity = body.capacity();
@@ -234,8 +240,8 @@ impl<'g> LockedRun<'g, '_> {
         self.body()
     }
 
-    /// Adds the leading blocks that this run has from `offset` on to a member. Returns `None` if the first block is no
-    /// longer there.
+    /// Adds to a member the prefix of `blocks` that this run already contains from `offset` on. `parent` is the block
+    /// that the member has reported before them. Returns `None` if the first block is no longer at `offset`.
     fn add_known(
         &mut self,
         member: Member,
@@ -253,9 +259,10 @@ impl<'g> LockedRun<'g, '_> {
 
         let has_other_parent = offset > 0 && body.hash_at(offset - 1) != parent;
         if has_other_parent {
+            // The member's chain contradicts this run, so a hash no longer implies the blocks before it.
             body.mark_disputed();
-            // Chains can now enter the run at this block. The filter keeps it for ever, because no event shows that
-            // the entry has become unnecessary.
+            // Lookups can now enter the run at this block, so the filter of entry points needs the block. It is never
+            // removed from the filter, because no event shows when that would be safe.
             self.index.run_filter.add(self.index.table.keyed_hash(blocks[0]));
         }
 
@@ -295,8 +302,8 @@ impl<'g> LockedRun<'g, '_> {
         is_last_block && len < BLOCKS_MAX && body.hash_at(parent_offset) == parent
     }
 
-    /// Appends the leading blocks that are not in the index and fit into the run, and adds them to a member. Returns
-    /// `None` if the run was deleted.
+    /// Appends a prefix of `blocks` to the run, and adds it to a member. The prefix ends when the run is full, or
+    /// before the first block that is already in the index. Returns `None` if the run was deleted.
     fn append(&mut self, member: Member, blocks: &[u64]) -> Option<AppendOutcome> {
         let old_len = self.body()?.len();
         let blocks = &blocks[..blocks.len().min(BLOCKS_MAX - old_len)];
@@ -346,7 +353,8 @@ impl<'g> LockedRun<'g, '_> {
         count
     }
 
-    /// Removes blocks from a member, from the first on as long as they are neighbours in the run. Returns `None` if
+    /// Removes from a member the first of `blocks`, which is at `offset`, and the following ones as long as they are
+    /// its neighbours in this run. The counts in the result add up to the number of processed blocks. Returns `None` if
     /// the first block is no longer at `offset`.
     fn remove(&mut self, member: Member, offset: u32, blocks: &[u64]) -> Option<RemoveResult> {
         let body = self.body_with_block(offset, blocks[0])?;
@@ -458,8 +466,9 @@ impl<'g> LockedRun<'g, '_> {
         }
     }
 
-    /// Moves the blocks at these offsets to a new run, or drops them if the index has the maximum number of runs.
-    /// `hashes` has all blocks of this run.
+    /// Moves the blocks at these offsets to a new run, as part of a compaction. If the index has the maximum number of
+    /// runs, the blocks are dropped instead. `hashes` has all blocks of this run. The caller replaces or frees this
+    /// run's body afterwards.
     fn split_off(&self, body: RunBody<'g>, hashes: &[u64], offsets: Range<u32>) {
         let index = self.index;
         let Some((number, run)) = index.runs.allocate() else {
@@ -467,7 +476,8 @@ impl<'g> LockedRun<'g, '_> {
             return;
         };
 
-        // A sweep in progress may have passed the number of the new run, so its operation is applied here.
+        // A sweep that is clearing or copying a member in all runs may have passed the number of the new run, so its
+        // operation is applied here.
         let sweeps = index.sweeps.active();
         let part = body.extract(offsets.clone(), hashes, |interval| sweeps.apply_clears(interval));
         let mut counts = run.lock();
@@ -501,9 +511,10 @@ impl<'g> LockedRun<'g, '_> {
     }
 }
 
-/// Returns the offsets of the block at `offset` and of the leading `next_blocks` that follow or precede it in the run.
+/// Returns the range of offsets that one removal can cover: the block at `offset`, and the prefix of `next_blocks` that
+/// continues from there through the run, either forwards or backwards.
 ///
-/// Engines remove chains forwards or backwards. Only one direction is followed, so that a repeated block is not counted
+/// Engines remove chains in both directions. Only one direction is followed, so that a repeated block is not counted
 /// twice.
 fn neighbour_offsets(body: RunBody<'_>, offset: u32, next_blocks: &[u64]) -> Range<u32> {
     let mut offsets = offset..offset + 1;

@@ -276,7 +276,8 @@ struct LoadRank {
 }
 
 impl ScoredCandidate {
-    /// Evaluates the candidate at position `index` in the list of candidates.
+    /// Estimates the cost of a request on a candidate, determines whether the candidate is excluded, and collects the
+    /// values that break ties. `index` is the candidate's position in the list of candidates.
     #[inline]
     fn score(
         request: &PlacementRequest,
@@ -306,7 +307,8 @@ impl ScoredCandidate {
         Self { worker: worker.id, index, terms, cut, load, tie_weight, excluded, is_overloaded }
     }
 
-    /// Orders candidates, the best first.
+    /// Orders candidates, the best first: by lowest cost, then lowest load, then highest tie-break weight, then lowest
+    /// id.
     fn order(&self, other: &Self) -> Ordering {
         self.terms
             .total_s
@@ -341,7 +343,8 @@ impl ScoredCandidate {
     }
 }
 
-/// Estimates the cost of a request that occupies `blocks` blocks of a candidate, and is computed from `cut` on.
+/// Estimates the cost in seconds of a request on a candidate. `blocks` is the memory that the prompt and its output
+/// occupy. `cut` states how long the candidate loads stored blocks and computes the rest of the prompt.
 #[inline]
 fn cost_terms(
     request: &PlacementRequest,
@@ -360,10 +363,13 @@ fn cost_terms(
     let output_tokens = expected_output(request, settings);
     let decode_s = f64::from(output_tokens) * worker.decode.token_s(batch_sequences, batch_blocks);
 
+    // The request displaces the blocks of other sessions, which have to be restored later. That cost is estimated from
+    // this request's own time to restore, scaled by how full the worker's memory is.
     let eviction_factor = f64::from(settings.eviction_percent) / 100.0;
     let eviction_s = eviction_factor * pressure(request, candidate, blocks) * restore_s;
 
-    // The bonus stands for blocks that the worker has not reported yet. They save at most `restore_s`.
+    // The preferred worker, such as the one that served the session before, may have blocks that it has not reported
+    // yet. Its bonus stands for these blocks, which save at most `restore_s`.
     let is_preferred = request.preferred == Some(worker.id);
     let affinity_s = if is_preferred { settings.affinity_s.min(restore_s) } else { 0.0 };
 
@@ -385,7 +391,9 @@ fn expected_output(request: &PlacementRequest, settings: &PlacementSettings) -> 
     request.output_tokens.unwrap_or(settings.output_tokens).min(PLACEMENT_OUTPUT_TOKENS_MAX)
 }
 
-/// Returns the ratio of a worker's working set to its memory, with the blocks that a request of `blocks` adds.
+/// Returns how full a worker's memory would be with a request of `blocks` blocks, as a ratio of at most `PRESSURE_MAX`.
+/// The used memory is the worker's working set, which is the prompts of its active sessions, plus the request's blocks
+/// that the worker does not have yet.
 fn pressure(request: &PlacementRequest, candidate: &Candidate<'_>, blocks: u64) -> f64 {
     let worker = candidate.worker;
     let added_blocks = blocks.saturating_sub(u64::from(candidate.prefix.resident_blocks()));

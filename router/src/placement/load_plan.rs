@@ -70,7 +70,8 @@ impl LoadPlan {
         self.compute_from_block - self.resident_blocks
     }
 
-    /// Returns the plan for a cut.
+    /// Returns the plan in which the worker loads the missing blocks before `cut.block`, and computes the prompt from
+    /// that block on.
     pub(super) fn at(prompt: Prompt, prefix: &WorkerPrefix, cut: LoadCut) -> Self {
         let useful_blocks = prompt.useful_blocks();
         let resident_blocks = prefix.resident_blocks().min(useful_blocks);
@@ -106,7 +107,9 @@ impl LoadPlan {
 }
 
 impl LoadCut {
-    /// Returns the cut with the shortest total time and, among equals, the fewest loads.
+    /// Chooses the block at which a worker stops loading and starts computing, so that the total time is shortest.
+    /// Among equally fast choices, the one with the fewest loads wins. Only the end of the resident blocks and the end
+    /// of each source are compared; the module's documentation explains why that is enough.
     #[inline]
     pub(super) fn fastest(prompt: Prompt, prefix: &WorkerPrefix, curve: &PrefillCurve) -> Self {
         let useful_blocks = prompt.useful_blocks();
@@ -130,7 +133,8 @@ impl LoadCut {
         best
     }
 
-    /// Returns the cut at `block`, if loading the blocks before it takes `load_s`.
+    /// Returns the cut at which the worker computes the prompt from `block` on, with the duration of that computation.
+    /// `load_s` is the time to load the missing blocks before `block`.
     #[inline]
     fn new(prompt: Prompt, curve: &PrefillCurve, block: u32, load_s: f64) -> Self {
         let cached_tokens = prompt.tokens_of(block);

@@ -104,7 +104,8 @@ impl Reservation {
         }
     }
 
-    /// Checks the numbers, and returns the work of the prefill.
+    /// Checks that the reservation's sizes are within their limits, and that it expires after `now_ms` but within
+    /// `RESERVATION_MS_MAX`. Returns the prefill work that the reservation adds to its worker's queue.
     pub(super) fn validate(&self, now_ms: u64) -> Result<PrefillWork, ReserveError> {
         let work = PrefillWork::new(self.new_tokens, self.cached_tokens)?;
         check_count("blocks of a request", u64::from(self.blocks), 0, 2 * u64::from(PLACEMENT_TOKENS_MAX))?;

@@ -46,7 +46,9 @@ enum ReservationState {
 }
 
 impl ReservationTable {
-    /// Adds a reservation.
+    /// Adds a reservation, and counts its request in the load of its worker. A repeated reservation returns
+    /// [`ChangeOutcome::Known`], and the reservation of a completed request returns [`ChangeOutcome::Late`]. Neither
+    /// adds load.
     ///
     /// # Errors
     /// [`ReserveError`]; its kind states whether a retry can succeed. The request can be served in any case.
@@ -80,7 +82,8 @@ impl ReservationTable {
         Ok(ChangeOutcome::Changed)
     }
 
-    /// Records that the prompt of a request is computed, so that later requests do not wait for it.
+    /// Records that the prompt of a request is computed, so that the prefill no longer counts as a delay for later
+    /// requests. An unknown request is remembered, because its reservation may still arrive.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         match self.states.get_mut(&request) {
@@ -103,7 +106,8 @@ impl ReservationTable {
         }
     }
 
-    /// Records that a request is complete, successfully or not, and removes its load.
+    /// Records that a request is complete, successfully or not, and removes its load. The table remembers the request
+    /// for a while, so that a reservation that arrives late adds no load.
     pub fn complete(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         let forget_ms = match self.states.get(&request) {
@@ -123,8 +127,8 @@ impl ReservationTable {
         ChangeOutcome::Changed
     }
 
-    /// Removes everything that has expired, and returns the number of expired reservations. Every change calls it
-    /// first.
+    /// Removes the reservations and the remembered requests that have expired, and returns the number of expired
+    /// reservations. [`Self::reserve`], [`Self::prefill_done`] and [`Self::complete`] call this function first.
     pub fn expire(&mut self, now_ms: u64) -> usize {
         let mut count = 0;
         while let Some(&(expires_ms, request)) = self.live.first()
@@ -166,7 +170,7 @@ impl ReservationTable {
         matches!(self.states.get(&request), Some(ReservationState::Completed))
     }
 
-    /// Removes a live reservation as if it had never been made.
+    /// Removes a live reservation and returns it. Unlike after [`Self::complete`], the request can be reserved again.
     pub fn withdraw(&mut self, request: RequestId) -> Option<WithdrawnReservation> {
         let Some(&ReservationState::Live { reservation, work }) = self.states.get(&request) else {
             return None;
@@ -218,7 +222,8 @@ impl ReservationTable {
         }
     }
 
-    /// Remembers a request without a live reservation until `forget_ms`.
+    /// Stores the state of a request without a live reservation until `forget_ms`. If the limit of such requests is
+    /// reached, the one that would expire first is forgotten.
     fn remember(&mut self, request: RequestId, forget_ms: u64, state: ReservationState) {
         if self.marks.len() >= RESERVATION_MARKS_MAX {
             self.forget_first();

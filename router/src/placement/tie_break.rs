@@ -2,8 +2,9 @@
 
 use super::worker::WorkerId;
 
-/// Returns the rendezvous weight of a worker for a number. The worker with the highest weight is selected. If a
-/// worker is added or removed, only the numbers that select it change their worker.
+/// Returns the pseudo-random weight of a worker for `number`, which is the hash of a session or of a prompt's first
+/// block. Among equally good workers, the one with the highest weight is selected. If a worker is added or removed,
+/// only the numbers that select that worker are affected.
 ///
 /// A router that takes over must compute the same weights, also with another build, so the function must never change.
 ///

@@ -93,7 +93,8 @@ impl PrefillQueue {
         self.by_urgency[urgency.to_wire() as usize]
     }
 
-    /// Returns the prefills for which a new request waits: all except less urgent ones in the background.
+    /// Returns the prefills for which a new request of this urgency waits. A background request waits for all prefills.
+    /// Any other request waits for all except the background prefills.
     ///
     /// Normal prefills delay an urgent request too. Engines reorder only their waiting requests, and a long prompt that
     /// has begun can take minutes.

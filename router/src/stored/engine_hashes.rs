@@ -24,7 +24,9 @@ pub struct HashedPrompt<'a> {
     pub adapter: Option<&'a EngineAdapter>,
 }
 
-/// Returns vLLM's `sha256_cbor` for each complete block: the digest of `(parent, tokens, extra keys)` in canonical CBOR.
+/// Returns vLLM's `sha256_cbor` hash for each complete block: the digest of `(parent, tokens, extra keys)` in canonical
+/// CBOR. `root` is the parent of the first block. Each hash also covers the next `lookahead_tokens` tokens, which a
+/// draft model reads ahead, so a block without them gets no hash.
 pub(super) fn vllm_hashes(
     prompt: &HashedPrompt<'_>,
     root: EngineHash,
@@ -103,7 +105,8 @@ pub(super) fn sglang_hashes(
     hashes
 }
 
-/// Returns the parent of the first page of a salted prompt. The two bytes state that there is no extra key, and a salt.
+/// Returns the hash that SGLang uses as the parent of the first page of a salted prompt. In SGLang's encoding, the
+/// bytes `[0, 1]` state that the prompt has no extra key but has a salt.
 fn sglang_root(salt: &str) -> EngineHash {
     let length = (salt.len() as u64).to_le_bytes();
     sha256(&[b"sglang-cache-namespace-v1", &[0, 1][..], &length, salt.as_bytes()].concat())

@@ -57,7 +57,7 @@ pub enum LayoutError {
 }
 
 impl StoredLayout {
-    /// Checks a registered layout.
+    /// Checks the layout that an engine has registered, and returns it in the form from which keys are computed.
     ///
     /// # Errors
     /// [`LayoutError`].
@@ -97,10 +97,11 @@ impl StoredLayout {
         self.series[0].series.tokens
     }
 
-    /// Returns the keys of a prompt for each series, starting with its segments.
+    /// Returns the keys under which an engine stores a prompt, with one list for each series. A series is one kind of
+    /// stored block. The first series has the segments, and others may have checkpoints.
     ///
-    /// Each key is that of the first part. Nodes evict the parts of a segment together, and the lookup would otherwise
-    /// grow with the number of GPUs.
+    /// A block may be stored in several parts, and only the key of the first part is returned. Nodes evict the parts of
+    /// a segment together, and the lookup would otherwise grow with the number of GPUs.
     pub fn keys(&self, prompt: &HashedPrompt<'_>) -> Vec<Vec<BlockKey>> {
         let hashes = self.hashes(prompt);
         let adapter_id: &[u8] = match prompt.adapter {
@@ -125,8 +126,11 @@ impl StoredLayout {
         keys_by_series
     }
 
-    /// Returns how many tokens of a prompt an engine can load. `is_stored` has the result for each of the
-    /// [`keys`](Self::keys).
+    /// Returns how many tokens from the start of a prompt an engine can load. `is_stored` states for each of the
+    /// [`keys`](Self::keys) whether a node has the block.
+    ///
+    /// A load needs all segments before its end. If the model has checkpoints, the load must also end at a position
+    /// where the checkpoints of all series are stored.
     pub fn loadable_tokens(&self, is_stored: &[Vec<bool>], prompt_tokens: u32) -> u32 {
         let mut tokens_max = prompt_tokens;
         let mut checkpoint_series = Vec::new();
@@ -135,8 +139,8 @@ impl StoredLayout {
                 checkpoint_series.push(Checkpoints { interval_tokens: series.tokens, is_stored });
                 continue;
             }
-            // A checkpoint has the tokens since the last complete segment, so a load can end anywhere before the end
-            // of the first missing one.
+            // A load can end anywhere before the end of the first missing segment, because a checkpoint includes the
+            // tokens since the last complete segment.
             let stored_segments = is_stored.iter().take_while(|is_stored| **is_stored).count() as u32;
             let missing_segment_end = stored_segments.saturating_add(1).saturating_mul(series.tokens);
             tokens_max = tokens_max.min(missing_segment_end - 1);
@@ -189,7 +193,8 @@ impl CheckedSeries {
 }
 
 impl Checkpoints<'_> {
-    /// Returns whether the checkpoint after the first `tokens` tokens is stored. They must be at least one interval.
+    /// Returns whether the checkpoint after the first `tokens` tokens is stored. `tokens` must be at least
+    /// `interval_tokens`.
     fn is_stored_after(&self, tokens: u32) -> bool {
         let index = (tokens / self.interval_tokens - 1) as usize;
         self.is_stored.get(index) == Some(&true)

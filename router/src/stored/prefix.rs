@@ -55,7 +55,8 @@ pub struct StoreSources {
 }
 
 impl StoredPrefix {
-    /// Creates the prefix of `tokens` tokens. `segments` has the replicas of each segment of the prompt.
+    /// Creates the prefix for a prompt whose first `tokens` tokens can be loaded. `segments` yields, for each segment
+    /// of the prompt, the node and tier of each replica. Segments beyond the prefix are ignored.
     pub fn new<R: IntoIterator<Item = (NodeId, Tier)>>(
         tokens: u32,
         segment_tokens: u32,
@@ -108,7 +109,8 @@ impl StoredPrefix {
         self.segment_tokens
     }
 
-    /// Returns what all nodes have together.
+    /// Returns how many tokens of the prefix all nodes have together. The prefix in memory ends at the first segment
+    /// that is only on disks.
     pub fn in_cluster(&self) -> HeldTokens {
         let first_on_disk = self.is_only_on_disk.iter().position(|is_only_on_disk| *is_only_on_disk);
         let memory_prefix = match first_on_disk {
@@ -123,7 +125,7 @@ impl StoredPrefix {
         self.nodes.keys().copied()
     }
 
-    /// Returns what one node has.
+    /// Returns how many tokens of the prefix one node has.
     pub fn on_node(&self, node: NodeId) -> HeldTokens {
         let held = self.segments_of(node);
         let gapless =
@@ -140,7 +142,9 @@ impl StoredPrefix {
         segments as u32 * self.segment_tokens
     }
 
-    /// Returns the sources of the blocks from `first_block` on, for a worker whose host has `node`.
+    /// Returns how many blocks of the prefix a worker would load from each source: the memory or the disks of `node`,
+    /// which is the node on the worker's host, or the memory or the disks of other nodes. The worker already has the
+    /// blocks before `first_block`, and each block has `block_tokens` tokens.
     pub fn sources(&self, node: Option<NodeId>, first_block: u32, block_tokens: u32) -> StoreSources {
         let mut sources = StoreSources { node, ..StoreSources::default() };
         let blocks = (self.tokens / block_tokens).saturating_sub(first_block);
@@ -165,13 +169,14 @@ impl StoredPrefix {
                 own_disk += 1;
             }
             if self.is_only_on_disk[segment.position as usize] {
+                // The worker loads this segment from its own node, so it does not count for the disks of other nodes.
                 other_disk -= 1;
             }
         }
 
-        // The first segment may be needed only in part, and a checkpoint may add blocks after the last one. So each
-        // source gets its share of the blocks. The shares are those of running totals, so that rounding errors do not
-        // add up.
+        // Convert the counts of segments to blocks. The first segment may be needed only in part, and a checkpoint may
+        // add blocks after the last one, so each source gets a proportional share of `blocks`. The shares are computed
+        // from running totals, so that rounding errors do not add up.
         let segments = (end - first).max(1);
         sources.own_memory_blocks = share(blocks, own_memory, segments);
         sources.own_disk_blocks = share(blocks, own_memory + own_disk, segments) - sources.own_memory_blocks;
@@ -197,7 +202,8 @@ impl StoreSources {
         self.own_memory_blocks + self.own_disk_blocks
     }
 
-    /// Returns the sources that have blocks, with their number, in the order of their usual speeds.
+    /// Returns the origin, the tier and the number of blocks of each source that has any, the usually slowest source
+    /// first.
     pub(crate) fn slowest_first(&self) -> impl Iterator<Item = (Origin, Tier, u32)> {
         let all = [
             (Origin::Cluster, Tier::Nvme, self.other_disk_blocks),

@@ -33,7 +33,8 @@ impl SharedWords {
         unsafe { words.as_ref() }.map(initialized)
     }
 
-    /// Prefetches some of the words, without reading the length of the array.
+    /// Prefetches the words at these positions into the processor's cache. The range may be out of bounds, because a
+    /// prefetch cannot fault, and reading the array's length would cost a cache miss.
     #[inline]
     pub(crate) fn prefetch(&self, words: Range<usize>, guard: &Guard) {
         let array = self.0.load(Ordering::Relaxed, guard).into_usize();
@@ -100,7 +101,7 @@ fn word_address(array_address: usize, word_index: usize) -> usize {
     array_address.wrapping_add(offset_bytes)
 }
 
-/// Converts an array that [`OwnedWords::zeroed`] has created.
+/// Returns the words as initialized atomics. They must come from [`OwnedWords::zeroed`], which initializes every word.
 #[inline]
 fn initialized(words: &[MaybeUninit<AtomicU64>]) -> &[AtomicU64] {
     // SAFETY: every word was initialized when the array was created, and `MaybeUninit<T>` has the layout of `T`.

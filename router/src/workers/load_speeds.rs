@@ -90,7 +90,7 @@ impl LoadSpeeds {
         }
     }
 
-    /// Adds a link with its prior, unless it exists.
+    /// Starts tracking a link with the assumed speed of its source, unless the link is tracked already.
     pub(super) fn add_link(&mut self, source_tier: SourceTier, link: LinkId) {
         // A link beyond the limit keeps its prior: its measurements and bytes in flight are ignored.
         let _ = self.links.add(link, source_tier.prior());

@@ -38,8 +38,8 @@ pub(super) struct LoadsInFlight {
 }
 
 impl LoadsInFlight {
-    /// Counts the loads of a request as bytes in flight on their links. Does nothing if the request is already counted,
-    /// or if [`RESERVATIONS_MAX`] requests are.
+    /// Counts the loads of a request as bytes in flight on their links, until [`Self::end`] or a timeout. Does nothing
+    /// if the request is already counted, or if the table has [`RESERVATIONS_MAX`] requests.
     pub(super) fn begin(
         &mut self,
         request: RequestId,
@@ -59,7 +59,7 @@ impl LoadsInFlight {
         self.requests.insert(request, StartedLoads { ends_ms, loads });
     }
 
-    /// Ends the transfers of a request, successfully or not.
+    /// Subtracts the loads of a request from the bytes in flight on their links. Does nothing for an unknown request.
     pub(super) fn end(&mut self, request: RequestId, speeds: &mut LoadSpeeds) {
         if let Some(StartedLoads { ends_ms, loads }) = self.requests.remove(&request) {
             self.ends.remove(&(ends_ms, request));

@@ -121,6 +121,8 @@ impl Fleet {
         }
     }
 
+    /// Returns the prefill speed with which a new worker of a family starts: the speed learned from the workers of that
+    /// model and tenant, or else a default.
     fn family_curve(&self, family: FamilyId) -> PrefillCurve {
         self.families.get(&family).map_or(PrefillCurve::PRIOR, PrefillModel::curve)
     }
@@ -138,12 +140,14 @@ impl Fleet {
         self.reservations.withdraw_all(worker);
     }
 
-    /// Removes the model of a family, after its last worker was removed.
+    /// Forgets the prefill speed that was learned for a family, which is the workers of one model and tenant. The
+    /// caller does this after removing the family's last worker.
     pub fn remove_family(&mut self, family: FamilyId) {
         self.families.remove(&family);
     }
 
-    /// Chooses a worker, and reserves it unless the request is a dry run.
+    /// Chooses the candidate with the lowest expected cost. Unless the request is a dry run, the call also reserves the
+    /// request's load on that worker, until [`Self::complete`] or the reservation's expiry.
     ///
     /// # Errors
     /// [`RoutingError`]; its kind states whether a retry can succeed.
@@ -185,7 +189,8 @@ impl Fleet {
         })
     }
 
-    /// Records that the prompt of a request is computed.
+    /// Records that the prompt of a request is computed, so that its prefill and its transfers no longer count as a
+    /// delay for other requests.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         self.loads_in_flight.end(request, &mut self.load_speeds);
@@ -205,7 +210,8 @@ impl Fleet {
         self.reservations.len()
     }
 
-    /// Returns the state of a worker for placements.
+    /// Returns the speed, load and capacity that placements assume for a worker. A worker that has never reported gets
+    /// the speed of its family, the load of its reservations, and a capacity that fits every request.
     pub fn worker(&self, worker: WorkerRef, now_ms: u64) -> Worker {
         let reserved_load = self.reservations.load(worker.id);
         let working_set_tokens = self.working_sets.tokens(worker.id);
@@ -233,14 +239,17 @@ impl Fleet {
         }
     }
 
+    /// Removes the reservations, idle sessions and transfers whose time has passed, so that they no longer count as
+    /// load.
     fn expire(&mut self, now_ms: u64) {
         self.reservations.expire(now_ms);
         self.working_sets.expire(now_ms);
         self.loads_in_flight.expire(&mut self.load_speeds, now_ms);
     }
 
-    /// Places a request that may have been placed before. Its earlier reservation does not count as load, and its
-    /// earlier worker is preferred. If it cannot be placed again, the earlier reservation is restored.
+    /// Calls `place` for a request that may have been placed before, for example by a retry. The earlier reservation is
+    /// withdrawn first, so that it does not count as load, and `place` receives its worker. If `place` fails, the
+    /// earlier reservation is restored. A dry run leaves the reservation alone.
     fn replace_reservation<T>(
         &mut self,
         routing_request: &RoutingRequest,
@@ -266,7 +275,10 @@ impl Fleet {
         placed
     }
 
-    /// Collects the inputs of the choice. `earlier_worker` is the worker on which the request was placed before.
+    /// Collects the inputs for the choice of a worker: the request, the settings, and the state of each candidate.
+    ///
+    /// The preferred worker is `earlier_worker`, on which this request was placed before. Without one, it is the last
+    /// worker of the session, or else a worker whose host stores much of the prompt.
     fn prepare(
         &self,
         routing_request: &RoutingRequest,
@@ -280,7 +292,8 @@ impl Fleet {
             worker_candidates.iter().map(|candidate| self.worker(candidate.worker, now_ms)).collect();
 
         let mut settings = routing_request.settings(self.settings);
-        // A worker of unknown size would appear empty, and receive all new sessions.
+        // The cost of eviction is ignored if any worker's capacity is unknown. That worker would appear empty, and
+        // receive all new sessions.
         if workers.iter().any(|worker| worker.is_available() && worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
             settings.eviction_percent = 0;
         }
@@ -310,7 +323,8 @@ impl Fleet {
         Ok(PreparedRequest { request, settings, workers })
     }
 
-    /// Returns the size of a block, as the request states it or else the first candidate that has reported one.
+    /// Returns the size of a block in bytes: the size that the request states, or else the first size that a candidate
+    /// has reported, or else a default.
     fn block_bytes(&self, routing_request: &RoutingRequest, worker_candidates: &[WorkerCandidate]) -> u64 {
         if let Some(block_bytes) = routing_request.block_bytes {
             return block_bytes;
@@ -369,7 +383,9 @@ impl Fleet {
         worker_prefix.add(source).expect("the number of sources is within the limit");
     }
 
-    /// Reserves the chosen worker, whose host has `node`, unless the request is a dry run.
+    /// Records the effects of a placement, unless the request is a dry run: reserves the chosen worker, counts the
+    /// planned loads as bytes in flight, and remembers the worker of the session. `node` is the storage node on that
+    /// worker's host.
     fn record_placement(
         &mut self,
         routing_request: &RoutingRequest,
@@ -411,7 +427,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the bytes that a plan loads over each link, and adds the links that are new.
+    /// Returns the bytes that a plan loads over each link from a source to `worker`, whose host has the storage node
+    /// `node`. Also starts tracking the links that are new, so that their bytes in flight can be counted.
     fn request_loads(
         &mut self,
         worker: WorkerId,
@@ -463,8 +480,8 @@ fn worker_on_storing_host(
     if blocks_in_node > lacking_blocks / 2 { Some(worker.id) } else { None }
 }
 
-/// Returns the state of a worker. A new worker starts with the curve of its family. Returns `None` if the limit of
-/// workers is reached.
+/// Returns the state of a worker, and adds the worker with the prefill speed `family_curve` if it is unknown. Returns
+/// `None` if the worker is unknown and the limit of workers is reached.
 fn find_or_add(
     workers: &mut BTreeMap<WorkerId, WorkerState>,
     worker: WorkerRef,

@@ -55,8 +55,8 @@ pub struct WorkerCandidate {
 pub struct RoutingDecision {
     /// The worker, its cost, and the blocks to load and to compute.
     pub placement: Placement,
-    /// The reservation of the request. `None` for a dry run, and if the limit of reservations is
-    /// reached.
+    /// The reservation of the request. `None` for a dry run, for a request that is already complete, and if the limit
+    /// of reservations is reached.
     pub reservation: Option<Reservation>,
 }
 

@@ -54,7 +54,8 @@ pub struct ReportOutcome {
 }
 
 impl ReportOutcome {
-    /// Counts a measurement or value. For each kind of error only the first is kept.
+    /// Counts a value of a report as accepted, or records why it was rejected. Only the first error for each kind of
+    /// value is kept.
     pub(super) fn count(&mut self, outcome: Result<(), RangeError>) {
         let Err(error) = outcome else {
             self.accepted += 1;
@@ -100,7 +101,7 @@ impl WorkerState {
     }
 
     /// Records the load, the capacity, the block size and the draining state from a report, and counts each value in
-    /// `report_outcome`. A value that is out of range keeps the previous one.
+    /// `report_outcome`. If a value is out of range, the previous value stays.
     pub(super) fn update(&mut self, report: &WorkerReport, now_ms: u64, report_outcome: &mut ReportOutcome) {
         if let Some(load) = report.load {
             let outcome = load.check();
@@ -129,7 +130,8 @@ impl WorkerState {
         }
     }
 
-    /// Returns the load: the maximum of the latest report, if it is still valid, and the expected load.
+    /// Returns the load that placements assume for the worker. `expected` is the sum of the worker's reservations.
+    /// While the worker's latest report is valid, each figure is raised to the reported one.
     pub(super) fn load(&self, expected: WorkerLoad, now_ms: u64) -> WorkerLoad {
         let Some(LatestLoad { load, reported_ms }) = self.load else { return expected };
         let age_ms = now_ms.saturating_sub(reported_ms);

@@ -69,7 +69,8 @@ impl Default for WorkingSets {
 }
 
 impl WorkingSets {
-    /// Records a placed request. It replaces the earlier request of its session.
+    /// Makes a placed request the latest one of its session, so that its prompt counts in the working set of its
+    /// worker. The time since the session's previous request has ended updates the mean pause.
     pub(super) fn record(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
         let Reservation { request, worker, expires_ms, .. } = *reservation;
         let mut tokens = reservation.new_tokens.saturating_add(reservation.cached_tokens);
@@ -91,7 +92,8 @@ impl WorkingSets {
         self.insert(session, SessionUse { request, worker, tokens, end_ms: expires_ms });
     }
 
-    /// Adds a pause to the moving average.
+    /// Adds the pause between two requests of a session to the moving average, which determines how long an idle
+    /// session stays in a working set.
     fn learn_pause(&mut self, pause_ms: u64) {
         self.pause_count = (self.pause_count + 1).min(PAUSE_WINDOW_COUNT);
         let difference_ms = pause_ms.min(PAUSE_MS_MAX) as f64 - self.pause_mean_ms;
@@ -106,7 +108,8 @@ impl WorkingSets {
         }
     }
 
-    /// Records the end of a request, with which the pause of its session begins.
+    /// Records that a request has ended, so that its session counts as idle from `now_ms` on. Does nothing unless the
+    /// request is the latest of a session and still running.
     pub(super) fn complete(&mut self, request: RequestId, now_ms: u64) {
         let Some(&session) = self.requests.get(&request) else { return };
         // The session is inserted again, because its position in `active` depends on the end.

@@ -31,12 +31,13 @@ struct ResolvedBlock {
 }
 
 impl Partition {
-    /// Adds blocks to a tier of a worker.
+    /// Adds blocks to a tier of a worker. If the worker's limit of blocks or the memory budget is exceeded, the call
+    /// also evicts the least recently used blocks.
     ///
-    /// *Units*: milliseconds of a monotonic clock.
+    /// *Units*: `now_ms` is in milliseconds of a monotonic clock.
     ///
     /// # Errors
-    /// [`ChangeError`], which is also counted. Nothing is changed, except after [`ChangeError::Full`].
+    /// [`ChangeError`]. No block is added, except after [`ChangeError::Full`].
     pub fn add_blocks(
         &self,
         worker: &WorkerKey,
@@ -47,12 +48,13 @@ impl Partition {
         self.apply(worker, now_ms, |worker, state| self.apply_stored(worker, state, tier, stored, now_ms))
     }
 
-    /// Removes blocks from a tier of a worker. Blocks that the worker was not known to hold there are counted.
+    /// Removes blocks from a tier of a worker. `hashes` are the engine's own hashes. Blocks that the worker was not
+    /// known to hold in that tier are counted in [`AppliedBlocks::unchanged`].
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
     /// # Errors
-    /// [`ChangeError`], which is also counted; nothing is changed.
+    /// [`ChangeError`]; nothing is changed.
     pub fn remove_blocks(
         &self,
         worker: &WorkerKey,
@@ -63,12 +65,13 @@ impl Partition {
         self.apply(worker, now_ms, |worker, state| self.apply_removed(worker, state, tier, hashes, now_ms))
     }
 
-    /// Removes all blocks of a worker from all tiers.
+    /// Removes all blocks of a worker from all tiers. The caller first records the reason with
+    /// [`Self::record_state_loss`], so that later misses can be explained.
     ///
-    /// *Units*: milliseconds of a monotonic clock.
+    /// *Units*: `now_ms` is in milliseconds of a monotonic clock.
     ///
     /// # Errors
-    /// [`ChangeError`], which is also counted; nothing is changed.
+    /// [`ChangeError::UnknownWorker`]; nothing is changed.
     pub fn clear_worker(&self, worker: &WorkerKey, now_ms: u64) -> Result<AppliedBlocks, ChangeError> {
         self.apply(worker, now_ms, |_, state| {
             let changed = self.clear_blocks(state);
@@ -81,7 +84,7 @@ impl Partition {
     /// *Units*: milliseconds of a monotonic clock.
     ///
     /// # Errors
-    /// [`ChangeError`], which is also counted; nothing is changed.
+    /// [`ChangeError`]; nothing is changed.
     pub fn clear_tier(
         &self,
         worker: &WorkerKey,
@@ -111,7 +114,8 @@ impl Partition {
         outcome
     }
 
-    /// Locks a worker, records a sign of life, and changes its state.
+    /// Calls `change` with the worker's state locked. Also records that the worker was active at `now_ms`, and accounts
+    /// for the memory that the change allocates or frees.
     fn change_worker(
         &self,
         worker: &WorkerKey,
@@ -128,7 +132,8 @@ impl Partition {
         self.update_state(&mut state, |state| change(&worker, state))
     }
 
-    /// Checks a report of stored blocks, makes space for them, and adds them.
+    /// Checks a report of stored blocks, and adds the blocks to a tier of the worker. If the worker would exceed its
+    /// limit of blocks, its least recently used blocks are forgotten first.
     fn apply_stored(
         &self,
         worker: &PartitionWorker,
@@ -142,8 +147,9 @@ impl Partition {
             return Ok(AppliedBlocks::default());
         }
 
-        // If the parent is known only by the engine's hash, the sequence hashes cannot be computed, so its successors
-        // use the engine's hashes too.
+        // A block's hash in the index is computed from its tokens and its parent's hash. That is impossible if the
+        // parent's tokens were never reported, so the tokens are then ignored, and the engine's hashes identify the
+        // blocks.
         let mut stored = *stored;
         let parent_name = stored.parent.and_then(|parent| state.names.get(parent));
         if parent_name.is_some_and(|name| !name.is_token_hash) {
@@ -159,8 +165,8 @@ impl Partition {
         applied
     }
 
-    /// Adds the blocks of a checked report to the worker's names and to the index. `blocks` is scratch memory for the
-    /// hashes that the blocks have in the index.
+    /// Adds the blocks of a checked report to the index and to the worker's names, which map the engine's hashes to the
+    /// hashes in the index. `blocks` is scratch memory for the hashes in the index.
     fn add_chain(
         &self,
         worker: &PartitionWorker,
@@ -182,6 +188,7 @@ impl Partition {
         applied
     }
 
+    /// Checks that a report is within the limit of blocks, and has either no tokens or the tokens of all its blocks.
     fn check_stored(&self, stored: &StoredBlocks<'_>) -> Result<(), ChangeError> {
         if stored.hashes.len() > EVENT_BLOCKS_MAX {
             return Err(ChangeError::TooManyBlocks);
@@ -202,8 +209,12 @@ impl Partition {
         }
     }
 
-    /// Replaces `blocks` by the hashes that identify the reported blocks in the index. Returns the hash of their parent
-    /// in the index.
+    /// Fills `blocks` with the hashes that identify the reported blocks in the index, and returns the hash of their
+    /// parent in the index.
+    ///
+    /// If the report has tokens, the hashes are computed from the tokens, so that they are equal for all engines.
+    /// Otherwise each of the engine's hashes keeps the meaning that an earlier report gave it, or else is used
+    /// unchanged.
     fn compute_index_hashes(
         &self,
         state: &mut PartitionWorkerState,
@@ -231,8 +242,11 @@ impl Partition {
         Ok(parent)
     }
 
-    /// Ensures that the worker has an index member to which the blocks of `tier` can be added. A level shares the
-    /// member of a narrower level until its first report, and then gets a copy of that member.
+    /// Ensures that the worker has a member in the index to which the blocks of `tier` can be added.
+    ///
+    /// The index tracks a worker at three levels: GPU memory, GPU or host memory, and any tier. A level shares the
+    /// member of a narrower level until the first report for one of its own tiers. It then gets a new member, which
+    /// starts as a copy of the shared one.
     fn ensure_level_member(
         &self,
         worker: &PartitionWorker,
@@ -253,8 +267,9 @@ impl Partition {
         Ok(())
     }
 
-    /// Updates the worker's names with a report, and then the index. `parent` and `blocks` are the hashes that the
-    /// reported blocks have in the index.
+    /// Records a report in the worker's names, which map the engine's hashes to the hashes in the index. Then adds the
+    /// blocks to the index, for each level of the worker that includes `tier`. `parent` and `blocks` are the hashes
+    /// that the reported blocks have in the index.
     fn update_names_and_index(
         &self,
         state: &mut PartitionWorkerState,
@@ -268,6 +283,7 @@ impl Partition {
         let mut applied = AppliedBlocks::default();
         // Hashes in the index that no longer have a name.
         let mut outdated = Vec::new();
+        // Blocks that were known only by the engine's hash, and whose tokens this report states.
         let mut resolved = Vec::new();
         for (at, (hash, block)) in stored.hashes.iter().zip(blocks).enumerate() {
             state.names.prefetch_next(stored.hashes, at);
@@ -316,8 +332,11 @@ impl Partition {
         }
     }
 
-    /// Updates a level that is narrower than the reported tier. Blocks that the worker already held in this level by
-    /// the engine's hash are added again under the hash of their tokens.
+    /// Updates a level that does not include the reported tier, such as GPU memory after a report for host memory.
+    ///
+    /// The `resolved` blocks were indexed under the engine's hash, and the report has now stated their tokens. Those
+    /// that the worker holds in this level are added to `member` under their new hashes, because the caller removes the
+    /// old ones.
     fn add_resolved(
         &self,
         member: Member,
@@ -335,9 +354,10 @@ impl Partition {
         Ok(())
     }
 
-    /// Adds blocks that the worker reported by hash alone, often without a parent. Blocks that the worker holds in
-    /// another tier are copied from there, because their positions in the index are correct and the order in this
-    /// report may not be.
+    /// Adds blocks to `member` that the worker has reported without tokens, and often without a parent.
+    ///
+    /// A block that the worker already holds in any tier keeps its position in the index, because the order in this
+    /// report may not be that of the chain. The other blocks are added in the reported order.
     fn add_without_tokens(
         &self,
         state: &PartitionWorkerState,
@@ -348,6 +368,7 @@ impl Partition {
         let Some(widest) = state.levels.widest_member() else { return Ok(()) };
         let mut rest = blocks;
         let mut parent = parent;
+        // Each round handles a stretch of blocks that the worker holds already, and then a stretch of new blocks.
         while !rest.is_empty() {
             let held_count = rest.iter().take_while(|block| self.index.holds(widest, **block)).count();
             self.index.copy_blocks(widest, member, &rest[..held_count]);
@@ -366,6 +387,8 @@ impl Partition {
         Ok(())
     }
 
+    /// Removes the blocks with these engine hashes from one tier of a worker. A block that leaves the worker's last
+    /// tier is recorded in the eviction history.
     fn apply_removed(
         &self,
         worker: &PartitionWorker,
@@ -394,6 +417,7 @@ impl Partition {
         Ok(AppliedBlocks { changed: dropped.len(), unchanged: unknown })
     }
 
+    /// Removes all blocks from one tier of a worker, without recording the individual evictions.
     fn apply_tier_cleared(&self, state: &mut PartitionWorkerState, tier: Tier) -> AppliedBlocks {
         let mut dropped = state.names.clear_tier(tier);
         // Sorting lets neighbours be removed together.
@@ -402,7 +426,8 @@ impl Partition {
         AppliedBlocks { changed: dropped.len(), unchanged: 0 }
     }
 
-    /// Removes blocks from the levels of a tier, unless another tier of the level still has them.
+    /// Updates the index after the `dropped` blocks have left `tier`. Each level of the worker that includes `tier`
+    /// loses a block, unless another tier of that level still has the block.
     fn remove_from_levels(&self, state: &mut PartitionWorkerState, tier: Tier, dropped: &[DroppedBlock]) {
         let levels = state.levels.members().filter(|(level, _)| *level >= level_of(tier));
         for (level, member) in levels {

@@ -147,7 +147,8 @@ impl MemoryBudget {
 }
 
 impl PartitionSampler {
-    /// Samples a few partitions, and returns the best of their eviction candidates with its partition.
+    /// Chooses a run of blocks to evict, and returns it with its partition. The function samples a few partitions, and
+    /// takes the least recently used of their candidates. Returns `None` if no sampled partition offers a candidate.
     fn choose_run<'a>(
         &mut self,
         partitions: &'a [Arc<Partition>],
@@ -163,9 +164,12 @@ impl PartitionSampler {
         chosen
     }
 
-    /// Selects the partition that contains the next position, as if the memory of all partitions were contiguous.
+    /// Selects the next partition to sample. Each partition is selected in proportion to its memory. Returns `None` if
+    /// the selection hits no partition, for example because another thread has just shrunk one.
     fn next<'a>(&mut self, partitions: &'a [Arc<Partition>]) -> Option<&'a Partition> {
         self.position = self.position.wrapping_add(GOLDEN_RATIO);
+        // Imagine the memory of all partitions laid end to end. `position` is a fraction of 2^64, and selects one byte
+        // of that memory.
         let total_bytes: usize = partitions.iter().map(|partition| partition.usage.bytes()).sum();
         let mut offset_bytes = ((u128::from(self.position) * total_bytes as u128) >> u64::BITS) as usize;
         for partition in partitions {
@@ -201,7 +205,8 @@ impl Partition {
         bytes.saturating_sub(before)
     }
 
-    /// Changes the state of a worker, and updates the memory of its names.
+    /// Calls `change` with the state of a worker, and adds the growth of the worker's block names to the partition's
+    /// memory count. Every change that adds or removes names has to go through this function.
     pub(in crate::catalog) fn update_state<T>(
         &self,
         state: &mut PartitionWorkerState,
@@ -215,7 +220,8 @@ impl Partition {
         outcome
     }
 
-    /// Evicts a run of blocks, and removes names that have become useless. Returns the number of freed bytes.
+    /// Evicts a run of consecutive blocks for all workers, and records the evictions for the explanation of misses.
+    /// Returns the number of freed bytes.
     fn evict_run(&self, candidate: EvictionCandidate) -> usize {
         let old_bytes = self.bytes();
         let now_ms = self.memory.now_ms();
@@ -226,14 +232,19 @@ impl Partition {
         self.memory.evicted_runs.fetch_add(runs, Ordering::Relaxed);
         self.memory.evicted_copies.fetch_add(copies as u64, Ordering::Relaxed);
 
+        // The workers still have names for the evicted blocks, and only a scan of all their names finds those. Each
+        // eviction pays for a part of that scan.
         self.usage.names_to_scan.fetch_add(copies * NAMES_SCANNED_PER_BLOCK, Ordering::Relaxed);
         self.scan_names();
         self.update_usage();
         old_bytes.saturating_sub(self.bytes())
     }
 
-    /// Removes the names of evicted blocks, for one worker after the other. A worker is scanned only when the allowance
-    /// `names_to_scan` covers all of its names, so that the work stays proportional to the evictions.
+    /// Frees the names that workers still have for evicted blocks. A name maps an engine's hash to a block of the
+    /// index.
+    ///
+    /// The workers are scanned in turn. Each eviction adds to the allowance `names_to_scan`, and a worker is scanned
+    /// only when the allowance covers all of its names. The work therefore stays proportional to the evictions.
     fn scan_names(&self) {
         let workers = Arc::clone(&self.registry.current());
         let entries = workers.entries();
@@ -250,8 +261,8 @@ impl Partition {
         }
     }
 
-    /// Removes a worker's names for blocks that are no longer in the index. If another worker has added a block
-    /// again, the name stays until this worker removes the block.
+    /// Removes a worker's names for blocks that are no longer in the index. If another worker has added an evicted
+    /// block again, this worker's name for the block stays until this worker reports the block's removal.
     fn forget_names(&self, worker: &PartitionWorker) {
         self.update_state(&mut worker.lock(), |state| {
             state.names.forget(|block| !self.index.may_contain(block));

@@ -108,7 +108,8 @@ impl Partition {
         by_worker(workers.entries()).map(|entries| entries[0].worker.key().clone()).collect()
     }
 
-    /// Records a sign of life of a worker. Reports do so implicitly.
+    /// Records that a worker is alive at `now_ms`. Reports of blocks record this too. After the worker is unregistered,
+    /// explanations of misses state the latest such time as the time of the loss.
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
@@ -170,8 +171,9 @@ impl Partition {
         Ok(())
     }
 
-    /// Removes the blocks of a worker that is no longer in the worker list, and then frees its member numbers.
-    /// Returns the number of blocks.
+    /// Completes the removal of a worker that the caller has taken out of the worker list. Removes the worker's blocks
+    /// from the index, remembers the worker for the explanation of misses, and frees its member numbers in the index.
+    /// Returns the number of blocks that the worker held.
     pub(in crate::catalog) fn retire_worker(&self, worker: &PartitionWorker) -> usize {
         let mut state = worker.lock();
         state.is_removed = true;
@@ -188,6 +190,7 @@ impl Partition {
         held
     }
 
+    /// Makes the worker's member numbers available to other workers. The index must have no blocks of these members.
     fn free_members(&self, state: &PartitionWorkerState) {
         for (_, member) in state.levels.members() {
             self.registry.free_member(member);
@@ -198,7 +201,8 @@ impl Partition {
         self.registry.current().worker(key).cloned().ok_or(ChangeError::UnknownWorker)
     }
 
-    /// Returns the key of a block in the eviction history.
+    /// Returns the key of a block in the eviction history. All partitions share the history, so the key also depends on
+    /// the partition.
     pub(in crate::catalog) fn history_key(&self, block: u64) -> u64 {
         keyed_hash(block, [self.history_seed, self.settings.seed[1]])
     }
@@ -208,11 +212,12 @@ impl Partition {
         self.removed_workers.lock()
     }
 
+    /// Locks the reason and the time in milliseconds of the latest loss of any worker's state in this partition.
     pub(in crate::catalog) fn last_state_loss(&self) -> MutexGuard<'_, Option<(StateLoss, u64)>> {
         self.last_state_loss.lock()
     }
 
-    /// Returns the seed for local hashes.
+    /// Returns the seed with which the tokens of a block are hashed, for the partition's adapter and this salt.
     pub(in crate::catalog) fn block_seed(&self, salt: Option<&str>) -> u64 {
         match salt {
             None => self.block_seed,
@@ -220,8 +225,9 @@ impl Partition {
         }
     }
 
-    /// Removes all blocks of a worker, and returns their number. If the worker has few blocks compared with the runs of
-    /// the index, each block is looked up, which is faster than visiting all runs.
+    /// Removes all blocks of a worker, and returns their number. The index stores blocks in runs. If the worker has few
+    /// blocks compared with the number of runs, the function looks up each block, which is faster than visiting all
+    /// runs.
     pub(in crate::catalog) fn clear_blocks(&self, state: &mut PartitionWorkerState) -> usize {
         let held = state.names.len();
         if held * RUNS_PER_LOOKUP >= self.index.run_count() {
@@ -244,7 +250,7 @@ impl Partition {
         held
     }
 
-    /// Removes blocks that have lost their names from all of the worker's members.
+    /// Removes blocks from all levels of a worker in the index. The caller removes the worker's names for these blocks.
     pub(in crate::catalog) fn remove_from_index(&self, state: &PartitionWorkerState, blocks: &[u64]) {
         if blocks.is_empty() {
             return;

@@ -21,6 +21,7 @@ pub(in crate::catalog) struct RemovedWorker {
 }
 
 impl RemovedWorkers {
+    /// Remembers an unregistered worker that was last seen at `at_ms`. A full list drops its oldest entry.
     pub(in crate::catalog) fn add(&mut self, key: WorkerKey, number: WorkerNumber, at_ms: u64) {
         self.0.truncate(REMOVED_WORKERS_MAX - 1);
         self.0.push_front(RemovedWorker { key, number, at_ms });

@@ -52,6 +52,8 @@ struct MemberNumbers {
 }
 
 impl WorkerList {
+    /// Creates a list with a new version from entries that are ordered by key, and marks the first entry of each
+    /// worker.
     fn new(mut entries: Vec<WorkerEntry>) -> Self {
         for at in 0..entries.len() {
             entries[at].is_first =
@@ -64,7 +66,8 @@ impl WorkerList {
         &self.entries
     }
 
-    /// Returns one more than the highest member number of the listed workers, or zero if they have no members.
+    /// Returns one more than the highest member number of the listed workers, or zero if they have no members. A query
+    /// result needs space for that many members.
     pub(in crate::catalog) fn members_end(&self) -> usize {
         let members = self.entries.iter().flat_map(|entry| entry.levels.members());
         members.map(|(_, member)| usize::from(member.0) + 1).max().unwrap_or(0)
@@ -74,7 +77,8 @@ impl WorkerList {
         self.position(key).ok().map(|at| &self.entries[at].worker)
     }
 
-    /// Returns the entries of a worker, whatever publisher the key names.
+    /// Returns the entries of the worker with this instance and rank, one for each publisher that reports the worker.
+    /// The publisher in `key` is ignored.
     pub(in crate::catalog) fn entries_of(&self, key: &WorkerKey) -> &[WorkerEntry] {
         let start = self.entries.partition_point(|entry| entry.worker.key().name() < key.name());
         let rest = &self.entries[start..];
@@ -87,7 +91,8 @@ impl WorkerList {
     }
 }
 
-/// Groups entries by worker. No group is empty.
+/// Splits entries into one slice for each worker. A worker has one entry for each publisher that reports its blocks, so
+/// no slice is empty.
 pub(in crate::catalog) fn by_worker(entries: &[WorkerEntry]) -> impl Iterator<Item = &[WorkerEntry]> {
     entries.chunk_by(|_, next| !next.is_first)
 }
@@ -135,7 +140,8 @@ impl WorkerRegistry {
         Some(worker)
     }
 
-    /// Removes a worker from the list.
+    /// Publishes a list without this worker, and returns the worker. The caller still has to remove the worker's blocks
+    /// from the index.
     pub(in crate::catalog) fn remove(&self, key: &WorkerKey) -> Option<Arc<PartitionWorker>> {
         let mut current = self.current.write();
         let at = current.position(key).ok()?;
@@ -145,7 +151,8 @@ impl WorkerRegistry {
         Some(entry.worker)
     }
 
-    /// Updates the members of a worker. It has no effect if the worker was removed.
+    /// Publishes a list in which a worker has these members in the index, so that queries find the blocks of a new
+    /// member. The call has no effect if the worker was removed.
     pub(in crate::catalog) fn set_levels(&self, worker: &PartitionWorker, levels: LevelMembers) {
         let mut current = self.current.write();
         let Ok(at) = current.position(worker.key()) else { return };
@@ -157,7 +164,8 @@ impl WorkerRegistry {
         }
     }
 
-    /// Assigns the lowest free member number.
+    /// Assigns the lowest free member number, or returns `None` if all are in use. Low numbers keep query results
+    /// small.
     pub(in crate::catalog) fn allocate_member(&self) -> Option<Member> {
         let mut numbers = self.numbers.lock();
         if let Some(Reverse(number)) = numbers.free.pop() {

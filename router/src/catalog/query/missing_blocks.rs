@@ -65,7 +65,8 @@ pub enum MissCause {
 }
 
 impl Partition {
-    /// Records that the state of a worker was lost. The caller also clears the worker.
+    /// Records why the partition loses its knowledge of a worker's blocks, so that later misses can be explained. The
+    /// call removes no blocks: the caller calls [`Self::clear_worker`] afterwards.
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
@@ -82,21 +83,23 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns the time up to which removals may be forgotten, or `None` if all are remembered.
+    /// Returns the time of the latest eviction record that the history has dropped for lack of space, or `None` if it
+    /// has dropped none. A block without a record may have been evicted up to that time.
     ///
     /// *Units*: milliseconds of the clock of the reports.
     pub fn forgotten_until_ms(&self) -> Option<u64> {
         self.eviction_history.forgotten_until_ms()
     }
 
-    /// Records that the state of a worker was lost, completely or in part.
+    /// Records why and when the partition has lost some or all of a worker's blocks, for the explanation of later
+    /// misses.
     pub(in crate::catalog) fn note_state_loss(
         &self,
         state: &mut PartitionWorkerState,
         loss: StateLoss,
         now_ms: u64,
     ) {
-        // A worker without blocks cannot cause a miss.
+        // A restart or a clear loses nothing if the worker has no blocks, so it explains no miss.
         if state.names.len() == 0 && matches!(loss, StateLoss::Restarted | StateLoss::Cleared) {
             return;
         }
@@ -104,8 +107,11 @@ impl Partition {
         *self.last_state_loss() = state.last_loss;
     }
 
-    /// Returns the reason why a block that no worker holds may be unknown: it was evicted to free memory, or the
-    /// state of some worker was lost. `result` is the result of the same query.
+    /// Returns why the partition may have lost track of a block that no worker holds, and the time of the loss in
+    /// milliseconds. The reason is the block's eviction to free the router's memory, or else the latest loss of any
+    /// worker's state.
+    ///
+    /// `block` is a position in the chain of `query`, and `result` is the result of that query.
     pub fn state_loss(
         &self,
         query: Query<'_>,
@@ -116,8 +122,8 @@ impl Partition {
         self.memory_eviction(hash).or(*self.last_state_loss())
     }
 
-    /// Returns the latest removal of a block that no worker holds, or `None` if there is no record. `result` is the
-    /// result of the same query.
+    /// Returns the latest removal of a block by any worker, or `None` if the history has no record of one. `block` is a
+    /// position in the chain of `query`, and `result` is the result of that query.
     pub fn last_eviction(
         &self,
         query: Query<'_>,
@@ -166,8 +172,8 @@ impl Partition {
         ends
     }
 
-    /// Returns the position of the first block after `first_missing` that a worker holds. Each lookup uses one of
-    /// `probes_left`, and the search ends when none is left.
+    /// Returns the position in `chain` of the first block after `first_missing` that the worker of `entry` holds. Each
+    /// lookup decrements `probes_left`, and the search gives up at zero, which limits the cost of one explanation.
     fn next_held_block(
         &self,
         entry: &WorkerEntry,
@@ -187,7 +193,8 @@ impl Partition {
         None
     }
 
-    /// Returns an entry for each worker that was unregistered recently and has not registered again.
+    /// Returns an explanation at block 0 for each worker that was unregistered recently and has not registered again.
+    /// Such a worker may have held the chain.
     fn ends_of_unregistered_workers(&self, result: &QueryResult) -> Vec<PrefixEnd> {
         let mut ends = Vec::new();
         let removed_workers = self.removed_workers();
@@ -208,7 +215,8 @@ impl Partition {
         ends
     }
 
-    /// Records the blocks that a worker has removed from its last tier.
+    /// Adds a record to the eviction history for each `dropped` block that the worker no longer holds in any tier.
+    /// `tier` is the tier from which the blocks were just removed.
     pub(in crate::catalog) fn note_evictions(
         &self,
         worker: WorkerNumber,
@@ -227,20 +235,24 @@ impl Partition {
         }
     }
 
-    /// Records a block that was evicted to free memory.
+    /// Records in the eviction history that the router has evicted a block for all workers, to stay within its memory
+    /// budget.
     pub(in crate::catalog) fn note_memory_eviction(&self, block: u64, at_ms: u64) {
+        // The tier is a placeholder, because no reader uses the tier of such a record.
         let record = EvictionRecord { worker: WorkerNumber::ALL_WORKERS, tier: Tier::Gpu, at_ms };
         self.eviction_history.record(self.history_key(block), record);
     }
 
-    /// Returns the loss of a block and its time, if the block was evicted to free memory.
+    /// Returns [`StateLoss::MemoryFull`] and the time of the eviction, if the router has evicted this block to stay
+    /// within its memory budget.
     fn memory_eviction(&self, block: u64) -> Option<(StateLoss, u64)> {
         let mut records = self.eviction_history.find(self.history_key(block));
         let evicted = records.find(|record| record.worker == WorkerNumber::ALL_WORKERS)?;
         Some((StateLoss::MemoryFull, evicted.at_ms))
     }
 
-    /// Returns the reason why a worker does not hold a block. The latest event counts.
+    /// Returns why a worker does not hold the block with this hash. If the worker has evicted the block and the
+    /// partition has also lost state that may have included the block, the later event is the cause.
     fn miss_cause(&self, worker: &PartitionWorker, hash: u64) -> MissCause {
         let mut records = self.eviction_history.find(self.history_key(hash));
         let eviction = records.find(|record| record.worker == worker.number());
@@ -287,7 +299,8 @@ impl Partition {
     }
 }
 
-/// Returns the sequence hashes of the chain in a query.
+/// Returns the sequence hashes of a query's chain: those that the query states, or else those that were computed for
+/// `result`.
 fn chain<'a>(query: Query<'a>, result: &'a QueryResult) -> &'a [u64] {
     let hashes = match query {
         Query::SequenceHashes(hashes) => hashes,

@@ -89,7 +89,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns the sequence hashes of a query. If it has tokens or local hashes, they are stored in `computed_hashes`.
+    /// Returns the sequence hashes of a query's chain, by which the index identifies blocks. If the query has tokens or
+    /// local hashes, the sequence hashes are computed into `computed_hashes`.
     fn sequence_hashes<'a>(
         &self,
         query: Query<'a>,
@@ -111,7 +112,9 @@ impl Partition {
         computed_hashes
     }
 
-    /// Searches with a worker list that stays current until the search ends.
+    /// Calls `find` to search the index, and stores the matches in `result` together with the list of workers that they
+    /// refer to. The search is repeated if the list has changed meanwhile. The last attempt locks the list, so that the
+    /// number of attempts is bounded.
     pub(in crate::catalog) fn search(
         &self,
         result: &mut QueryResult,

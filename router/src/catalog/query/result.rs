@@ -95,7 +95,8 @@ impl QueryResult {
     /// Returns all workers of the partition, ordered by key, including those without any of the blocks.
     #[inline]
     pub fn workers(&self) -> impl Iterator<Item = WorkerMatch<'_>> {
-        // Most workers have one entry. Slices from `by_worker` would take twice as long.
+        // A worker has one entry for each publisher, and its longest match counts. Most workers have one entry, for
+        // which slices from `by_worker` would take twice as long as this loop.
         let mut entries = self.entries().iter().peekable();
         std::iter::from_fn(move || {
             let first = entries.next()?;
@@ -129,7 +130,8 @@ impl QueryResult {
         self.worker_list = Some(list);
     }
 
-    /// Copies the matches to the slots of their members.
+    /// Copies the number of matched blocks of each member into `prefix_blocks`, where [`Self::prefix`] reads it without
+    /// a search.
     pub(in crate::catalog) fn apply_matches(&mut self) {
         for (member, blocks) in self.matches.iter() {
             self.prefix_blocks[ResultSlot::of_member(member).index()] = blocks;
@@ -140,10 +142,12 @@ impl QueryResult {
         self.worker_list.as_deref().map(WorkerList::entries).unwrap_or_default()
     }
 
-    /// Returns the match of one entry for each level.
+    /// Returns how many blocks of the chain the worker of `entry` holds at each level: GPU memory, GPU or host memory,
+    /// and any tier.
     #[inline]
     pub(in crate::catalog) fn prefix(&self, entry: &WorkerEntry) -> TierPrefix {
-        // A report that is being applied may be visible in one level and not yet in the next.
+        // A report that is being applied may be visible in one level and not yet in another. Each count is therefore
+        // raised to at least that of the narrower level.
         let [gpu_blocks, host_blocks, disk_blocks] =
             entry.levels.slots().map(|slot| self.prefix_blocks[slot.index()]);
         let host_blocks = host_blocks.max(gpu_blocks);
@@ -151,7 +155,7 @@ impl QueryResult {
         TierPrefix { gpu_blocks, host_blocks, disk_blocks }
     }
 
-    /// Returns the maximum of some entries for each level.
+    /// Returns, for each level, the longest prefix that any of these entries holds.
     #[inline]
     fn best_prefix(&self, entries: &[WorkerEntry]) -> TierPrefix {
         entries.iter().map(|entry| self.prefix(entry)).fold(TierPrefix::default(), TierPrefix::max)
@@ -189,7 +193,7 @@ impl TierPrefix {
 }
 
 impl InstanceMatch<'_> {
-    /// `dp`: returns the match of each rank.
+    /// Returns the match of each data-parallel rank of the instance. Mooncake and Dynamo call this field `dp`.
     pub fn ranks(&self) -> impl Iterator<Item = RankMatch> {
         let Self { result, entries, .. } = self;
         by_worker(entries).map(|entries| {

@@ -86,7 +86,8 @@ impl BlockName {
         if tiers.is_empty() { None } else { Some(Self { tiers, ..self }) }
     }
 
-    /// Combines the name with a later report of the same hash in `tier`.
+    /// Returns the name that results when the worker reports the same engine hash again, in `tier` and with the meaning
+    /// `reported`. The second value describes the change, so that the caller can update the index.
     #[inline]
     fn updated(self, reported: Self, tier: Tier) -> (Self, NameUpdate) {
         let is_token_hash = self.is_token_hash || reported.is_token_hash;
@@ -98,7 +99,8 @@ impl BlockName {
         if !self.is_token_hash {
             return (name, NameUpdate::Resolved { old_block: self.block, tiers: name.tiers });
         }
-        // The other tiers hold the previous block.
+        // The engine now uses the hash for a different block. The earlier tiers held the previous block, so they are
+        // dropped.
         (Self { tiers: reported.tiers, ..name }, NameUpdate::Replaced { old_block: self.block })
     }
 }
@@ -113,7 +115,8 @@ impl BlockNames {
         self.by_hash.get(hash).map(BlockName::from_value)
     }
 
-    /// Returns the hash in the index for one of the worker's hashes. A hash without a name identifies its block itself.
+    /// Translates one of the engine's hashes to the block's hash in the index. A hash that the worker has not reported
+    /// before is returned unchanged.
     #[inline]
     pub(in crate::catalog) fn block_or_hash(&self, hash: u64) -> u64 {
         self.get(hash).map_or(hash, |name| name.block)
@@ -133,13 +136,15 @@ impl BlockNames {
         self.by_hash.iter().map(|(_, value)| BlockName::from_value(value))
     }
 
-    /// Returns the seed of a block's chain, or `None` if the chain has no salt.
+    /// Returns the seed with which the tokens of the block with this engine hash were hashed, or `None` if the block's
+    /// chain has no salt. The block's successors inherit the seed.
     #[inline]
     pub(in crate::catalog) fn seed(&self, hash: u64) -> Option<u64> {
         self.seeds.get(hash).map(|value| value.word)
     }
 
-    /// Sets the seed for the chain of some blocks. The blocks must have names.
+    /// Records the seed of a salted chain for the blocks with these engine hashes, or removes their seeds if `seed` is
+    /// `None`. The blocks must have names, because a seed is freed only with its name.
     pub(in crate::catalog) fn set_seed(&mut self, hashes: &[u64], seed: Option<u64>) {
         // A worker without salts has no seed to set or to remove.
         if seed.is_none() && self.seeds.len() == 0 {
@@ -151,14 +156,15 @@ impl BlockNames {
         }
     }
 
-    /// Prefetches the first of some names. The caller then visits the names in order, and calls
-    /// [`prefetch_next`](Self::prefetch_next) for each.
+    /// Prefetches the table slots of the first `PREFETCHED` hashes into the processor's cache. The caller then visits
+    /// all `hashes` in order, and calls [`prefetch_next`](Self::prefetch_next) for each.
     #[inline]
     pub(in crate::catalog) fn prefetch_first(&self, hashes: &[u64]) {
         self.by_hash.prefetch(&hashes[..hashes.len().min(PREFETCHED)]);
     }
 
-    /// Prefetches the next group of names when the first name of a group is visited.
+    /// Keeps the prefetching one group of `PREFETCHED` hashes ahead of a caller that is visiting `hashes[at]`. The call
+    /// does nothing unless `at` is the start of a group.
     #[inline]
     pub(in crate::catalog) fn prefetch_next(&self, hashes: &[u64], at: usize) {
         if at.is_multiple_of(PREFETCHED) {
@@ -167,7 +173,8 @@ impl BlockNames {
         }
     }
 
-    /// Adds a tier to a block.
+    /// Records that the worker holds the block with the engine's `hash` in `tier`, and returns what has changed.
+    /// `block` is the block's hash in the index, and `is_token_hash` states whether that hash was computed from tokens.
     #[inline]
     pub(in crate::catalog) fn add_tier(
         &mut self,
@@ -186,8 +193,8 @@ impl BlockNames {
         })
     }
 
-    /// Removes a tier from a block, and the name with its last tier. Returns `None` if the block was not known to be
-    /// in the tier.
+    /// Records that the block with the engine's `hash` has left `tier`. If no tier is left, the block's name is
+    /// removed. Returns `None` if the block was not known to be in the tier.
     pub(in crate::catalog) fn drop_tier(&mut self, hash: u64, tier: Tier) -> Option<DroppedBlock> {
         let old_name = self.by_hash.update(hash, |value| match value.map(BlockName::from_value) {
             Some(name) if name.tiers.has(tier) => {
@@ -221,12 +228,14 @@ impl BlockNames {
         dropped
     }
 
-    /// Removes the names of the blocks that `is_forgotten` selects, and returns the blocks.
+    /// Removes the names of the blocks that `is_forgotten` selects by their hashes in the index, and returns those
+    /// hashes.
     pub(in crate::catalog) fn forget(&mut self, is_forgotten: impl Fn(u64) -> bool) -> Vec<u64> {
         self.forget_at_most(usize::MAX, is_forgotten)
     }
 
-    /// Removes the names of the first `count_max` blocks that `is_forgotten` selects, and returns the blocks.
+    /// Removes the names of at most `count_max` blocks that `is_forgotten` selects by their hashes in the index, and
+    /// returns those hashes. The call rebuilds the whole table.
     pub(in crate::catalog) fn forget_at_most(
         &mut self,
         count_max: usize,

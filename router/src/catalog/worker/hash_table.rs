@@ -89,8 +89,9 @@ impl LinearHashTable {
         self.update(hash, |_| (value, ()));
     }
 
-    /// Changes the entry of a hash with one lookup. `change` gets the old value, and returns the new value and the
-    /// result of this call. `None` stands for no entry.
+    /// Changes the entry of a hash with one lookup. `change` receives the old value, and returns a pair: the new value,
+    /// and a result that this function returns. A value of `None` stands for no entry, so `change` can also insert and
+    /// remove.
     #[inline]
     pub(super) fn update<T>(
         &mut self,
@@ -179,7 +180,8 @@ impl LinearHashTable {
         if number < self.buckets.len() { number } else { number & (mask >> 1) }
     }
 
-    /// Adds or removes buckets until their number matches the number of entries.
+    /// Splits or merges buckets until the average bucket has between about half of `BUCKET_ENTRIES` and all of them.
+    /// The distance between both limits keeps a table from splitting and merging in turn.
     #[inline]
     fn adjust_bucket_count(&mut self) {
         while self.len > self.buckets.len() * BUCKET_ENTRIES {
@@ -190,7 +192,7 @@ impl LinearHashTable {
         }
     }
 
-    /// Adds a bucket, and moves the entries that belong to it there.
+    /// Appends a bucket by splitting an existing one. The entries whose hashes now select the new bucket move there.
     #[cold]
     fn add_bucket(&mut self) {
         let last = self.buckets.len();
@@ -211,7 +213,7 @@ impl LinearHashTable {
         self.bucket_index(keyed_hash(slot.hash, self.keys))
     }
 
-    /// Removes the last bucket, and moves its entries back to the bucket that they came from.
+    /// Removes the last bucket, and moves its entries back to the bucket from which it was split.
     #[cold]
     fn merge_last_bucket(&mut self) {
         let Some(last) = self.buckets.pop() else { return };
@@ -228,7 +230,7 @@ impl LinearHashTable {
         }
     }
 
-    /// Resizes a bucket for its entries and `more` others.
+    /// Rebuilds bucket `number` with a size that suits its current entries and `more` additional entries.
     #[cold]
     fn resize_bucket(&mut self, number: usize, more: usize) {
         let bucket = &self.buckets[number];
@@ -245,10 +247,11 @@ impl LinearHashTable {
 }
 
 impl Bucket {
-    /// Creates a bucket with these entries. `entry_count` may include space for further ones.
+    /// Creates a bucket that contains `entries` and is sized for `entry_count` entries. `entry_count` must be at least
+    /// the number of `entries`.
     fn with_entries(entries: impl Iterator<Item = TableSlot>, entry_count: usize, keys: [u64; 2]) -> Self {
-        // A lower load factor does not make lookups faster, because most of their time is spent on the first access to
-        // a slot.
+        // The entries fill about 4/7 of the slots. A lower load factor does not make lookups faster, because most of
+        // their time is spent on the first access to a slot.
         let slots = if entry_count == 0 { 0 } else { entry_count * 7 / 4 + 2 };
         let mut bucket = Self { slots: vec![TableSlot::EMPTY; slots].into(), len: 0 };
         for slot in entries {
@@ -261,7 +264,8 @@ impl Bucket {
         self.slots.iter().filter(|slot| slot.flags != 0).copied()
     }
 
-    /// Returns the slot of an entry, or the free slot for it.
+    /// Returns the position of the slot that has `hash`, or else of the free slot where the search ends. `keyed` is the
+    /// keyed hash of `hash`. In a bucket without slots, the position is out of bounds.
     #[inline]
     fn find(&self, hash: u64, keyed: u64) -> usize {
         let mut at = home_slot(keyed, self.slots.len());
@@ -295,7 +299,8 @@ impl Bucket {
         self.len += 1;
     }
 
-    /// Removes an entry, and moves later entries that it had displaced closer to their home slots.
+    /// Removes the entry in slot `at`. Later entries are shifted back into the gap where necessary, because a search
+    /// ends at the first empty slot.
     fn remove(&mut self, at: usize, keys: [u64; 2]) {
         let mut gap = at;
         let mut next = self.next(at);
@@ -325,8 +330,8 @@ fn split_source(number: usize) -> usize {
     number - (1 << number.ilog2())
 }
 
-/// Returns the slot at which the search for an entry starts. The order of entries does not depend on the number of
-/// slots.
+/// Returns the slot at which the search for an entry starts, by scaling the high 32 bits of its keyed hash to the
+/// number of slots. The low bits have already selected the bucket.
 #[inline]
 fn home_slot(keyed: u64, slots: usize) -> usize {
     (((keyed >> 32) * slots as u64) >> 32) as usize

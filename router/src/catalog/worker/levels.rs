@@ -48,7 +48,8 @@ impl LevelMembers {
         self.slots
     }
 
-    /// Returns each member once, with the first level that it represents.
+    /// Returns each distinct member of the worker with the narrowest level that it represents, the narrowest first.
+    /// Level 0 is GPU memory, level 1 adds host memory, and level 2 has all tiers.
     pub(in crate::catalog) fn members(&self) -> impl DoubleEndedIterator<Item = (usize, Member)> + use<> {
         let Self { slots, .. } = *self;
         (0..LEVELS).filter_map(move |level| {
@@ -64,10 +65,11 @@ impl LevelMembers {
         Some(member)
     }
 
-    /// Returns the member that has to be created before blocks of a tier of this level are added, if one is needed.
-    /// The caller passes it to [`with_level`](Self::with_level).
+    /// Returns whether the index needs a new member before it can take the worker's first blocks for `level`, and which
+    /// member the new one starts as a copy of. Returns `None` if the level already has a member that no narrower level
+    /// shares.
     ///
-    /// Wider levels whose blocks differ already keep their members.
+    /// The caller creates the member, and passes it to [`with_level`](Self::with_level).
     pub(in crate::catalog) fn needed_member(&self, level: usize) -> Option<NewMember> {
         if self.is_reported[level] {
             return None;
@@ -81,8 +83,8 @@ impl LevelMembers {
         Some(NewMember { copied_from: current })
     }
 
-    /// Marks a level as reported, and assigns the new member to it and to the wider levels that shared its old
-    /// member.
+    /// Records that the worker has reported blocks for `level`. If the level has a new `member`, the wider levels that
+    /// shared the level's old member switch to the new one too, because they include the level's tiers.
     pub(in crate::catalog) fn with_level(mut self, level: usize, member: Option<Member>) -> Self {
         self.is_reported[level] = true;
         if let Some(member) = member {

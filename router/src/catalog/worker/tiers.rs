@@ -50,7 +50,8 @@ impl Tiers {
     }
 }
 
-/// Returns the first level that includes a tier.
+/// Returns the narrowest level that includes a tier. The levels are GPU memory (0), GPU or host memory (1), and any
+/// tier (2).
 pub(in crate::catalog) const fn level_of(tier: Tier) -> usize {
     match tier {
         Tier::Gpu => 0,

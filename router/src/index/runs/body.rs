@@ -61,14 +61,15 @@ impl<'g> RunBody<'g> {
         Self { words }
     }
 
-    /// Creates the words of an empty run with these capacities.
+    /// Allocates the body of a run without blocks, with capacity for `entries` held intervals and `blocks` hashes.
     pub(in crate::index) fn empty(entries: usize, blocks: usize) -> OwnedWords {
         let words = OwnedWords::zeroed(HEADER_WORDS + entries + blocks.min(BLOCKS_MAX));
         words[0].store((entries as u64) << ENTRY_CAPACITY_SHIFT, Ordering::Relaxed);
         words
     }
 
-    /// Returns a copy with these capacities.
+    /// Returns a copy of this body with capacity for `entries` held intervals and `blocks` hashes. The capacities must
+    /// not be smaller than the current ones.
     pub(in crate::index) fn grown(self, entries: usize, blocks: usize) -> OwnedWords {
         let grown = Self::empty(entries, blocks);
         let body = RunBody::new(&grown);
@@ -102,7 +103,8 @@ impl<'g> RunBody<'g> {
         first_hash_word(self.header()) - HEADER_WORDS
     }
 
-    /// Sets the flag [`DISPUTED`].
+    /// Records that members disagree about the parent of a block in this run. Lookups then compare the run block by
+    /// block, because equal hashes no longer imply equal predecessors.
     pub(in crate::index) fn mark_disputed(self) {
         self.words[0].fetch_or(DISPUTED, Ordering::AcqRel);
     }
@@ -126,7 +128,7 @@ impl<'g> RunBody<'g> {
         &slots[..len.min(slots.len())]
     }
 
-    /// Returns the hash of a block, even if it is not published yet.
+    /// Returns the hash in slot `offset`, even if [`Self::publish`] has not made that block part of the run yet.
     #[inline]
     pub(in crate::index) fn hash_at(self, offset: u32) -> Option<u64> {
         self.hash_slots().get(offset as usize).map(|hash| hash.load(Ordering::Relaxed))
@@ -150,8 +152,9 @@ impl<'g> RunBody<'g> {
         self.intervals().map(|interval| interval.copies()).sum()
     }
 
-    /// Replaces `words` by the entries that cover a block. It reads them again if a member has moved to another entry
-    /// in the meantime, because the member might be missing.
+    /// Fills `words` with the packed intervals that contain the block at `offset`, and thus with the members that hold
+    /// the block. The read takes no lock. It is repeated if a writer has moved a member between entries meanwhile,
+    /// because the read may have missed that member.
     #[inline]
     pub(in crate::index) fn intervals_at(self, offset: u32, words: &mut Vec<u64>) {
         let entries = self.entries();
@@ -174,8 +177,11 @@ impl<'g> RunBody<'g> {
         pairs.take_while(|(run_hash, chain_hash)| run_hash.load(Ordering::Relaxed) == **chain_hash).count()
     }
 
-    /// Prepares the comparison of the run with a chain. It starts at a block that both contain: at `offset` in the run,
-    /// and at `chain_offset` in the chain. The caller has already read the entries for this block.
+    /// Prepares the comparison of this run with a chain, from a block that both contain: at `offset` in the run, and at
+    /// `chain_offset` in the chain. `expected_common` estimates the number of equal blocks. The comparison adds the
+    /// positions at which the chain may continue in other runs to `pending`.
+    ///
+    /// The caller reads the held intervals first, so that the length of the run that is read here covers them.
     #[inline]
     pub(in crate::index) fn divergence<'a>(
         self,
@@ -212,7 +218,8 @@ impl<'g> RunBody<'g> {
         }
     }
 
-    /// Publishes the next `blocks` blocks.
+    /// Extends the run by `blocks` blocks whose hashes [`Self::write_hashes`] has written, which makes them visible to
+    /// lookups.
     pub(in crate::index) fn publish(self, blocks: u32) {
         self.words[0].fetch_add(u64::from(blocks), Ordering::AcqRel);
     }
@@ -227,8 +234,9 @@ impl<'g> RunBody<'g> {
         self.hashes().iter().map(|hash| hash.load(Ordering::Relaxed))
     }
 
-    /// Creates a body for the blocks in `range`. `hashes` has the hashes of all blocks, and `kept_members` returns the
-    /// members to keep for an interval of the new body.
+    /// Creates the body of a new run from the blocks at the offsets `range` of this run, with the intervals that
+    /// members hold of them. `hashes` has the hashes of all blocks of this run. `kept_members` is called for each
+    /// interval of the new body, and returns the members that keep the interval.
     pub(in crate::index) fn extract(
         self,
         range: Range<u32>,
@@ -265,8 +273,9 @@ impl<'g> RunBody<'g> {
         part
     }
 
-    /// Adds blocks to a member. Returns the number of blocks that it did not hold before, or `None` without any
-    /// change if there is no free entry.
+    /// Records that a member holds the blocks at the offsets `range`. Returns the number of blocks that the member did
+    /// not hold before. Returns `None`, without any change, if the body has no free entry; the caller then grows the
+    /// body and retries.
     pub(in crate::index) fn add(self, member: Member, range: Range<u32>) -> Option<u32> {
         let members = MemberSet::single(member);
 
@@ -390,7 +399,8 @@ impl<'g> RunBody<'g> {
         held_blocks
     }
 
-    /// Returns the entry that has the same interval for members of the same group, so that they can share it.
+    /// Returns an existing entry that the members of `interval` can join: an entry with the same range of blocks, for
+    /// the same group of member numbers.
     fn mergeable_entry(self, interval: HeldInterval) -> Option<&'g AtomicU64> {
         self.entries().iter().find(|word| interval.is_mergeable(word.load(Ordering::Relaxed)))
     }

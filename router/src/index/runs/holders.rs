@@ -44,7 +44,7 @@ impl MemberSet {
         Self { group: number / GROUP_MEMBERS, bits: 1 << (number % GROUP_MEMBERS) }
     }
 
-    /// Returns the members of a group whose numbers are below `members`.
+    /// Returns the set of all members in `group` whose numbers are less than `members`.
     pub(in crate::index) fn below(group: u32, members: usize) -> Self {
         let count = members.saturating_sub((group * GROUP_MEMBERS) as usize).min(GROUP_MEMBERS as usize);
         Self { group, bits: (1 << count) - 1 }
@@ -143,14 +143,16 @@ impl HeldInterval {
         self.range().len() as u32 * self.members.bits.count_ones()
     }
 
-    /// Returns whether a word has the same interval, for members of the same group.
+    /// Returns whether the packed interval `word` covers the same blocks as this interval, for the same group of
+    /// members. One word can then hold the members of both.
     #[inline]
     pub(in crate::index) fn is_mergeable(&self, word: u64) -> bool {
         word != 0 && differ_only_in_members(word, self.to_word())
     }
 }
 
-/// Returns whether a word covers a block.
+/// Returns whether the packed interval `word` contains the block at `offset`. Zero is an unused entry, and contains no
+/// block.
 #[inline]
 pub(in crate::index) fn is_held(word: u64, offset: u32) -> bool {
     let interval = HeldInterval::from_word(word);
@@ -158,7 +160,8 @@ pub(in crate::index) fn is_held(word: u64, offset: u32) -> bool {
     (word != 0) & (interval.from <= offset) & (offset < interval.until)
 }
 
-/// Merges words with the same interval and group.
+/// Combines packed intervals that cover the same blocks for the same group of members into one word with all their
+/// members. The order of `words` changes.
 pub(in crate::index) fn merge_equal_intervals(words: &mut Vec<u64>) {
     // The members are the lowest bits, so sorting makes such words neighbours.
     words.sort_unstable();

@@ -53,7 +53,8 @@ impl Run {
         }
     }
 
-    /// Returns the readable part, or `None` if no run has this number.
+    /// Returns the run's hashes and held intervals, which can be read without the lock. Returns `None` if the run's
+    /// number is not in use.
     #[inline]
     pub(in crate::index) fn body<'g>(&'g self, guard: &'g Guard) -> Option<RunBody<'g>> {
         self.body.get(guard).map(RunBody::new)
@@ -76,7 +77,7 @@ impl Run {
         self.body.replace(body, guard);
     }
 
-    /// Records a use.
+    /// Records that the run was used at `now`, which delays its eviction.
     #[inline]
     pub(in crate::index) fn touch(&self, now: u32) {
         // Many queries pass the same run. A write of the same value would take the cache line from all other threads.
@@ -106,7 +107,8 @@ impl Runs {
         Self { arrays: [const { OnceLock::new() }; ARRAY_COUNT], numbers: Mutex::new(RunNumbers::new()) }
     }
 
-    /// Returns the run with this number, if the number was ever assigned.
+    /// Returns the slot for the run with this number, or `None` if its array is not allocated. The slot of a number
+    /// that is not in use has no body.
     #[inline]
     pub(in crate::index) fn get(&self, number: u32) -> Option<&Run> {
         let (array, at) = position(number);
@@ -131,7 +133,8 @@ impl Runs {
         }
     }
 
-    /// Returns the end of the range of assigned numbers.
+    /// Returns the exclusive upper bound of the run numbers in use. A scan of all runs visits the numbers from one up
+    /// to this bound.
     pub(in crate::index) fn numbers_end(&self) -> u32 {
         self.lock().next
     }
@@ -174,7 +177,7 @@ impl RunNumbers {
     }
 }
 
-/// Returns the array of a run number, and the position in it.
+/// Returns the index of the array that contains the run with this number, and the run's position in that array.
 #[inline]
 fn position(number: u32) -> (usize, usize) {
     if number < FIRST_ARRAY_RUNS {
@@ -190,6 +193,8 @@ fn new_array(array: usize) -> Box<[Run]> {
     (0..array_len(array)).map(|_| Run::new()).collect()
 }
 
+/// Returns the number of runs in an array. The first two arrays have equal sizes, and each further one doubles the
+/// total.
 fn array_len(array: usize) -> u32 {
     FIRST_ARRAY_RUNS << array.saturating_sub(1)
 }
