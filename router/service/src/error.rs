@@ -103,7 +103,8 @@ impl ApiError {
         match self {
             Self::UnknownWorker | Self::NoNamedEngine | Self::UnknownModel { .. } => Code::NotFound,
             Self::TooManyExplanations | Self::TooManyEngines => Code::ResourceExhausted,
-            // This includes workers that do not respond. `UNAVAILABLE` would mean that the router itself does not.
+            // No worker can take the request now. The code is the same if the workers do not respond, because
+            // `UNAVAILABLE` would mean that the router itself does not respond.
             Self::Routing(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
             _ => Code::InvalidArgument,
         }

@@ -24,8 +24,9 @@ pub(crate) enum JsonError {
     TooManyValues,
 }
 
-/// Parses a JSON body. `tokens_depth` is the depth at which `T` has the field `token_ids` or ignores it. Tokens do not
-/// count as values, because a prompt has up to a million, and each takes only four bytes.
+/// Parses a JSON body, unless it has more than `JSON_VALUES_MAX` values. The elements of the list `token_ids` at the
+/// nesting depth `tokens_depth` do not count, because a prompt has up to a million tokens, and each takes only four
+/// bytes. `T` must parse that field as tokens or ignore it.
 ///
 /// # Errors
 /// The body is not valid, or has too many values.

@@ -152,7 +152,8 @@ fn non_empty(text: &str) -> Option<&str> {
     if text.is_empty() { None } else { Some(text) }
 }
 
-/// Runs the work for a request. A long request runs on a thread for blocking work, so that it does not delay others.
+/// Runs `work` for a request of `request_bytes` bytes, and returns its result. A large request runs on a thread for
+/// blocking work, so that it does not delay other requests.
 async fn run_request<T: Send + 'static>(
     request_bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -161,8 +162,8 @@ async fn run_request<T: Send + 'static>(
 }
 
 impl Routing {
-    /// Creates a router that follows no publisher yet. Its tasks run on `threads` and end when
-    /// `stop` is cancelled.
+    /// Creates a router that follows no publisher yet. `bytes_max` is the memory budget of its index of the workers'
+    /// blocks. Its tasks run on `threads`, and end when `stop` is cancelled.
     pub fn new(bytes_max: usize, threads: Handle, stop: CancellationToken) -> Self {
         let random_seed: [u64; 2] = uuid::Uuid::new_v4().as_u64_pair().into();
         let settings = CatalogSettings::new(bytes_max, random_seed);

@@ -64,6 +64,7 @@ impl RouterMetrics {
         counter!("hearth_router_misses_total", "model" => model, "reason" => reason).increment(1);
     }
 
+    /// Returns the value of the label `model` in metrics. The number of distinct values is bounded.
     fn model_label(&self, model: &str) -> Arc<str> {
         self.models.value(model, || model.to_owned())
     }

@@ -96,7 +96,8 @@ impl SessionUsage {
 }
 
 impl UsageTables {
-    /// Keeps a miss as the example of its reason, unless the current example is recent.
+    /// Keeps a miss and its chain as the console's example for this reason of misses, unless the current example is
+    /// younger than `EXAMPLE_INTERVAL_MS`. A chain that is too large is left out.
     fn record_miss(&mut self, miss: &Miss, chain: &Chain, model: &str, now_ms: u64) {
         if let Some(current) = self.examples.get(&miss.reason())
             && now_ms < current.at_ms + EXAMPLE_INTERVAL_MS
@@ -111,7 +112,8 @@ impl UsageTables {
 }
 
 impl Routing {
-    /// Records an answered placement.
+    /// Adds an answered placement to the tables that the console shows: its cached prefix, its miss, and the tokens of
+    /// its session. A dry run is ignored.
     pub(crate) fn record_placement_usage(
         &self,
         request: &PlacePromptRequest,
@@ -138,7 +140,8 @@ impl Routing {
         row.value.new_tokens += u64::from(plan.new_tokens);
     }
 
-    /// Records the prefix and the miss of an answered lookup or placement.
+    /// Adds an answered lookup or placement to the tables that the console shows. Counts a use of the chain's cached
+    /// prefix, which ends at `miss`, and keeps the miss as an example.
     pub(crate) fn record_chain_usage(
         &self,
         chain: Option<&Chain>,
@@ -149,7 +152,8 @@ impl Routing {
         let model = served_name(partition);
         let now_ms = self.now_ms();
 
-        // Long prompts are sampled, and then count for the requests that were left out.
+        // Hashing a long prompt again is expensive. Such a prompt is therefore hashed only with a probability of 1 in
+        // `weight`, and then counts as `weight` requests.
         let weight = chain.token_ids.len().div_ceil(HASHED_TOKENS_MEAN_MAX).max(1) as u64;
         let random_number = RandomState::new().hash_one(now_ms);
         let is_sampled = random_number.is_multiple_of(weight);
@@ -232,7 +236,8 @@ impl Routing {
     }
 }
 
-/// Returns the sequence hash and the length of the chain's prefix with at most `blocks_max` blocks, unless it is empty.
+/// Returns the sequence hash of the last block among the first `blocks_max` blocks of a chain, and the number of blocks
+/// up to there. That hash identifies the whole prefix. Returns `None` if the prefix has no complete block.
 fn last_block(chain: &Chain, partition: &PartitionKey, blocks_max: usize) -> Option<(u64, usize)> {
     let block_size = partition.block_size();
     let computed_hashes;
@@ -277,7 +282,8 @@ struct UsageRow<T> {
 }
 
 impl<T: Clone> RankedTable<T> {
-    /// Counts `weight` requests, and returns their row. `new_value` is called only if the key has no row yet.
+    /// Adds `weight` requests to the row of `key`, and returns that row. If the key has no row, `new_value` creates its
+    /// value, and the new row may replace another one.
     fn count(
         &mut self,
         key: u64,
@@ -301,7 +307,8 @@ impl<T: Clone> RankedTable<T> {
         row
     }
 
-    /// Removes the row with the lowest rank if the table is full. Returns the rank that a new row inherits.
+    /// If the table is full, removes an expired row, or else the row with the lowest rank. Returns the rank that the
+    /// new row inherits, which is zero unless a current row was removed.
     fn make_space(&mut self, now_ms: u64) -> u64 {
         if self.0.len() < ROWS_MAX {
             return 0;
@@ -313,7 +320,8 @@ impl<T: Clone> RankedTable<T> {
         lowest_rank
     }
 
-    /// Returns the current rows with the highest `order`.
+    /// Returns up to `REPORTED_ROWS_MAX` rows that have not expired, in descending order of the value that `order`
+    /// returns.
     fn top(&self, now_ms: u64, order: impl Fn(&UsageRow<T>) -> u64) -> Vec<UsageRow<T>> {
         let mut rows: Vec<&UsageRow<T>> = self.0.iter().filter(|row| row.is_current(now_ms)).collect();
         rows.sort_by_key(|row| std::cmp::Reverse((order(row), row.last_ms)));

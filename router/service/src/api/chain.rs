@@ -23,7 +23,8 @@ pub(super) struct ChainQuery<'a> {
 }
 
 impl<'a> ChainQuery<'a> {
-    /// Checks everything that does not depend on the state of the router.
+    /// Checks that a request has a chain with a model, and that it states the chain in at most one form: tokens,
+    /// sequence hashes or block hashes. These checks do not depend on the state of the router.
     pub(super) fn parse(chain: Option<&'a Chain>) -> Result<Self, ApiError> {
         let chain = chain.ok_or(ApiError::Missing("`chain`"))?;
         if chain.model.is_empty() {
@@ -56,7 +57,7 @@ impl<'a> ChainQuery<'a> {
         }
     }
 
-    /// Returns the query for the partition.
+    /// Returns the chain as a query for the index of the blocks that engines have published in KV events.
     pub(super) fn partition_query(&self) -> Query<'a> {
         let Chain { token_ids, seq_hashes, block_hashes, cache_salt, .. } = self.chain;
         if !seq_hashes.is_empty() {
@@ -68,7 +69,7 @@ impl<'a> ChainQuery<'a> {
         }
     }
 
-    /// Returns the query for the layouts that engines have registered.
+    /// Returns the chain as a query for the blocks that are stored on the nodes.
     pub(super) fn store_query(&self) -> StoreQuery<'a> {
         let Chain { model, additional_salt, tenant, lora, token_ids, cache_salt, .. } = self.chain;
         StoreQuery {
@@ -106,7 +107,8 @@ impl<'a> ChainQuery<'a> {
         local_hashes(first_block, block_size, None, None).first().copied().unwrap_or(0)
     }
 
-    /// Returns the layout and the keys under which nodes store the blocks, if the request states them.
+    /// Returns the layout and the key of each block on the nodes, if the request has the field `stored`. The request
+    /// must provide one hash for each of the chain's `blocks` blocks.
     pub(super) fn stored_keys(&self, blocks: usize) -> Result<Option<(LayoutId, Vec<BlockKey>)>, ApiError> {
         let Some(StoredChain { layout_id, prefix_hashes }) = &self.chain.stored else { return Ok(None) };
         let Ok(layout) = <[u8; 32]>::try_from(&layout_id[..]) else {

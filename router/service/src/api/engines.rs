@@ -60,6 +60,8 @@ pub(crate) struct EnginesApi {
 
 #[tonic::async_trait]
 impl Engines for EnginesApi {
+    /// Handles the periodic report of an engine: registers its layout in the cluster, and passes the report to the
+    /// router.
     async fn report_engine(
         &self,
         request: Request<ReportEngineRequest>,
@@ -70,6 +72,8 @@ impl Engines for EnginesApi {
         check_report(&report)?;
         let cluster = self.routing.cluster().ok_or(RouterUnavailable::Starting)?;
 
+        // The traits are the engine's settings that determine the bytes of its blocks. An engine that sends its own
+        // receives those of related layouts for comparison.
         let traits = std::mem::take(&mut report.traits);
         let mut other_traits = Vec::new();
         let mut registration_result = Ok(());
@@ -115,8 +119,9 @@ impl Engines for EnginesApi {
 }
 
 impl Routing {
-    /// Passes the report of an engine to the router, and returns the interval until the engine's next report. A router
-    /// that is unavailable causes no error.
+    /// Passes the report of an engine to the router, on this node or another one. Returns the interval in milliseconds
+    /// until the engine's next report. An unavailable router causes no error, because the next report repeats the
+    /// engine's whole state.
     async fn deliver_report(
         &self,
         namespace: NamespaceId,
@@ -132,7 +137,8 @@ impl Routing {
         Ok(response.map_or(REPORT_INTERVAL_MS_MIN, |response| response.interval_ms))
     }
 
-    /// Records the report of an engine on the router.
+    /// Records the report of an engine in this router's table of engines, counts its prompt tokens in the metrics, and
+    /// learns from its measured prefills.
     pub(crate) fn record_report(
         &self,
         namespace: NamespaceId,
@@ -154,7 +160,8 @@ impl Routing {
         Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })
     }
 
-    /// Passes the prefills of a report to the fleet, once for each served name of the engine.
+    /// Lets the fleet learn the speed of a worker from the prefills in its report. An engine is a separate worker for
+    /// each model name that it serves, so each of these workers receives the prefills.
     fn record_prefills(&self, worker: &WorkerKey, report: &ReportEngineRequest) {
         let prefills = report.prefills.iter().map(prefill_report).collect();
         let measurements = WorkerReport { prefills, ..WorkerReport::default() };
@@ -163,7 +170,8 @@ impl Routing {
         }
     }
 
-    /// Removes the engines that have long been silent, and their speeds unless their events are still followed.
+    /// Forgets the engines that have not reported for a long time. The fleet also forgets their learned speeds, unless
+    /// the router still follows their KV events.
     pub(crate) fn expire_engines(&self) {
         let expired = self.engines().expire(self.now_ms());
         for engine in &expired {
@@ -179,7 +187,8 @@ impl Routing {
         }
     }
 
-    /// Returns the served models of all namespaces. Only the router knows their engines and tokens.
+    /// Returns the served models of all namespaces. The numbers of engines and tokens are filled only on the router,
+    /// because only the router records the reports of engines.
     pub fn served_models(&self) -> Vec<ServedModel> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let mut namespaces = BTreeMap::from([(NamespaceId::DEFAULT, DEFAULT_TENANT.to_owned())]);
@@ -226,7 +235,9 @@ impl Routing {
         models
     }
 
-    /// Describes each model whose running engines have a setting with which the router cannot find their stored blocks.
+    /// Returns a message for each model whose running engines hash prompts in a way that the router cannot repeat. The
+    /// router cannot find the stored blocks of such a model. Each message names the model and the problem that the
+    /// engine has reported.
     pub fn models_with_unknown_hashes(&self) -> Vec<String> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let now_ms = self.now_ms();
@@ -324,7 +335,9 @@ fn registration_id(layout: &EngineLayout) -> RegistrationId {
     *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
 }
 
-/// Registers a layout, unless this node's copy of the metadata has a recent registration.
+/// Commits a layout to the cluster's metadata, which also renews its time of last use. The commit is skipped if this
+/// node's copy of the metadata has a recent registration, unless that registration lacks `traits`, the engine's
+/// settings.
 async fn register_layout(
     cluster: &Cluster,
     namespace: NamespaceId,
@@ -356,7 +369,9 @@ async fn register_layout(
     cluster.put_layout(record, commit_deadline).await
 }
 
-/// Returns the traits of the other layouts in use that have a served name or the weights of `layout`.
+/// Returns the traits of other layouts in use that share a served name or the weights with `layout`, the most recently
+/// used first. Traits are the settings that determine the bytes of blocks, and the reporting engine compares them with
+/// its own.
 ///
 /// Of two engines that start together, the one whose registration is committed later finds the other.
 fn traits_of_related_layouts(

@@ -76,8 +76,9 @@ struct NodeRecords {
 }
 
 impl Routing {
-    /// Returns why the first missing block is missing, from the records of this node. `None` if no
-    /// block is missing.
+    /// Returns the reason for the first block of a chain that no worker holds and no node can provide, or `None` if no
+    /// block is missing. The function uses only the records of this node, so that lookups and placements need no
+    /// further call.
     pub(super) fn explain_miss(
         &self,
         chain_query: &ChainQuery<'_>,
@@ -98,8 +99,9 @@ impl Routing {
         Some(self.explain_missing_block(query, lookup, block))
     }
 
-    /// Returns why the segment that begins with `block` is missing, if the store has the longest prefix and it ends there.
-    /// `None` if the remaining blocks are no complete segment, which engines never store.
+    /// Returns why the prefix that is stored on the nodes ends at `block`, for a chain of which no worker holds more.
+    /// Nodes store whole segments, so the cause is the latest eviction of the segment that begins there. Returns `None`
+    /// if the remaining blocks are no complete segment, because engines never store those.
     fn explain_end_of_stored_prefix(
         &self,
         query: Query<'_>,
@@ -111,7 +113,8 @@ impl Routing {
         let key = *stored.keys.get(segment)?;
         let store_eviction = self.store_eviction(key, block);
 
-        // It does not matter that engines have lost the start of the segment, so only its last block is looked up.
+        // An engine may have evicted the first blocks of the segment without ever holding all of it. Only an eviction
+        // of its last block shows that the whole segment existed.
         let segment_end = lookup.first_block_of(stored, segment + 1).max(block + 1);
         let worker_eviction = self.worker_eviction(query, lookup, segment_end - 1);
         let worker_eviction = worker_eviction.map(|miss| Miss { block: block as u32, ..miss });
@@ -120,8 +123,9 @@ impl Routing {
         Some(eviction.unwrap_or_else(|| self.never_stored(lookup, block, String::new())))
     }
 
-    /// Returns the latest eviction of a block, or else a loss of the router's state that may have hidden the block, or
-    /// else that it was never stored.
+    /// Returns the cause for the missing block at this position of the chain. The cause is the block's latest eviction
+    /// by a worker or by this node. Without one, it is a loss of the router's state that may have hidden the block, or
+    /// else that the block was never stored.
     fn explain_missing_block(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Miss {
         let store_eviction = lookup.segment_key(block).and_then(|key| self.store_eviction(key, block));
         let worker_eviction = self.worker_eviction(query, lookup, block);
@@ -144,7 +148,8 @@ impl Routing {
         reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.clock().unix_ms_at(at_ms)))
     }
 
-    /// Returns the eviction of the block with this key and position, if this node's store has a record of one.
+    /// Returns why this node's store has dropped the block with this key, or `None` if the store has no record. `block`
+    /// is the position in the chain that the result states.
     fn store_eviction(&self, key: BlockKey, block: usize) -> Option<Miss> {
         let record = self.eviction_records(&[key]).pop()?;
         reasons::from_node(block, || self.node_name(), record)
@@ -166,8 +171,11 @@ impl Routing {
         source.eviction_records(&ids)
     }
 
-    /// Answers `ExplainMiss`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_TIMEOUT`. `read`
-    /// parses the request on a thread for blocking work, because a long request would delay others.
+    /// Answers `ExplainMiss`: looks up a chain, and asks other nodes for their eviction records. The call waits for
+    /// those nodes until `deadline`, but at most for `EXPLAIN_TIMEOUT`.
+    ///
+    /// `read` returns the request. It runs on a thread for blocking work, because parsing a long request would delay
+    /// other requests.
     pub(crate) async fn explain(
         &self,
         read: impl FnOnce() -> Result<ExplainMissRequest, ApiError> + Send + 'static,
@@ -229,7 +237,9 @@ impl Routing {
         misses
     }
 
-    /// Adds the records of the nodes to an explanation, and selects the cause of the first missing block.
+    /// Asks the nodes in `explanation` for their eviction records, and searches for replicas on nodes that are down.
+    /// Returns the response, with the reason why each prefix ends and the most relevant cause for the first missing
+    /// block. Nodes that do not answer by `deadline` are listed as unresponsive.
     async fn complete_explanation(
         &self,
         explanation: ChainExplanation,
@@ -291,7 +301,8 @@ impl Routing {
         ExplainMissResponse { lookup: Some(lookup), prefix_ends, unresponsive_nodes }
     }
 
-    /// Returns the replicas of a block on nodes that are down.
+    /// Returns a reason for each replica of the block with this key that is on a node that is down. `block` is the
+    /// position in the chain that the reasons state. The result is empty if the key is unknown.
     async fn find_on_down_nodes(&self, block: usize, key: Option<BlockKey>, deadline: Instant) -> Vec<Miss> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let Some(key) = key else { return Vec::new() };
@@ -308,8 +319,9 @@ impl Routing {
         misses
     }
 
-    /// Queries a node for the records of the first block that it lacks and of `missing_key`. `None` if it does
-    /// not answer in time.
+    /// Asks the node of `end` for the eviction records of two blocks: the first block that this node lacks, and
+    /// `missing_key`, the first block that is missing everywhere. Returns `None` if the node does not answer by
+    /// `deadline`.
     async fn query_node(
         &self,
         end: &NodePrefixEnd,
@@ -330,8 +342,9 @@ impl Routing {
         Some(NodeRecords { of_prefix_end, of_first_missing })
     }
 
-    /// Returns the other partitions of the model that hold more of the chain. Partitions of the same tenant, which
-    /// differ in block size or adapter, come before those of other tenants.
+    /// Returns a reason for each other partition of the model that holds more of the chain than `own`, which holds
+    /// `first_missing` blocks. Partitions of the same tenant, which differ in block size or adapter, come before those
+    /// of other tenants.
     fn find_in_other_partitions(
         &self,
         query: Query<'_>,
@@ -442,8 +455,9 @@ async fn request_eviction_records(
     }
 }
 
-/// Whether a query for the partition `own` names the same chain in `other`. Token ids can be compared with all partitions
-/// of the model, hashes only with partitions that compute them in the same way.
+/// Whether a query for the partition `own` can also be run on the partition `other`. A query with tokens is valid for
+/// every partition of the model. A query with hashes needs the same block size and adapter, because the hashes depend
+/// on both.
 fn applies_to(query: Query<'_>, own: &PartitionKey, other: &PartitionKey) -> bool {
     let has_tokens = matches!(query, Query::Tokens { .. });
     let has_same_hashes = other.block_size() == own.block_size() && other.lora() == own.lora();
@@ -463,8 +477,9 @@ fn find_in_unused_layouts(lookup: &LookupResult<'_>, block: usize) -> Vec<Miss> 
     misses
 }
 
-/// Returns nodes that are up and lack a part of the chain, with the end of their prefixes. It prefers this node, and
-/// then the nodes with most replicas of the chain, because they have most likely held the rest.
+/// Selects up to `EXPLAIN_NODES_MAX` nodes to ask for eviction records, and returns where the prefix of each one ends.
+/// Only nodes that are up and lack a part of the chain qualify. This node is preferred, and then the nodes with the
+/// most replicas of the chain, because they have most likely held the rest.
 fn find_node_ends(
     cluster: &Cluster,
     lookup: &LookupResult<'_>,

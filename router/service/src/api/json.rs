@@ -58,7 +58,9 @@ async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
     }
 }
 
-/// Parses and handles a request. `tokens_depth` is passed to [`parse_json`].
+/// Parses a JSON body, calls `handler` with the request, and converts the result or error to an HTTP response. A large
+/// body is processed on a thread for blocking work. `tokens_depth` is the nesting depth of the request's `token_ids`,
+/// if it has that field.
 async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
     routing: Routing,
     body: Bytes,

@@ -45,8 +45,9 @@ impl<'a> WorkerHoldings<'a> {
 }
 
 impl Routing {
-    /// Looks up a chain in the index of events and in the directory, and calls `then` with the result, which borrows the
-    /// buffer of this thread.
+    /// Finds the blocks of a chain that workers hold, according to their KV events, and those that are stored on the
+    /// nodes. The result is passed to `then` instead of being returned, because it borrows a buffer that this thread
+    /// reuses.
     pub(super) fn lookup_chain<T>(
         &self,
         chain_query: &ChainQuery<'_>,
@@ -82,8 +83,9 @@ impl Routing {
         })
     }
 
-    /// Looks up the keys that the request states, or else those of the registered layouts. `block_size` is that of the
-    /// chain's partition, if there is one.
+    /// Looks up a chain in the directory of stored blocks. If the request states the keys of its blocks, those are
+    /// used. Otherwise the keys are computed for the layouts that the model's engines have registered. `block_size` is
+    /// the block size of the chain's partition; without a partition, stated keys are ignored.
     fn lookup_store(
         &self,
         chain_query: &ChainQuery<'_>,
@@ -98,7 +100,8 @@ impl Routing {
         Ok(self.find_stored(&chain_query.store_query()))
     }
 
-    /// Answers `LookupPrefix`.
+    /// Answers `LookupPrefix` with the prefix of a chain that each worker and each node holds. Also records the lookup
+    /// in the metrics and the usage tables.
     pub(crate) fn lookup(&self, request: &LookupPrefixRequest) -> Result<LookupPrefixResponse, ApiError> {
         let _timer = self.metrics().time_lookup();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;

@@ -28,14 +28,16 @@ struct PlacementCandidates<'a> {
     names: Vec<&'a WorkerKey>,
 }
 
-/// Returns the worker that a placement selected. It is an extension of the gRPC or HTTP response, for logs and traces.
+/// Returns the worker that a placement has selected. The caller attaches the result to the gRPC or HTTP response as an
+/// extension, for logs and traces.
 pub(super) fn placed_worker(placed: &PlacePromptResponse) -> PlacedWorker {
     let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
     PlacedWorker { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
 }
 
 impl Routing {
-    /// Answers `PlacePrompt`.
+    /// Answers `PlacePrompt`: looks up the prompt, and selects the worker with the lowest expected cost. Unless the
+    /// request is a dry run, also reserves that worker, and records the request in the metrics and the usage tables.
     pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
         let _timer = self.metrics().time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
@@ -53,7 +55,9 @@ impl Routing {
         })
     }
 
-    /// Lets the fleet select one of the candidates. The response has no miss yet.
+    /// Lets the fleet select one of the candidates and, unless the request is a dry run, reserve it. The response
+    /// includes the cost of every candidate if the request asks for an explanation. The caller fills in the field
+    /// `miss`.
     fn select_worker(
         &self,
         request: &PlacePromptRequest,
@@ -72,7 +76,8 @@ impl Routing {
         Ok(response)
     }
 
-    /// Answers `ReportCompletion`.
+    /// Answers `ReportCompletion`: records that a placed request, or only its prefill, has ended, so that it no longer
+    /// counts as load of its worker.
     pub(crate) fn complete(
         &self,
         request: &ReportCompletionRequest,
@@ -117,7 +122,8 @@ fn build_request(
     Ok(routing_request.with_output_tokens(request.output_tokens)?.with_expiry(expires_in_ms)?)
 }
 
-/// Returns the number of tokens in the prompt: the one that the request states, or else that of its chain.
+/// Returns the number of tokens in the prompt: the request's `prompt_tokens` if it is set, or else a number derived
+/// from the chain. Fails if the prompt would be shorter than the chain's blocks.
 fn prompt_tokens(
     request: &PlacePromptRequest,
     chain_query: &ChainQuery<'_>,
@@ -142,7 +148,8 @@ fn prompt_tokens(
     Ok(tokens)
 }
 
-/// Returns the size of a block: the one that the request states, or else that of the first layout with a known size.
+/// Returns the size of a block in bytes: the request's `block_bytes` if it is set, or else the size in the first layout
+/// that states its bytes per token. Returns `None` if neither is known.
 fn block_bytes(request: &PlacePromptRequest, lookup: &LookupResult<'_>) -> Option<u64> {
     if request.block_bytes > 0 {
         return Some(request.block_bytes);
@@ -152,7 +159,8 @@ fn block_bytes(request: &PlacePromptRequest, lookup: &LookupResult<'_>) -> Optio
 }
 
 impl<'a> PlacementCandidates<'a> {
-    /// Selects the workers of the named instances, or all workers if `instances` is empty.
+    /// Collects the workers of a lookup that may serve the request, each with the blocks that it holds and can load
+    /// from nodes. A non-empty `instances` restricts the workers to those instances. Fails if no worker remains.
     fn of(lookup: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
         if lookup.workers.is_empty() {
             return Err(ApiError::NoNamedEngine);

@@ -11,8 +11,9 @@ use crate::Clock;
 /// Detail of an eviction by an engine, whose policy the router does not know.
 const ENGINE_RULE: &str = "evicted by the engine";
 
-/// Returns the reason for a block without any record. Records up to `forgotten_ms` may be lost, in which case
-/// the block may have been evicted before.
+/// Returns the reason for a block of which no eviction is recorded. `holder` names the worker or node concerned, and
+/// may be empty. If records up to the Unix time `forgotten_ms` were dropped, the reason adds that the block may have
+/// been evicted before that time.
 pub(super) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u64>) -> Miss {
     let detail = if forgotten_ms.is_some() { "or evicted so long ago that the record is gone" } else { "" };
     Miss {
@@ -25,7 +26,8 @@ pub(super) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u6
     }
 }
 
-/// Converts the record of a node. `None` if the node has no record of the block.
+/// Converts a node's eviction record for the block at this position of the chain. `holder` returns the node's name.
+/// Returns `None` for an empty record, which means that the node knows of no eviction.
 pub(super) fn from_node(
     block: usize,
     holder: impl FnOnce() -> String,
@@ -73,7 +75,8 @@ pub(super) fn evicted_by_worker(block: usize, eviction: &WorkerEviction, clock: 
     }
 }
 
-/// Returns why the prefix of a worker ends. `None` if the worker is not known to have held more.
+/// Converts the reason why the prefix of a worker ends to the wire format. Returns `None` if the worker is not known to
+/// have ever held the block. The caller then uses [`never_stored`].
 pub(super) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
     let worker = worker_name(&end.worker);
     match end.cause {
@@ -128,7 +131,8 @@ pub(super) fn in_unused_layout(block: usize, layout_id: &[u8]) -> Miss {
     Miss { block: block as u32, reason: MissReason::LayoutDiffers.into(), detail, ..Miss::default() }
 }
 
-/// Returns the reason for a block whose worker's whole history was dropped, so that its own fate is unknown.
+/// Returns the reason for a block that a worker may have held before the router lost track of that worker's blocks.
+/// `at_ms` is the Unix time of the loss.
 pub(super) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u64) -> Miss {
     let reason = match loss {
         StateLoss::Cleared => MissReason::Deleted,

@@ -16,7 +16,9 @@ use crate::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default}
 use crate::{Routing, unix_ms};
 
 impl Routing {
-    /// Answers `ReportMeasurements`.
+    /// Answers `ReportMeasurements`: passes the measured prefills and transfers of a worker, its load and its capacity
+    /// to the fleet, which uses them for placements. Values that are out of range are listed in the response, and do
+    /// not fail the call.
     pub(crate) fn report(
         &self,
         request: &ReportMeasurementsRequest,
@@ -106,7 +108,7 @@ fn count_loads(transfers: &[router::TransferMeasure]) {
     }
 }
 
-/// Returns the family of a model's workers in the default tenant.
+/// Returns the id that the workers of a model share in the default tenant, or `None` if the model's name is invalid.
 pub(super) fn default_family(model: &str) -> Option<FamilyId> {
     // A family depends only on the model and the tenant, so any adapter and block size give the same one.
     let key = PartitionKey::new(model, DEFAULT_TENANT, None, 1).ok()?;
@@ -121,7 +123,8 @@ pub(super) fn prefill_report(measure: &router::PrefillMeasure) -> PrefillReport 
     }
 }
 
-/// Converts the report of a worker whose host has `node`.
+/// Converts a report from the wire format. `node` is the storage node on the worker's host, if it is known. Fails if a
+/// transfer has no valid tier.
 fn parse_report(request: &ReportMeasurementsRequest, node: Option<NodeId>) -> Result<WorkerReport, ApiError> {
     let mut transfers = Vec::new();
     for measure in &request.transfers {

@@ -100,7 +100,12 @@ struct KeySpace<'a> {
 }
 
 impl Routing {
-    /// Looks up a prompt in the layouts that the engines of its model have registered.
+    /// Looks up a prompt in the directory, once for each combination of layout and adapter that the running engines of
+    /// its model use. The result also maps each engine to its layout, so that the caller can tell what a worker can
+    /// load.
+    ///
+    /// Layouts without a running engine are searched only if the query asks for them, or if no layout is in use. The
+    /// result is empty for any tenant but the default one.
     pub(crate) fn find_stored(&self, query: &StoreQuery<'_>) -> StoreMatches {
         let Some(cluster) = self.cluster() else { return StoreMatches::default() };
         if query.tenant != DEFAULT_TENANT {
@@ -166,7 +171,8 @@ impl Routing {
 }
 
 impl StoreMatches {
-    /// Looks up the keys that a request states itself, one for each block. All workers can load these blocks.
+    /// Looks up keys that the request itself has stated, one for each block. The result assumes that every worker can
+    /// load these blocks.
     pub(super) fn of_keys(
         cluster: &Cluster,
         layout_id: Bytes,
@@ -188,7 +194,8 @@ impl StoreMatches {
         Self { layouts: vec![lookup], unnamed_layout: Some(0), ..Self::default() }
     }
 
-    /// Returns the tokens in a block of the model's engines; `None` if the request cannot be answered without KV events.
+    /// Returns the number of tokens in a block of the model's engines, for requests that are answered from the store
+    /// alone. Returns `None` if no layout states a size, or if only workers with KV events may serve the request.
     pub(crate) fn block_tokens(&self) -> Option<u32> {
         if self.needs_events {
             return None;
@@ -196,7 +203,8 @@ impl StoreMatches {
         self.layouts.iter().map(|layout| layout.block_tokens).find(|tokens| *tokens > 0)
     }
 
-    /// Returns the result of the layout with the longest prefix. While engines run, only their layouts count.
+    /// Returns the stored segments in the layout that has the longest prefix of the prompt. If running engines use any
+    /// of the layouts, only those layouts are compared.
     pub(super) fn best(&self) -> Option<&StoredSegments> {
         let has_engines = self.layouts.iter().any(|layout| layout.is_in_use);
         let usable = self.layouts.iter().filter(|layout| layout.is_in_use || !has_engines);
@@ -205,7 +213,8 @@ impl StoreMatches {
         results.min_by_key(|stored| Reverse(stored.prefix.tokens()))
     }
 
-    /// Returns what a worker can load.
+    /// Returns the stored prefix that a worker can load, and the node on the worker's host. If no engine has reported
+    /// this instance and rank, the worker is assumed to be one of the engines without a name.
     pub(crate) fn of_worker(&self, instance: &str, dp_rank: u32) -> WorkerStore<'_> {
         match self.named.binary_search_by_key(&(instance, dp_rank), NamedEngine::instance_and_rank) {
             Ok(index) => {
@@ -321,7 +330,8 @@ fn adapter_of<'a>(engine: &'a ReportingEngine, query: &StoreQuery<'_>) -> Option
     engine.adapters.iter().find(|adapter| adapter.name == name)
 }
 
-/// Returns the position of a key space in `spaces`, and adds it unless the limit is reached.
+/// Returns the position in `spaces` of a combination of layout and adapter, and appends the combination if it is new.
+/// Returns `None` if it is new and `spaces` already has `SEARCHED_LAYOUTS_MAX` entries.
 fn find_or_add<'a>(spaces: &mut Vec<KeySpace<'a>>, space: KeySpace<'a>) -> Option<usize> {
     if let Some(position) = spaces.iter().position(|other| *other == space) {
         return Some(position);

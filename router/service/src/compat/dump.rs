@@ -123,7 +123,8 @@ fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration)
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(body)).into_response()
 }
 
-/// Sends a line for each worker. Ends early if the client disconnects.
+/// Sends the blocks of each worker as one line of JSON, in pieces of at most `DUMP_CHUNK_BYTES`. Fails if the client
+/// takes longer than `piece_timeout` for a piece. Ends without an error if the client disconnects.
 async fn write_lines(
     workers: Vec<(Arc<Partition>, WorkerKey)>,
     pieces: &Sender<Bytes>,

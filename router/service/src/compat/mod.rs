@@ -94,6 +94,8 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
     Ok(parse_json(body, None)?)
 }
 
+/// Handles `/register`: commits the registration of an engine's KV events, which the router then follows. The response
+/// does not wait for the connection to the engine.
 async fn register(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
     let registration = parse_body::<RegisterRequest>(&body)?.validate()?;
     let response = responses::register_response(&registration);
@@ -101,6 +103,7 @@ async fn register(State(routing): State<Routing>, body: Bytes) -> Result<Respons
     Ok((StatusCode::CREATED, Json(response)).into_response())
 }
 
+/// Handles `/unregister`: removes all registrations that match the request. It is an error if none matches.
 async fn unregister(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
     let selector = parse_body::<UnregisterRequest>(&body)?.validate()?;
     let task_selector = selector.clone();
@@ -121,6 +124,7 @@ pub(super) struct WorkerFilter {
     routing_group: Option<String>,
 }
 
+/// Handles `/workers`: lists the engines whose KV events the router follows, with the state of their connections.
 async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<WorkerFilter>) -> Response {
     let mut workers = routing.workers().await;
     if let Some(model) = filter.model_name {
@@ -156,7 +160,7 @@ async fn answer_query(
     .await
 }
 
-/// Looks up a chain in the store and in all partitions that the query covers.
+/// Returns how many tokens of a chain each instance holds or can load from the nodes, in the format of the query.
 fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
     let _timer = routing.metrics().time_lookup();
     let store = routing.find_stored(&prefix_query.store_query());
@@ -191,7 +195,8 @@ fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Instanc
     Ok(responses::matches(prefix_query, &results, &store))
 }
 
-/// Returns the partitions that a query covers.
+/// Returns the partitions that a query searches: those of all adapters if the query matches any adapter, and otherwise
+/// at most one.
 fn partitions(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Partition>>, SelectError> {
     let catalog = routing.catalog();
     let selector = prefix_query.partition_selector();

@@ -149,7 +149,8 @@ pub(super) struct WorkerSelector {
 }
 
 impl ModelScope {
-    /// Returns the name of the model in partitions, which includes the salt.
+    /// Returns the model's name as partitions use it, with the additional salt appended. Fails if the request has none
+    /// of the three fields for the name.
     fn model(&self) -> Result<String, RequestError> {
         let given_name = self.model_name.as_ref().or(self.modelname.as_ref()).or(self.model.as_ref());
         let model = given_name.ok_or(RequestError::Missing("`model_name` or `model`"))?;
@@ -183,6 +184,7 @@ impl ModelScope {
 }
 
 impl RegisterRequest {
+    /// Checks the names, the block size and the addresses of the request, and returns them as a registration.
     pub(super) fn validate(self) -> Result<Registration, RequestError> {
         let block_size = self.scope.block_size.ok_or(RequestError::Missing("`block_size`"))?;
         let lora = self.scope.lora()?;
@@ -200,6 +202,8 @@ impl RegisterRequest {
 }
 
 impl UnregisterRequest {
+    /// Converts the request to a selector for the workers to unregister. An omitted tenant matches all tenants, not
+    /// only the default one.
     pub(super) fn validate(self) -> Result<WorkerSelector, RequestError> {
         Ok(WorkerSelector {
             model: self.scope.model()?,

@@ -149,8 +149,8 @@ fn is_listed(tokens: u64, query: &PrefixQuery) -> bool {
     tokens > 0 || !query.uses_dynamo_format
 }
 
-/// Builds a response in Dynamo's format. `scores` repeats the accelerator matches, and `frequencies`
-/// is not supported.
+/// Builds a response in Dynamo's format. Its field `scores` repeats the tokens that each rank has in GPU memory,
+/// without the ranks that have none. The field `frequencies` is not supported, and stays empty.
 fn dynamo_matches(instances: BTreeMap<&str, InstanceSummary>) -> DynamoMatches {
     let mut scores = BTreeMap::new();
     for (instance, summary) in &instances {

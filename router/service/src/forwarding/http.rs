@@ -16,7 +16,8 @@ use super::{Destination, FORWARD_TIMEOUT, RouterConnection, RouterUnavailable};
 use crate::Routing;
 use crate::ingest::REGISTER_TIMEOUT;
 
-/// Middleware that passes a request to its handler on the router, and forwards it on any other node.
+/// Middleware that sends an HTTP request to the node that is the router. If this node is the router, the request goes
+/// to the local handler. Otherwise it is forwarded in a gRPC call, and the router's response is returned.
 pub(crate) async fn forward_http(
     State(routing): State<Routing>,
     request: Request,
@@ -64,7 +65,8 @@ impl RouterConnection {
         Ok(Response::from_parts(head, body.into()))
     }
 
-    /// Sends a request, and returns the response as soon as its head has arrived.
+    /// Forwards an HTTP request to the router, and returns the response as soon as its status and headers have arrived.
+    /// The body arrives while the caller reads it.
     async fn stream_response(&self, request: ForwardHttpRequest) -> Result<Response, Status> {
         let mut client =
             RouterNodesClient::new(self.channel.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);

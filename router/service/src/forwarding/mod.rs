@@ -79,7 +79,8 @@ pub(crate) enum RouterUnavailable {
 }
 
 impl Routing {
-    /// Returns the node that answers a gRPC call.
+    /// Returns the node that answers a gRPC call: this node, or the router to which the call has to be forwarded. A
+    /// call that another node has already forwarded is answered here or refused, so that calls cannot circulate.
     pub(crate) async fn grpc_destination(
         &self,
         metadata: &MetadataMap,
@@ -91,7 +92,8 @@ impl Routing {
         Ok(Destination::ThisNode)
     }
 
-    /// Returns the node that answers the call of a client.
+    /// Returns the node that answers the call of a client: this node if it is the router, or else a connection to the
+    /// router. If this node has just become the router, the call first waits until the registered engines are known.
     pub(crate) async fn destination(&self) -> Result<Destination, RouterUnavailable> {
         let cluster = self.cluster().ok_or(RouterUnavailable::Starting)?;
         if cluster.is_router() {
@@ -144,7 +146,8 @@ impl RouterConnection {
         Ok(Self { cluster: cluster.clone(), node, channel })
     }
 
-    /// Forwards a call of the `Router` service, like [`Self::forward_call`].
+    /// Forwards a call of the `Router` service to the router, and returns the answer by the caller's deadline. `call`
+    /// invokes the method on the client that it receives.
     pub(crate) async fn forward_grpc<Q, A, F>(
         &self,
         received: Request<Q>,
@@ -160,8 +163,9 @@ impl RouterConnection {
         .await
     }
 
-    /// Forwards a gRPC call, and returns the router's answer by the caller's deadline (INV-DEADLINE). `call` names the
-    /// method.
+    /// Forwards a gRPC call to the router, and returns the router's answer by the caller's deadline (INV-DEADLINE).
+    /// `call` invokes the method on the channel that it receives. An error of the router is passed on, and any other
+    /// failure becomes `UNAVAILABLE`.
     pub(crate) async fn forward_call<Q, A, F>(
         &self,
         received: Request<Q>,
@@ -189,8 +193,9 @@ impl RouterConnection {
         }
     }
 
-    /// Forwards the report of an engine. Returns `None` if the router does not answer, because the next report replaces
-    /// this one.
+    /// Forwards the report of an engine to the router. Only the status `RESOURCE_EXHAUSTED`, with which the router
+    /// refuses more engines, is returned as an error. Any other failure returns `None`, because the engine's next
+    /// report replaces this one.
     pub(crate) async fn forward_report(
         &self,
         namespace: NamespaceId,
@@ -222,8 +227,9 @@ impl RouterConnection {
     }
 }
 
-/// Whether a status is the router's answer to a call. A failed connection has a source, and a node that is still
-/// joining its cluster does not serve the call.
+/// Whether an error status is the router's own answer to a call, as opposed to a failure to reach the router. A failed
+/// connection gives a status with a source error, a timeout gives `Cancelled`, and a node that is still joining its
+/// cluster gives `Unimplemented`.
 fn is_from_router(status: &Status) -> bool {
     status.source().is_none() && !matches!(status.code(), Code::Cancelled | Code::Unimplemented)
 }

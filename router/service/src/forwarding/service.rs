@@ -29,6 +29,7 @@ pub(crate) struct RouterNodesService {
 impl RouterNodes for RouterNodesService {
     type ForwardHttpStream = BoxStream<'static, Result<ForwardHttpResponse, Status>>;
 
+    /// Answers an HTTP request that another node has forwarded, and streams the response back to that node.
     async fn forward_http(
         &self,
         request: Request<ForwardHttpRequest>,
@@ -69,6 +70,7 @@ impl RouterNodes for RouterNodesService {
         Ok(Response::new(response))
     }
 
+    /// Returns this node's eviction record for each key, with which the router explains a miss.
     async fn list_evictions(
         &self,
         request: Request<ListEvictionsRequest>,

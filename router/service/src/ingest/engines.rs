@@ -75,6 +75,7 @@ pub(crate) struct RecordedReport {
 }
 
 impl ReportingEngine {
+    /// Whether the engine has reported within `RUNNING_MS`, and has not announced that it is stopping.
     pub(crate) fn is_running(&self, now_ms: u64) -> bool {
         !self.has_stopped && now_ms < self.last_report_ms + RUNNING_MS
     }
@@ -90,7 +91,9 @@ impl ReportingEngine {
 }
 
 impl EngineTable {
-    /// Records a valid report, whose layout is registered as `layout`.
+    /// Stores the state that an engine has reported, and adds its new prompt tokens to the total of its model. The
+    /// caller has checked the report. `layout` is the id under which the engine's layout is registered. Fails for a new
+    /// engine if the namespace already has the maximum number of running engines.
     pub(crate) fn record(
         &mut self,
         namespace: NamespaceId,
@@ -125,6 +128,8 @@ impl EngineTable {
             has_stopped: report.is_stopping,
         };
         table.engines.insert(report.process.clone(), Arc::new(engine));
+        // Only the first report of a process sets its name, so that a late report of a replaced process does not take
+        // the name back.
         if previous.is_none()
             && let Ok(worker) = WorkerKey::new(&report.instance, report.dp_rank)
         {
@@ -139,7 +144,8 @@ impl EngineTable {
         })
     }
 
-    /// Names the running engine of the default namespace that has this id and the rank of `worker`, if there is one.
+    /// Records that the running engine with this id is known to placements as `worker`. The engine must be in the
+    /// default namespace and have the rank of `worker`. Does nothing if there is no such engine.
     pub(crate) fn name_engine(&mut self, engine_id: &str, worker: &WorkerKey, now_ms: u64) {
         let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
         let Some((process, engine)) = table.find_by_id(engine_id, worker.dp_rank(), now_ms) else { return };
@@ -171,7 +177,8 @@ impl EngineTable {
         self.0.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
     }
 
-    /// Removes the engines that have been silent for long, and returns those of the default namespace.
+    /// Removes the engines of all namespaces that have not reported for `REMEMBERED_MS`. Returns those of the default
+    /// namespace, because only they can be workers of the fleet.
     pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<Arc<ReportingEngine>> {
         let expired =
             self.engines(NamespaceId::DEFAULT).filter(|engine| engine.is_expired(now_ms)).cloned().collect();
@@ -221,7 +228,8 @@ impl NamespaceEngines {
         matching.max_by_key(|(_, engine)| engine.first_report_ms)
     }
 
-    /// Gives a name to a process, and takes it from its predecessors.
+    /// Makes `worker` the name of the engine of this process. Any other engine of the same model loses that name,
+    /// because the name passes to the new process after a restart.
     fn give_name(&mut self, process: &str, worker: WorkerKey) {
         let model = self.engines[process].models[0].clone();
         for (name, engine) in &mut self.engines {

@@ -73,7 +73,8 @@ struct PartitionMembership {
 }
 
 impl EngineFeed {
-    /// Registers the worker. `publisher_id` must be unique and not 0.
+    /// Registers `worker` in the partition `key` of the catalog, and creates the feed that applies its publisher's
+    /// events. `publisher_id` must be unique and not 0.
     ///
     /// # Errors
     /// [`RegisterError`]. The catalog is unchanged after an error.
@@ -98,8 +99,8 @@ impl EngineFeed {
         })
     }
 
-    /// Applies an encoded batch. It yields regularly, because there may be many events in a batch, or many
-    /// batches in a row.
+    /// Decodes a batch of KV events, and applies them to the catalog. The function yields to other tasks regularly,
+    /// because there may be many events in a batch, or many batches in a row.
     ///
     /// # Errors
     /// [`DecodeError`]. Nothing was applied, so the state of the worker is unknown, and the caller must
@@ -125,7 +126,8 @@ impl EngineFeed {
         }
     }
 
-    /// Returns the reported workers, each with its number of publishers.
+    /// Returns the workers that this publisher reports, each with the total number of publishers that report it. A
+    /// worker appears once for each partition that it belongs to.
     fn workers(&self) -> impl Iterator<Item = (WorkerRef, usize)> {
         self.memberships.iter().map(|PartitionMembership { partition, worker }| {
             let family = FamilyId::of(partition.key());
@@ -188,7 +190,8 @@ impl EngineFeed {
         }
     }
 
-    /// Yields to other tasks after a certain amount of work.
+    /// Counts the work of an event, and yields to other tasks after about `BLOCKS_PER_TURN` blocks, so that a large
+    /// batch does not block the thread.
     async fn yield_if_due(&mut self, event: &Event) {
         let blocks = match event {
             Event::Stored(stored) => stored.hashes.len(),
@@ -204,7 +207,9 @@ impl EngineFeed {
         }
     }
 
-    /// Adds the blocks of an event to the partition of their adapter, if they represent a whole prefix.
+    /// Adds the blocks of an event to the partition of their adapter. The event is dropped if its layers do not use
+    /// full attention, because only such blocks represent a whole prefix, or if its block size is not the registered
+    /// one. The error is the label under which a dropped event is counted.
     fn apply_stored(&mut self, rank: u32, stored: &StoredEvent, now_ms: u64) -> Result<(), DropLabel> {
         if let Some(group) = stored.group
             && let Some(kind) = stored.spec_kind
@@ -237,7 +242,8 @@ impl EngineFeed {
         }
     }
 
-    /// Logs once that an engine is registered with another block size.
+    /// Warns that an engine publishes another block size than it is registered with. The warning is repeated only if
+    /// the published size changes.
     fn report_block_size(&mut self, published: u32, registered: u32) {
         if self.reported_block_size != Some(published) {
             self.reported_block_size = Some(published);
@@ -251,6 +257,8 @@ impl EngineFeed {
         }
     }
 
+    /// Removes the blocks of an event from one rank. The event is dropped if its layers do not use full attention,
+    /// because such blocks were never added.
     fn apply_removed(&self, rank: u32, removed: &RemovedEvent, now_ms: u64) -> Result<(), DropLabel> {
         if !self.is_full_attention(rank, removed.group) {
             return Err("not_full_attention");
@@ -278,8 +286,8 @@ impl EngineFeed {
         Ok(())
     }
 
-    /// Whether a layer group uses full attention, so that its blocks represent a whole prefix. If the engine
-    /// never described its groups, only the first one counts.
+    /// Whether a layer group uses full attention, so that its blocks represent a whole prefix. An event without a group
+    /// counts as full attention. Of the groups that the engine has not described, only group 0 does.
     fn is_full_attention(&self, rank: u32, group: Option<u32>) -> bool {
         let Some(group) = group else { return true };
         match self.groups.get(&LayerGroup { rank, group }) {
@@ -292,8 +300,9 @@ impl EngineFeed {
         self.memberships.iter().filter(move |membership| membership.worker.dp_rank() == rank)
     }
 
-    /// Returns the membership of a rank in the partition of an adapter, and creates it if necessary. Without an
-    /// adapter, this is the partition of the registration.
+    /// Returns the membership of a rank in the partition of an adapter. If the rank is new to that partition, the call
+    /// registers it in the catalog. Without an adapter, the partition is the one for which the publisher was
+    /// registered.
     fn find_or_join_partition(
         &mut self,
         rank: u32,
@@ -324,7 +333,9 @@ impl EngineFeed {
 }
 
 impl PartitionMembership {
-    /// Adds the blocks of an event: first those that their tokens identify, then those that only the engine's hash does.
+    /// Adds the blocks of an event to the worker, in up to two reports. The leading blocks whose hashes depend only on
+    /// tokens are added with their tokens, so that queries by tokens find them. The remaining blocks, for example those
+    /// from an image on, are added under the engine's hashes alone.
     fn add_blocks(&self, stored: &StoredEvent, now_ms: u64) -> Result<(), ChangeError> {
         let (with_tokens, without_tokens) = stored.hashes.split_at(count_identified_by_tokens(stored));
         let salt = stored.salt.as_deref();
@@ -355,8 +366,8 @@ impl PartitionMembership {
     }
 }
 
-/// Returns how many of the first blocks of an event their tokens identify. Tokens identify a block only if nothing else
-/// went into its hash.
+/// Returns how many leading blocks of an event the router can identify by their tokens. That excludes blocks whose
+/// hashes have other inputs, such as images, and all blocks of an event that has no tokens or hashes pairs of tokens.
 fn count_identified_by_tokens(stored: &StoredEvent) -> usize {
     if stored.tokens.is_bigram || stored.tokens.ids.is_empty() {
         return 0;

@@ -127,7 +127,8 @@ impl Registration {
 }
 
 impl Routing {
-    /// Waits until all sources have ended. The caller has cancelled the stop token.
+    /// Waits until all tasks that follow publishers have ended. The caller must first cancel the token that it has
+    /// passed to [`Routing::new`].
     pub async fn close(&self) {
         let engines = std::mem::take(&mut self.0.registry.entries.lock().await.followed);
         for followed in engines.into_values() {
@@ -141,8 +142,8 @@ impl Routing {
         self.0.registry.is_active.load(Ordering::Acquire)
     }
 
-    /// Applies the registrations if this node has just become the router. Each call to the router does this first,
-    /// because a registered model would otherwise be refused as unknown.
+    /// If this node has just become the router, waits until it has started to follow the registered publishers. Each
+    /// call to the router does this first, because a registered model would otherwise be refused as unknown.
     pub(crate) async fn finish_takeover(&self) {
         if !self.is_active() {
             let routing = self.clone();
@@ -150,8 +151,9 @@ impl Routing {
         }
     }
 
-    /// Registers a publisher in the cluster. If it was registered before, it counts as
-    /// restarted, and its blocks are discarded.
+    /// Commits the registration of a publisher in the cluster, and starts the task that follows its KV events. The call
+    /// does not wait for the connection. A publisher that was registered before counts as restarted, and its blocks are
+    /// discarded.
     ///
     /// *Cancel safety*: the registration continues if the future is dropped.
     pub(crate) async fn register(&self, registration: Registration) -> Result<(), FollowError> {
@@ -232,7 +234,8 @@ impl Routing {
         }
     }
 
-    /// Removes the registrations of engines that have gone, also if their gateway has gone too (INV-LEAK).
+    /// Removes, in an endless loop, the expiring registrations whose publishers have long been unreachable. Otherwise a
+    /// registration would stay for ever if both its engine and its gateway had stopped (INV-LEAK).
     async fn expire_registrations(&self) {
         loop {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
@@ -272,8 +275,9 @@ impl Routing {
         }
     }
 
-    /// Follows the registered publishers if this node is the router, and none otherwise. Returns the new publishers that
-    /// cannot be followed.
+    /// Makes the followed publishers match the registrations in the cluster if this node is the router. If the node has
+    /// stopped being the router, it stops following all publishers and discards its routing state. Returns the new
+    /// registrations that cannot be followed, each with its error.
     async fn apply_registrations(&self, entries: &mut RegistryEntries) -> Vec<(EngineKey, FollowError)> {
         let Some(cluster) = self.cluster().filter(|cluster| cluster.is_router()) else {
             let was_active = self.0.registry.is_active.swap(false, Ordering::AcqRel);
@@ -292,7 +296,8 @@ impl Routing {
         failures
     }
 
-    /// Stops following all publishers, which removes their blocks from the catalog, and discards their load.
+    /// Discards the routing state of a node that is no longer the router. Stops following all publishers, which removes
+    /// their blocks from the catalog, and forgets all reservations, sessions and reports.
     async fn release_engines(&self, entries: &mut RegistryEntries) {
         for followed in std::mem::take(&mut entries.followed).into_values() {
             followed.stop().await;
@@ -346,14 +351,16 @@ impl Routing {
         failures
     }
 
-    /// Returns the numbers of connected and of disconnected publishers. `None` while registrations change.
+    /// Returns the numbers of connected and of disconnected publishers. Returns `None` instead of waiting if another
+    /// task holds the lock of the registry.
     pub(crate) fn count_publishers(&self) -> Option<PublisherCounts> {
         let entries = self.0.registry.entries.try_lock().ok()?;
         let connected = entries.followed.values().filter(|engine| engine.status.view().is_connected).count();
         Some(PublisherCounts { connected, disconnected: entries.followed.len() - connected })
     }
 
-    /// Returns all registered workers, sorted by name.
+    /// Returns the workers whose publishers this node follows, with the state of their connections, sorted by partition
+    /// and name.
     pub(crate) async fn workers(&self) -> Vec<WorkerView> {
         let entries = self.0.registry.entries.lock().await;
         let mut views = Vec::new();
@@ -370,7 +377,8 @@ impl Routing {
         views
     }
 
-    /// Starts the task that follows a publisher. It replaces an earlier task for the same worker.
+    /// Registers a worker in the catalog, and spawns the task that connects to its publisher and applies its KV events.
+    /// An earlier task for the same worker is stopped first, which discards that worker's blocks.
     async fn follow_publisher(
         &self,
         entries: &mut RegistryEntries,
@@ -421,8 +429,8 @@ impl Routing {
         }
     }
 
-    /// Removes a source from the catalog. Workers that no other publisher reports are also
-    /// removed from the fleet.
+    /// Removes the workers of a publisher and their blocks from the catalog. Workers that no other publisher reports
+    /// are also removed from the fleet.
     pub(super) fn remove_feed(&self, feed: EngineFeed) {
         let removed = feed.unregister();
         let mut fleet = self.fleet();
@@ -431,7 +439,8 @@ impl Routing {
         }
     }
 
-    /// Removes the shared measurements of a partition's family if it has no workers left.
+    /// Forgets the prefill speed that was learned for a partition's model and tenant, if the router follows none of
+    /// their workers any more.
     fn remove_unused_family(&self, entries: &RegistryEntries, partition: &PartitionKey) {
         let family = FamilyId::of(partition);
         let has_workers = entries.followed.keys().any(|key| FamilyId::of(&key.partition) == family);

@@ -61,7 +61,8 @@ struct EventPayload {
 }
 
 impl EventPayload {
-    /// The last part of a message is the batch.
+    /// Takes the batch from the `parts` of a ZMQ message, whose last part it is. `memory` stays reserved until the
+    /// payload is dropped.
     fn new(parts: &[Bytes], memory: Option<BudgetPermit>) -> Self {
         Self { batch: parts.last().cloned().unwrap_or_default(), _memory: memory }
     }
@@ -165,8 +166,9 @@ impl ZmqSubscriber {
         }
     }
 
-    /// Connects to the publisher, and applies its events until the connection fails. Sets `last_seen` whenever the
-    /// publisher is known to be alive.
+    /// Connects to the publisher, marks its workers as online, and applies its events until the connection fails.
+    /// Returns the cause of the failure. `last_seen` is updated whenever the publisher is known to be alive, and the
+    /// caller uses it to decide when to discard the publisher's blocks.
     async fn follow_connection(
         &mut self,
         stream: &mut EventStream<EventPayload>,
@@ -203,7 +205,8 @@ impl ZmqSubscriber {
         }
     }
 
-    /// Executes the actions that the event stream requested.
+    /// Takes the actions that the event stream has requested out of `actions`, and executes them in order. A failed
+    /// request for a replay may add new actions, so the caller repeats the call until none is left.
     async fn execute_actions(
         &mut self,
         stream: &mut EventStream<EventPayload>,
@@ -231,7 +234,8 @@ impl ZmqSubscriber {
                                 endpoint = %self.endpoint, %error,
                                 "cannot request a replay of KV events"
                             );
-                            // The publisher can cause another attempt with each batch.
+                            // Each batch of the publisher can cause another attempt, so failed attempts are
+                            // rate-limited.
                             wait_for_retry_turn().await;
                             stream.fail_replay(self.clock.now_ms(), actions);
                         }
@@ -242,8 +246,9 @@ impl ZmqSubscriber {
         }
     }
 
-    /// Requests missed batches. Each replay has its own socket, so that late messages of an earlier one
-    /// cannot be confused with it.
+    /// Connects to the publisher's replay address, and requests the batches from number `from` on. Returns the socket
+    /// on which they will arrive. Each replay has its own socket, so that late messages of an earlier replay cannot be
+    /// mistaken for its batches.
     async fn request_replay(&self, from: u64) -> Result<ZmtpSocket, ZmtpError> {
         let Some(address) = &self.replay else { return Err(ZmtpError::Closed) };
         let mut socket = ZmtpSocket::connect_dealer(address.authority()).await?;
@@ -252,7 +257,9 @@ impl ZmqSubscriber {
         Ok(socket)
     }
 
-    /// Waits for the next event: a live batch, a replayed batch or a deadline.
+    /// Waits for a live message, a replayed message or the deadline of a replay, and passes it to the stream, which may
+    /// add `actions`. If nothing happens for `PUBLISHER_IDLE_MS`, the function checks instead that the publisher is
+    /// still reachable.
     async fn process_next(
         &mut self,
         stream: &mut EventStream<EventPayload>,
@@ -290,7 +297,8 @@ impl ZmqSubscriber {
         Ok(())
     }
 
-    /// Passes a message of the live socket to the stream. `memory` is what the socket has taken for it.
+    /// Passes a message of the live socket to the stream. `memory` is the permit for the message's memory, which the
+    /// socket provides only for large messages.
     fn receive_live_message(
         &self,
         stream: &mut EventStream<EventPayload>,
@@ -298,12 +306,13 @@ impl ZmqSubscriber {
         mut memory: Option<BudgetPermit>,
         actions: &mut Vec<StreamAction<EventPayload>>,
     ) {
-        // A small batch is in no budget yet. It needs one during a replay, because it waits until the replay ends.
+        // During a replay, the batch may have to wait in the stream's buffer. A small batch then needs a permit too, so
+        // that the waiting batches of all publishers stay bounded.
         if memory.is_none() && stream.is_replaying() {
             let message_bytes: usize = parts.iter().map(Bytes::len).sum();
             memory = WAITING_BATCHES.try_acquire(message_bytes.max(1));
             if memory.is_none() {
-                // A later replay contains the batch.
+                // The budget is used up, so the batch is dropped. A later replay contains it.
                 return;
             }
         }
@@ -318,7 +327,8 @@ impl ZmqSubscriber {
         }
     }
 
-    /// Passes a message of a replay to the stream. `memory` is what the socket has taken for it.
+    /// Passes a message of a replay to the stream. `memory` is the permit for the message's memory, which the socket
+    /// provides only for large messages.
     fn receive_replayed_message(
         &self,
         stream: &mut EventStream<EventPayload>,
@@ -369,7 +379,8 @@ async fn wait_for_retry_turn() {
     sleep(RETRY_SPACING).await;
 }
 
-/// Whether a publisher completes a ZMQ handshake. A stopped process keeps its port open but does not.
+/// Whether a publisher completes a ZMQ handshake on a new connection. An open port is not enough, because a suspended
+/// process keeps its port open.
 async fn is_reachable(endpoint: &PublisherAddress) -> bool {
     ZmtpSocket::connect_subscriber(endpoint.authority()).await.is_ok()
 }
