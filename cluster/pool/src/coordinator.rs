@@ -48,7 +48,8 @@ struct SpaceReport {
 }
 
 impl PoolCoordinator {
-    /// Records a report and answers it. `quotas` are the namespaces with a quota.
+    /// Records a node's report of its space. The response has the nodes to which the reporting node may move blocks,
+    /// and its share in the quota of each namespace. `quotas` are the namespaces that have a quota.
     pub fn report(
         &mut self,
         request: v1::ReportSpaceRequest,
@@ -85,14 +86,17 @@ impl PoolCoordinator {
         v1::ReportSpaceResponse { targets, shares }
     }
 
-    /// Whether the ranking and the shares have to be computed again.
+    /// Whether the ranking of the nodes and their shares of quotas have to be computed again. In a small cluster that
+    /// happens for every report. A larger cluster reuses them for a time that grows with its size, because the
+    /// computation visits all nodes.
     fn is_view_outdated(&self, now: Duration) -> bool {
         let further_nodes = self.reports.len().saturating_sub(SMALL_CLUSTER_NODES);
         let age_max = VIEW_AGE_PER_NODE * further_nodes as u32;
         now.saturating_sub(self.computed_at) >= age_max
     }
 
-    /// Returns the shares for the answer to a node, and records the evictions that they cause.
+    /// Returns a node's shares in the quotas of namespaces, for the response to its report. Also records how many bytes
+    /// the node will evict to meet these shares, so that no other node is asked to evict the same excess.
     fn answer_shares(&mut self, node_id: u64) -> Vec<v1::NamespaceShare> {
         let shares = self.shares.get(&node_id).cloned().unwrap_or_default();
         let Some(report) = self.reports.get_mut(&node_id) else { return shares };
@@ -121,7 +125,8 @@ impl PoolCoordinator {
         }
     }
 
-    /// Sorts the nodes that accept blocks, the best target first, and lists the better half by zone.
+    /// Sorts the nodes that accept blocks into `ranking`, the best target for moved blocks first. Also groups the
+    /// better half of these nodes by zone, so that a caller can be offered targets in its own zone.
     fn rank_nodes(&mut self) {
         let spaces = self.reports.values().map(|report| &report.space);
         let mut nodes: Vec<&NodeSpace> = spaces.filter(|node| node.capacity_bytes > 0).collect();
@@ -152,8 +157,9 @@ impl PoolCoordinator {
         candidates.into_iter().take(TARGETS_MAX).cloned().collect()
     }
 
-    /// Returns the nodes from which the caller's targets are drawn, the best first. They represent the better half of the
-    /// ranking.
+    /// Returns the nodes among which the caller's targets are drawn. The list starts with the best usable nodes of the
+    /// ranking. In a large cluster, samples of the ranking's better half follow, first from the caller's zone and then
+    /// from all zones.
     fn candidates(&self, caller: &TargetRequest<'_>) -> Vec<&NodeSpace> {
         let other_node_count = self.ranking.len().saturating_sub(1);
         let better_half = &self.ranking[..other_node_count / 2];
@@ -172,7 +178,9 @@ impl PoolCoordinator {
         candidates
     }
 
-    /// Adds up to [`CANDIDATES_MAX`] evenly spaced nodes of `node_ids` to the candidates, from a drawn offset.
+    /// Adds up to [`CANDIDATES_MAX`] evenly spaced nodes of `node_ids` to `candidates`, except those that the caller
+    /// cannot use or that are listed already. The sample starts at a pseudo-random offset, so that callers get
+    /// different nodes.
     fn add_sample<'a>(
         &'a self,
         node_ids: &[u64],

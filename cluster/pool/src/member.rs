@@ -114,7 +114,8 @@ impl PoolMember {
         self.turnover = extrapolated_put_bytes / space.capacity_bytes.max(1) as f64;
     }
 
-    /// Records that a block is about to be moved to a target.
+    /// Records that a block of `bytes` is about to be moved to the target `node_id`. The bytes are subtracted from what
+    /// this node may still move, and from the target's free space until the coordinator's next answer.
     pub fn record_move(&mut self, node_id: u64, bytes: u64) {
         self.movable_bytes = self.movable_bytes.saturating_sub(bytes);
         if let Some(target) = self.targets.iter_mut().find(|target| target.node_id == node_id) {
@@ -122,7 +123,8 @@ impl PoolMember {
         }
     }
 
-    /// Records that a block of [`PoolMember::record_move`] was not sent, so that other blocks may move in its place.
+    /// Gives back the allowance for `bytes` that [`PoolMember::record_move`] has counted for a block that was not sent,
+    /// so that other blocks may move in its place.
     pub fn cancel_move(&mut self, bytes: u64) {
         self.movable_bytes += bytes;
     }
@@ -143,12 +145,15 @@ impl PoolMember {
         self.targets.retain(|target| target.node_id != node_id);
     }
 
-    /// The free space that other nodes may fill. It excludes twice the headroom, so that their blocks cause no moves here.
+    /// Returns the free space that other nodes may fill with their blocks. It excludes twice the headroom, which is the
+    /// space that this node keeps free for its own clients, so that received blocks do not force this node to move
+    /// blocks itself.
     pub fn offered_bytes(&self, space: TierSpace, now: Duration) -> u64 {
         space.free_bytes.saturating_sub(2 * self.headroom_bytes(space, now))
     }
 
-    /// How often the puts of about the last hour would have filled the node.
+    /// Returns how many times the puts of about the last hour would have filled this node. Nodes compare this figure to
+    /// determine which of them is busier.
     pub fn turnover(&self) -> f64 {
         self.turnover
     }
@@ -200,8 +205,12 @@ impl PoolMember {
         space.free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4)
     }
 
-    /// Assigns the part of a put that would cause evictions here to other nodes. `lowest` is the rank of the next victim.
-    /// Further nodes that could take blocks follow with zero bytes, in case one fails.
+    /// Divides the part of a put of `put_bytes` that would cause evictions on this node among other nodes. Returns
+    /// these nodes with their bytes, the best first, or an empty list if this node takes the whole put. Nodes that are
+    /// not needed follow with zero bytes, in case another one fails.
+    ///
+    /// `lowest` is the rank of the block that this node evicts next. The assigned bytes count against each node's free
+    /// space until the coordinator's next answer.
     pub fn overflow(
         &mut self,
         namespace: NamespaceId,
@@ -240,8 +249,9 @@ impl PoolMember {
         parts
     }
 
-    /// Returns the targets that can take blocks in place of a victim with the rank `lowest`, the best first. Their free
-    /// space excludes what earlier puts of the namespace were assigned.
+    /// Returns the nodes that can take a part of a put, the best first. A node qualifies if it has free space, or if
+    /// its next victim is clearly less valuable than `lowest`, the block that this node would evict. The returned free
+    /// space excludes the bytes that earlier puts of the namespace were assigned.
     fn overflow_targets(&self, namespace: NamespaceId, lowest: &BlockRank) -> Vec<NodeSpace> {
         let mut targets = self.targets.clone();
         for target in &mut targets {
@@ -273,11 +283,13 @@ impl PoolMember {
         if is_clearly_below(victim, &aged_rank) { target.capacity_bytes / DISPLACED_DIVISOR } else { 0 }
     }
 
+    /// Whether this node receives clearly more puts than `target`, relative to their capacities.
     fn is_busier_than(&self, target: &NodeSpace) -> bool {
         self.turnover > BUSIER_FACTOR * target.turnover
     }
 
-    /// The space that this node keeps free for the puts of its own clients.
+    /// Returns the space that this node keeps free for the puts of its own clients. It equals the recent puts up to a
+    /// limit, so a node without writers keeps nothing free.
     fn headroom_bytes(&self, space: TierSpace, now: Duration) -> u64 {
         let limit_bytes = (space.capacity_bytes / HEADROOM_DIVISOR).min(HEADROOM_BYTES_MAX);
         let recent_put_bytes = self.recent_put_bytes.value(now) as u64;
@@ -285,7 +297,8 @@ impl PoolMember {
     }
 }
 
-/// Whether a node would take a replica with this rank, according to its last report.
+/// Whether a node would take a replica with this rank, according to its last report. A full node refuses a replica that
+/// is less valuable than the block that it would have to evict.
 pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
     if has_free_space(node) {
         return true;
@@ -298,6 +311,7 @@ pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
 
 /// Whether a node has usable free space. A full node still reports a little, which is the gaps between its records.
 pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
+    // Up to 1/64 of the capacity, and at most 1 GiB, is assumed to be such gaps.
     let gap_bytes = node.capacity_bytes.min(HEADROOM_BYTES_MAX) / 64;
     node.free_bytes > gap_bytes
 }

@@ -69,7 +69,8 @@ pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason:
     reliable_copies >= replicas
 }
 
-/// Whether the directory lists the copy of a successor, and lists it on a disk if it was to be written to one.
+/// Whether `others`, the copies in the directory, include the copy on the node to which the block was moved. If that
+/// copy was to be written to a disk, the directory must list it on a disk.
 fn is_listed(successor: Successor, others: &[OtherCopy]) -> bool {
     let Some(listed) = others.iter().find(|other| other.node == successor.node) else { return false };
     listed.is_durable || !successor.is_durable
@@ -79,7 +80,8 @@ fn is_at_least_as_durable(other: &OtherCopy, own: &OwnCopy) -> bool {
     other.is_durable || !own.is_durable
 }
 
-/// Whether `other` is the one to keep of two replicas: the one on a disk, or else the one on the node with the lower id.
+/// Whether the replica `other` should be kept in preference to `own`. A replica on a disk precedes one in memory.
+/// Between equally durable replicas, the one on the node with the lower id is kept.
 fn takes_precedence(other: &OtherCopy, own: &OwnCopy) -> bool {
     if other.is_durable == own.is_durable {
         return other.node < own.node;

@@ -30,7 +30,8 @@ impl NamespaceUsage {
         Self { reported, evicted_bytes: 0 }
     }
 
-    /// Records the share that the node receives as the answer to its report.
+    /// Records the share of the quota that the node receives in the response to its report. The node will evict the
+    /// reported bytes that exceed this share.
     pub(crate) fn record_answer(&mut self, share: &NamespaceShare) {
         self.evicted_bytes = self.reported.used_bytes.saturating_sub(share.quota_bytes);
     }
@@ -41,7 +42,8 @@ impl NamespaceUsage {
         self.reported.used_bytes.saturating_sub(self.reported.incoming_bytes)
     }
 
-    /// The settled bytes that the node has not been asked to evict yet.
+    /// Returns the bytes that the node can still be asked to evict. They exclude the bytes that have just been moved to
+    /// the node, and those that it has been asked to evict already.
     fn evictable_bytes(&self) -> u64 {
         self.settled_bytes().saturating_sub(self.evicted_bytes)
     }
