@@ -113,8 +113,9 @@ impl OpenError {
         }
     }
 
-    /// Returns the cause of a drive's fault, if this error of a slab is one. Any other error, such as a mistake in the
-    /// configuration, is returned unchanged.
+    /// Separates the faults of a drive, which the store tolerates, from the errors that refuse its start. Returns `Ok`
+    /// with the message for an I/O error or a read-only device. Any other error, such as a mistake in the configuration,
+    /// is returned unchanged as `Err`.
     pub(crate) fn into_drive_fault(self) -> Result<String, Self> {
         match self {
             Self::Io { .. } | Self::Device(DeviceError::Io { .. } | DeviceError::ReadOnly { .. }) => {

@@ -87,6 +87,8 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// Takes a lease on `block`, which prevents its eviction until the lease is dropped. `tier` is where the get found
+    /// the block.
     pub(crate) fn new(block: &Arc<HostBlock>, tier: Tier) -> Self {
         block.leases.fetch_add(1, Ordering::SeqCst);
         Self { block: Arc::clone(block), tier }

@@ -74,7 +74,8 @@ impl Mapping {
         self.base.as_ptr().wrapping_add(offset)
     }
 
-    /// Creates a memfd of `mapped_bytes` with additional `flags` for memfd_create(2), and maps it.
+    /// Creates a memfd of `mapped_bytes` with additional `flags` for memfd_create(2), and maps it. The arena uses only
+    /// the first `len_bytes`; the rest fills the last huge page.
     fn map(len_bytes: usize, mapped_bytes: usize, flags: libc::c_uint) -> io::Result<Self> {
         let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING | flags;
         // SAFETY: the name is a C string.
@@ -96,7 +97,8 @@ impl Mapping {
         Ok(Self { base, len_bytes, mapped_bytes, is_hugetlb, memfd })
     }
 
-    /// Maps the memory at an address where a huge page begins; elsewhere it would consist of single pages.
+    /// Maps `memfd` at an address that is a multiple of the huge page size, and returns that address. At any other
+    /// address, the kernel would back the mapping with small pages.
     fn map_aligned(memfd: &OwnedFd, mapped_bytes: usize) -> io::Result<NonNull<u8>> {
         // An address range that is longer by one huge page contains an aligned range of the wanted length.
         let used_bytes = mapped_bytes.next_multiple_of(page_size());
@@ -134,14 +136,16 @@ impl Mapping {
         NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))
     }
 
-    /// Allocates the memory of a range now, in huge pages if the system permits it. An error means that a part of the range
-    /// is in single pages, or is allocated on first use.
+    /// Allocates the pages of a range of bytes now, as huge pages if the system permits it. The contents do not change,
+    /// and other threads may use the range meanwhile. An error means that a part of the range has small pages, or is
+    /// allocated only on first use.
     ///
-    /// A transfer has as many segments as its memory. In single pages, which can lie anywhere, a transfer of
-    /// 1 MiB takes up to twice as long and twice the CPU time. This is also the fastest way to allocate the
-    /// memory. Its contents do not change, and it can be used meanwhile.
+    /// Huge pages matter because a disk transfer needs one segment for each contiguous piece of physical memory. With
+    /// small pages, a transfer of 1 MiB takes up to twice as long and twice the CPU time. Huge pages are also the fastest
+    /// way to allocate the memory.
     pub(super) fn prefault(&self, range: Range<usize>) -> io::Result<()> {
-        // Only huge pages of which a part is present can be collapsed. They are allocated on the NUMA node of that part.
+        // `MADV_COLLAPSE` builds a huge page only where a small page is present, so one is allocated in each huge page
+        // first. The huge page then comes from the NUMA node of that small page.
         self.populate(range.clone(), page_size())?;
         let collapse_result = if self.is_hugetlb || page_size() >= LARGE_PAGE_BYTES {
             Ok(())
@@ -154,7 +158,7 @@ impl Mapping {
         collapse_result
     }
 
-    /// Allocates the first `prefix_bytes` of each huge page in a range.
+    /// Makes the kernel allocate memory for the first `prefix_bytes` of each piece of [`HUGE_PAGE_BYTES`] in `range`.
     fn populate(&self, range: Range<usize>, prefix_bytes: usize) -> io::Result<()> {
         // One call for each huge page, because other threads cannot change mappings during a call.
         for offset in range.clone().step_by(HUGE_PAGE_BYTES) {

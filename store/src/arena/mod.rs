@@ -68,7 +68,8 @@ impl Arena {
         Self::on_nodes(arena_bytes, extent_bytes, &[])
     }
 
-    /// An arena that is divided among NUMA nodes, if it is large enough.
+    /// Maps an arena of `arena_bytes`, rounded down to whole extents, and gives each of `nodes` an equal range of it. The
+    /// arena stays undivided if `nodes` is empty, or if a node would get fewer than [`RANGE_EXTENTS_MIN`] extents.
     pub(crate) fn on_nodes(
         arena_bytes: u64,
         extent_bytes: usize,
@@ -113,7 +114,8 @@ impl Arena {
         Ok(Arc::new(Self { mapping, ranges, space: Mutex::new(space), wait_queues: WaitQueues::default() }))
     }
 
-    /// Allocates a slot for a payload; evicts nothing.
+    /// Allocates a slot for a payload, preferably on the NUMA node of the calling thread. Evicts nothing, and returns
+    /// `None` if no free range of sectors is long enough.
     pub(crate) fn allocate(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
         let stripe = self.local_stripe();
@@ -121,8 +123,9 @@ impl Arena {
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
-    /// True if the range of the caller's NUMA node has no space for `sectors`, and so little of the arena is free that
-    /// evicting blocks for it is worthwhile.
+    /// True if the caller should evict blocks so that a slot of `sectors` can come from its own NUMA node. That is the
+    /// case if the range of that node has no space for the slot, and less than 1/[`LOCALITY_FREE_DIVISOR`] of the whole
+    /// arena is free. The second condition limits how much memory stays unused for the sake of locality.
     pub(crate) fn needs_local_space(&self, sectors: u32) -> bool {
         let Some(stripe) = self.local_stripe() else { return false };
         let space = self.space.lock();
@@ -130,14 +133,15 @@ impl Arena {
         !space.has_space_on(stripe, sectors) && free_bytes < self.len_bytes() / LOCALITY_FREE_DIVISOR
     }
 
-    /// The stripe of the NUMA node on which the calling thread runs.
+    /// Returns the stripe of the space map that belongs to the NUMA node of the calling thread. Returns `None` if the
+    /// arena has no range on that node, or is not divided among nodes.
     fn local_stripe(&self) -> Option<u16> {
         let index = self.ranges.iter().position(ArenaRange::is_local)?;
         Some(index as u16)
     }
 
-    /// Allocates a slot like [`Arena::allocate`], but only from the reserved range. Returns `None` until all blocks
-    /// have left that range.
+    /// Allocates a slot in the window that [`SpaceMap::reserve`] has set aside for a waiting call. Returns `None` while
+    /// the window still contains records, or if no window is reserved for this length.
     pub(crate) fn allocate_reserved(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
         let sector = self.space.lock().allocate_reserved(sectors)?;
@@ -165,14 +169,16 @@ impl Arena {
         self.mapping.len_bytes() as u64
     }
 
-    /// Allocates all memory of the arena now, in huge pages if possible. The processors of each range share its work.
+    /// Allocates all pages of the arena now, in huge pages if possible, so that puts do not pay for page faults. Several
+    /// threads share the work, and the call blocks until they have finished. A failure is only logged.
     pub(crate) fn prefault(&self) {
         if let Err(error) = std::thread::scope(|scope| self.prefault_on_threads(scope)) {
             tracing::info!(%error, "a part of the arena is not in huge pages: large transfers cost more");
         }
     }
 
-    /// Starts a thread for each part of each range, and returns the first error.
+    /// Divides the arena into parts and allocates the pages of each part on a thread of its own. Waits for the threads,
+    /// and returns the first error. Each thread runs on the NUMA node of its part, so that the pages come from that node.
     fn prefault_on_threads<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> io::Result<()> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let mut threads = Vec::new();
@@ -197,7 +203,7 @@ impl Arena {
         Ok(())
     }
 
-    /// The memory behind the arena, and its address range in this process.
+    /// Returns the file descriptor through which clients map the arena, and the addresses of the arena in this process.
     pub(crate) fn memory(&self) -> (BorrowedFd<'_>, Range<usize>) {
         let address = self.mapping.at(0).addr();
         (self.mapping.memfd(), address..address + self.mapping.len_bytes())
@@ -213,8 +219,8 @@ impl Arena {
         self.wait_queues.notify_waiters();
     }
 
-    /// Waits in the queue of a record size until the call is first, and then until `attempt` returns a value.
-    /// `attempt` runs again when a slot may be free, and at the time that `next_retry_at` returns.
+    /// Waits behind the earlier calls that need a slot of `sectors`, and then calls `attempt` until it returns a value. A
+    /// failed attempt is repeated when a slot may have become free, or at the time that `next_retry_at` returns.
     ///
     /// Cancel safe: a dropped call leaves the queue. When the last call leaves a queue, the reservation of a window for
     /// its record size ends.
@@ -257,7 +263,8 @@ impl ArenaRange {
         self.node.as_ref().is_some_and(NumaNode::is_current)
     }
 
-    /// The bytes that one thread allocates: an equal share for each usable processor, in whole huge pages.
+    /// Returns how many bytes of this range one thread of [`Arena::prefault`] allocates: an equal share for each usable
+    /// processor, in whole huge pages.
     fn prefault_part_bytes(&self, cores: usize) -> usize {
         let thread_count = match &self.node {
             Some(node) => node.cpus.len().clamp(1, cores),

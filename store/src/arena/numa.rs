@@ -33,7 +33,8 @@ impl NumaNode {
         Self::allowed(&status, read_cpu_list)
     }
 
-    /// Returns the numbers of the nodes without processors whose memory this process may use.
+    /// Returns the numbers of the NUMA nodes that have no processors, and whose memory this process may use. On some
+    /// hosts such nodes are the memory of GPUs, which the arena should not take.
     pub fn detect_without_processors() -> Vec<u32> {
         let status = read_to_string("/proc/self/status").unwrap_or_default();
         let Ok(with_processors) = read_to_string("/sys/devices/system/node/has_cpu") else {
@@ -57,7 +58,8 @@ impl NumaNode {
         }
     }
 
-    /// Runs `work` on a thread of this node and waits for it. The threads that it starts stay on this node.
+    /// Runs `work` on a new thread that is bound to this NUMA node, and waits for its result. Threads that `work` starts
+    /// inherit the binding.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || {
@@ -68,11 +70,12 @@ impl NumaNode {
         })
     }
 
-    /// Takes the pages of a mapping from this node while it has free memory. The policy also keeps the kernel's
-    /// automatic balancing from moving them. Containers may refuse it: the thread that touches a page first then decides.
+    /// Asks the kernel to take the pages of an address range from this NUMA node while the node has free memory. This
+    /// policy also keeps the kernel's automatic balancing from moving the pages. If the system refuses the policy, as
+    /// containers may, each page comes from the node of the thread that touches it first.
     pub(super) fn prefer_for(&self, address: *mut u8, len_bytes: usize) {
         let mask = bit_mask(&[self.number]);
-        // The kernel ignores the last bit.
+        // `mbind` reads one bit fewer than the number that it is given.
         let bits = mask.len() * u64::BITS as usize + 1;
         // SAFETY: `mbind` reads the mask, which has `bits - 1` bits, and changes no contents of the range.
         let result = unsafe {
@@ -117,7 +120,8 @@ fn read_cpu_list(number: u32) -> Option<String> {
     read_to_string(format!("/sys/devices/system/node/node{number}/cpulist")).ok()
 }
 
-/// Returns the number of the node that a folder of sysfs names for its device.
+/// Returns the number of the NUMA node of the device that `folder` describes in sysfs, or `None` if the folder names no
+/// node.
 fn number_of_sysfs_device(folder: &Path) -> Option<u32> {
     let name = folder.file_name()?.to_str()?;
     if !name.starts_with("nvme-subsys") {

@@ -20,7 +20,7 @@ pub(crate) struct Slot {
     arena: Arc<Arena>,
     sector: u32,
     sectors: u32,
-    /// Sectors that a transfer moves: all, except for a record that is shorter than its payload.
+    /// Number of sectors that a disk transfer moves. It is less than `sectors` only while a compressed record is read.
     record_sectors: u32,
     payload_len: u32,
 }
@@ -67,7 +67,7 @@ impl Slot {
         self.record_sectors as usize * SECTOR_BYTES
     }
 
-    /// The address of the record, for the ring: aligned to a sector, [`Slot::record_len`] bytes long.
+    /// Returns the address of the record for io_uring. It is aligned to a sector, and [`Slot::record_len`] bytes follow.
     ///
     /// The kernel may read from it while the slot is shared, and write to it while the slot is owned
     /// exclusively. The driver keeps the slot until the kernel has ended the transfer.
@@ -125,7 +125,7 @@ impl SlotMut {
         self.crc32 = Some(crc32);
     }
 
-    /// The crc32 of the payload.
+    /// Returns the crc32 of the payload: the value from [`SlotMut::set_crc32`], or else a newly computed one.
     pub(crate) fn crc32(&self) -> u32 {
         self.crc32.unwrap_or_else(|| crc32fast::hash(self))
     }
@@ -138,14 +138,16 @@ impl SlotMut {
         self.slot
     }
 
-    /// The bytes of the record, for devices that fill it without using its address.
+    /// Returns all bytes of the record for writing, padding and footer included. Forgets the known checksum, because the
+    /// payload may change.
     pub(crate) fn record_mut(&mut self) -> &mut [u8] {
         self.crc32 = None;
         let len = self.slot.record_len();
         &mut self.slot.bytes_mut()[..len]
     }
 
-    /// Limits the next transfer to the first sectors, for a record that is shorter than its payload.
+    /// Shortens the record to the first `sectors` of the slot, so that a compressed record can be read into a slot that
+    /// is long enough for its decompressed payload. [`SlotMut::widen`] restores the full length.
     pub(crate) fn narrow(&mut self, sectors: u32) {
         assert!((1..=self.slot.sectors).contains(&sectors), "a record fits its slot");
         self.slot.record_sectors = sectors;
@@ -161,7 +163,8 @@ impl SlotMut {
         self.slot.record().last_chunk().expect("a record ends with a footer")
     }
 
-    /// The first `stored_len` bytes of the record, if only zeros lie between them and the footer.
+    /// Returns the first `stored_len` bytes of the record, which are the payload as it is stored on disk. Returns `None`
+    /// if the record is damaged: the bytes would reach into the footer, or the padding after them is not zero.
     pub(crate) fn stored(&self, stored_len: u32) -> Option<&[u8]> {
         let record = self.slot.record();
         let (stored, tail) = record.split_at_checked(stored_len as usize)?;

@@ -45,7 +45,8 @@ impl WaitQueues {
         }
     }
 
-    /// Adds a waiter to the end of a queue.
+    /// Counts the caller as a waiter for a slot of `sectors`, and returns the queue of that size, which is created if
+    /// necessary. The caller must call [`WaitQueues::leave`] when it stops waiting.
     pub(super) fn join(&self, sectors: u32) -> Arc<WaitQueue> {
         let mut queues = self.queues.lock();
         let queue = queues.entry(sectors).or_insert_with(|| Arc::new(WaitQueue::new()));
@@ -55,7 +56,8 @@ impl WaitQueues {
         queue
     }
 
-    /// Removes a waiter from any position in a queue. Returns true if it was the last one.
+    /// Removes a waiter from the queue for `sectors`. Returns true if no waiter is left, in which case the queue is
+    /// deleted.
     pub(super) fn leave(&self, sectors: u32, queue: &WaitQueue) -> bool {
         let mut queues = self.queues.lock();
         let was_last = queue.waiter_count.fetch_sub(1, Ordering::SeqCst) == 1;

@@ -34,7 +34,7 @@ impl BlockRetention {
         self.expires_at_us.is_some_and(|at_us| at_us <= now_us)
     }
 
-    /// The part of the retention that remains. After its end, a block has the default retention.
+    /// Returns the retention with the duration that is left at `now_us`, or the default retention if it has expired.
     pub(crate) fn remaining(&self, now_us: u64) -> Retention {
         if self.has_expired(now_us) {
             return Retention::default();
@@ -43,7 +43,8 @@ impl BlockRetention {
         Retention { priority: self.priority, duration_ms }
     }
 
-    /// True if `other` has a higher priority now, or the same one for a clearly longer time.
+    /// True if `other` has a higher priority than this retention has at `now_us`, or an equal priority that lasts more
+    /// than [`END_TOLERANCE_US`] longer.
     pub(crate) fn is_weaker_than(&self, other: Retention, now_us: u64) -> bool {
         let remaining = self.remaining(now_us);
         if remaining.priority != other.priority {
@@ -55,13 +56,15 @@ impl BlockRetention {
         other_ms > remaining_ms.saturating_add(END_TOLERANCE_US / 1_000)
     }
 
-    /// True if the priority is above the default until an end that is later than `at_us`.
+    /// True if this retention promises a priority above the default for a limited time, and that time ends after `at_us`.
+    /// A retention without an end is no such promise.
     pub(crate) fn is_promised_after(&self, at_us: u64) -> bool {
         self.priority > Priority::DEFAULT && self.expires_at_us.is_some_and(|end_us| end_us > at_us)
     }
 
-    /// True if `other` would only shorten this retention. Several clients retain a shared prefix in any order, and each
-    /// relies on its own duration.
+    /// True if this retention and `other` have an equal priority above the default, both have an end, and `other` ends
+    /// earlier. The caller then keeps this retention, because several clients may retain a shared prefix in any order,
+    /// and each relies on its own duration.
     pub(crate) fn outlasts(&self, other: &Self) -> bool {
         self.priority == other.priority
             && other.expires_at_us.is_some_and(|at_us| self.is_promised_after(at_us))

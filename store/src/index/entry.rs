@@ -158,11 +158,13 @@ impl IndexEntry {
         BlockVersion { id: self.id(), generation: self.generation() }
     }
 
+    /// Returns the names by which the eviction policy recognises this block and its predecessor in the chain.
     pub(crate) fn chain_link(&self) -> ChainLink {
         ChainLink::by_position(self.namespace, self.depth)
     }
 
-    /// The block as it is queued for eviction in a tier, at `queue_position`.
+    /// Returns the values under which the block is filed in the eviction queues of `tier`, given its `queue_position`
+    /// there. The evictor needs equal values to insert the block and to remove it again.
     pub(crate) fn queued(&self, tier: LocalTier, queue_position: QueuePosition) -> QueuedBlock {
         QueuedBlock {
             namespace: NamespaceId(self.namespace),
@@ -173,11 +175,14 @@ impl IndexEntry {
         }
     }
 
+    /// Returns the position of the block in the eviction queues of its last tier, which is NVMe if the block is written
+    /// there.
     pub(crate) fn queue_position(&self) -> QueuePosition {
         QueuePosition::from_bits(self.queue_position)
     }
 
-    /// The eviction queue and the time that belong to the rank of the block: its last use, or its later demotion.
+    /// Returns the queue and the time that determine the rank of the block. The time is that of its last use, or that of
+    /// its demotion if the block was not used since.
     pub(crate) fn last_use(&self) -> QueuePosition {
         let position = self.queue_position().after_use(self.used_at);
         if position.segment == Segment::Demoted {
@@ -187,7 +192,8 @@ impl IndexEntry {
         QueuePosition { queued_at: self.used_at, ..position }
     }
 
-    /// The rank of the block in the form that other nodes understand.
+    /// Returns the eviction rank of the block for other nodes. It has an idle time and a remaining retention instead of
+    /// moments, because each store has its own clock.
     pub(crate) fn rank(&self, now_us: u64) -> BlockRank {
         let QueuePosition { segment, queued_at } = self.last_use();
         let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
@@ -203,8 +209,8 @@ impl IndexEntry {
         Generation(u64::from(high) << 32 | u64::from(low))
     }
 
-    /// The size with which the block counts for limits. No block takes less than a sector, so tiny blocks cannot fill a
-    /// tier, the index or the directory within a small quota (INV-TENANT).
+    /// Returns the size with which the block counts for quotas and pins: its payload, but at least one sector. So tiny
+    /// blocks cannot fill a tier, the index or the directory within a small quota (INV-TENANT).
     pub(crate) fn charged_bytes(&self) -> u32 {
         self.payload_len().max(hearth_proto::limits::SECTOR_BYTES as u32)
     }
@@ -258,6 +264,7 @@ impl IndexEntry {
         self.host = [low, middle, high];
     }
 
+    /// Records that the block has left the arena, and resets [`IndexEntry::was_streamed`].
     pub(super) fn clear_host(&mut self) {
         self.host = NO_HOST;
         self.flags &= !STREAMED;
@@ -268,7 +275,8 @@ impl IndexEntry {
         !self.is_in_arena() && self.nvme() == NvmeReplica::Absent
     }
 
-    /// False for a replica of a previous run whose record was not read yet.
+    /// True if this process has put the block or has checked its record. A block that was recovered from a previous run
+    /// is unverified at first, because a crash may have left its entry stale.
     pub(crate) fn is_verified(&self) -> bool {
         self.flags & VERIFIED != 0
     }
@@ -277,7 +285,8 @@ impl IndexEntry {
         self.flags |= VERIFIED;
     }
 
-    /// True if a get has read the block from NVMe without promoting it, since it was last in the arena.
+    /// True if a get has read the block from NVMe since the block last left the arena. A second read soon after then
+    /// keeps the block in the arena.
     pub(crate) fn was_streamed(&self) -> bool {
         self.flags & STREAMED != 0
     }
@@ -316,7 +325,8 @@ impl IndexEntry {
         Priority::new(self.priority).expect("the entry was packed from a priority")
     }
 
-    /// The priority by which the block is queued for eviction in a tier.
+    /// Returns the priority by which the block is queued for eviction in `tier`: that of its retention, or the default
+    /// once the retention was marked as expired in that tier. On NVMe, a pinned block has a level above all priorities.
     pub(crate) fn effective_priority(&self, tier: LocalTier) -> EffectivePriority {
         if self.is_pinned() && tier == LocalTier::Nvme {
             return EffectivePriority { level: PriorityLevel::PINNED, until_us: None };
@@ -344,8 +354,8 @@ impl IndexEntry {
         }
     }
 
-    /// Checks whether the retention has expired, and returns the priority by which to queue the block in a
-    /// tier.
+    /// Updates whether the retention counts as expired in `tier`, and returns the resulting priority. The caller does
+    /// this before it inserts the block into the eviction queues of that tier.
     pub(crate) fn refresh_priority(&mut self, tier: LocalTier, now_us: u64) -> EffectivePriority {
         self.flags &= !tier.expired_bit();
         if self.retention().has_expired(now_us) {
@@ -354,7 +364,8 @@ impl IndexEntry {
         self.effective_priority(tier)
     }
 
-    /// Gives the block the default priority in a tier.
+    /// Marks the retention as expired in `tier`, which gives the block the default priority there. Each tier has its own
+    /// mark, because the queues of each tier notice the expiry at a different time.
     pub(crate) fn expire(&mut self, tier: LocalTier) {
         self.flags |= tier.expired_bit();
     }

@@ -69,7 +69,8 @@ pub enum EvictionReason {
 }
 
 impl EvictionReason {
-    /// Why a block is evicted from a tier.
+    /// Returns the reason to record if the block of `entry` is evicted from `tier` for `goal`. An expired retention takes
+    /// precedence. For an eviction from the arena, the reason also explains why the block was not on NVMe.
     pub(crate) fn of_eviction(
         entry: &IndexEntry,
         tier: LocalTier,
@@ -159,7 +160,8 @@ pub(crate) struct EvictionHistory {
 }
 
 impl EvictionHistory {
-    /// Adds a record, or replaces the one of the same block.
+    /// Records the eviction of the block with this `hash`. The record replaces an earlier record of that block, or the
+    /// oldest record of its set if the set is full.
     pub(crate) fn record(&mut self, hash: u64, tier: Tier, reason: EvictionReason, at_ms: u64) {
         if self.entries.is_empty() {
             self.entries = vec![None; ENTRIES].into();
@@ -177,7 +179,8 @@ impl EvictionHistory {
     }
 }
 
-/// The position in a set for the record of a block: that of its earlier record, an empty one, or that of the oldest record.
+/// Chooses the position in `set` for a new record of the block with this `hash`. It prefers the position of that block's
+/// earlier record, then an empty position, and then the position of the oldest record.
 fn way_to_replace(set: &[Option<HistoryEntry>], hash: u64) -> usize {
     if let Some(way) = set.iter().position(|entry| entry.is_some_and(|entry| entry.hash == hash)) {
         return way;
@@ -186,7 +189,8 @@ fn way_to_replace(set: &[Option<HistoryEntry>], hash: u64) -> usize {
     (0..WAYS).min_by_key(|way| set[*way].map(|entry| entry.at_ms)).expect("a set has ways")
 }
 
-/// The set of a hash. The lowest bits of all hashes in a shard are equal, so higher ones select the set.
+/// Returns the positions in the history at which the record for `hash` may be. High bits of the hash select them, because
+/// the lowest bits are equal for all blocks of a shard.
 fn set_of(hash: u64) -> std::ops::Range<usize> {
     let set = (hash >> 40) as usize % SETS;
     set * WAYS..(set + 1) * WAYS

@@ -69,6 +69,7 @@ pub(crate) struct Index {
 pub(crate) struct HashSeed(pub(crate) [u64; 4]);
 
 impl HashSeed {
+    /// Hashes a block's id with this seed. The four words of the key are mixed with the seed and multiplied in pairs.
     fn hash(&self, id: &BlockId) -> u64 {
         let (key_words, _) = id.key.0.as_chunks::<8>();
         let words: [u64; 4] =
@@ -81,7 +82,7 @@ impl HashSeed {
     }
 }
 
-/// Combines both halves of a product. Every bit of the factors affects the bits in the middle.
+/// Mixes two words for a hash: returns the XOR of the upper and the lower half of their 128-bit product.
 fn fold_multiply(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     product as u64 ^ (product >> 64) as u64
@@ -117,12 +118,13 @@ pub(crate) struct ChangedRanks {
 }
 
 impl ChangedRanks {
+    /// Marks the rank of an entry as changed.
     pub(crate) fn insert(&mut self, handle: EntryHandle) {
         let entry = handle.index() as usize;
         self.words[entry / CHUNK_ENTRIES] |= 1 << (entry % CHUNK_ENTRIES);
     }
 
-    /// Clears all bits, and returns the numbers of their entries.
+    /// Returns the numbers of the entries that are marked as changed, and clears the marks.
     fn take(&mut self) -> Vec<usize> {
         let mut entries = Vec::new();
         for (chunk, word) in self.words.iter_mut().enumerate() {
@@ -186,12 +188,13 @@ impl Index {
         self.shards[handle.shard()].lock()
     }
 
-    /// A hash of a block's key. Callers cannot predict it.
+    /// Returns the seeded hash of a block's id, which clients cannot predict. The eviction policies identify blocks by
+    /// it.
     pub(crate) fn hash(&self, id: &BlockId) -> u64 {
         self.seed.hash(id)
     }
 
-    /// Locks the shard of an entry. Returns `None` only with [`LockMode::Try`].
+    /// Locks the shard of an entry. With [`LockMode::Try`], returns `None` instead of waiting if the shard is locked.
     pub(crate) fn lock_shard_of(&self, handle: EntryHandle, mode: LockMode) -> Option<MutexGuard<'_, Shard>> {
         let shard = &self.shards[handle.shard()];
         match mode {
@@ -210,7 +213,8 @@ impl Index {
         self.shards.iter().map(Mutex::lock)
     }
 
-    /// Calls `visit` with every replica, as an addition. No shard is locked meanwhile.
+    /// Calls `visit` with a delta that reports an addition for every replica in the store, until `visit` breaks. The
+    /// replicas of each shard are copied first, so that no shard is locked while `visit` runs.
     pub(crate) fn for_each_replica(
         &self,
         mut visit: impl FnMut(BlockDelta) -> ControlFlow<()>,
@@ -296,7 +300,8 @@ impl Shard {
         self.entry_at(handle.index())
     }
 
-    /// The current entry with this handle, if any. The handle may have belonged to another block before.
+    /// Returns the entry that has this handle now, or `None` if the handle is unused. Handles are reused, so a handle
+    /// that has outlived its entry may lead to another block.
     pub(crate) fn try_entry(&self, handle: EntryHandle) -> Option<&IndexEntry> {
         let entry = handle.index() as usize;
         self.chunks.get(entry / CHUNK_ENTRIES)?[entry % CHUNK_ENTRIES].as_ref()
@@ -311,19 +316,20 @@ impl Shard {
         self.chunks.iter().flat_map(|chunk| chunk.iter().flatten())
     }
 
-    /// Records a change of a rank that this node has caused.
+    /// Marks the eviction rank of a block as changed by this node, so that the rank is later saved to the index on disk
+    /// and sent to the copies on other nodes.
     pub(crate) fn record_rank_change(&mut self, handle: EntryHandle) {
         self.unsaved_ranks.insert(handle);
         self.unshared_ranks.insert(handle);
     }
 
-    /// Returns the blocks of `unsaved_ranks`, and clears it.
+    /// Returns the blocks whose changed ranks the index on disk does not have yet, and clears their marks.
     pub(crate) fn take_unsaved_ranks(&mut self) -> Vec<BlockVersion> {
         let numbers = self.unsaved_ranks.take();
         self.versions_of(&numbers)
     }
 
-    /// Returns the blocks of `unshared_ranks`, and clears it.
+    /// Returns the blocks whose changed ranks the copies on other nodes do not have yet, and clears their marks.
     pub(crate) fn take_unshared_ranks(&mut self) -> Vec<BlockVersion> {
         let numbers = self.unshared_ranks.take();
         self.versions_of(&numbers)
@@ -340,7 +346,7 @@ impl Shard {
         versions
     }
 
-    /// Adds the entry of a block that has none.
+    /// Adds an entry for a block that is not in the index, and returns the handle of the entry.
     pub(crate) fn insert(&mut self, block: &NewBlock) -> EntryHandle {
         let entry = self.allocate_entry();
         *self.storage_mut(entry) = Some(IndexEntry::new(block));
@@ -366,7 +372,8 @@ impl Shard {
         entry
     }
 
-    /// Removes an entry that has no replica left and is in no eviction queue. Returns its hash.
+    /// Removes an entry that has no replica left, and returns the hash of its block's id. The next new entry may reuse
+    /// the handle, so the caller must remove the handle from the eviction queues before it unlocks them.
     pub(crate) fn remove(&mut self, handle: EntryHandle) -> u64 {
         assert!(self.entry(handle).is_empty(), "a removed entry has no replica");
         let entry = handle.index();
@@ -378,7 +385,8 @@ impl Shard {
         hash
     }
 
-    /// Removes an entry as [`Shard::remove`] does, and records the reason.
+    /// Removes an entry as [`Shard::remove`] does, and records in the eviction history why and when the block left
+    /// `tier`, its last tier.
     pub(crate) fn remove_and_record(
         &mut self,
         handle: EntryHandle,
@@ -390,7 +398,8 @@ impl Shard {
         self.eviction_history.record(hash, tier, reason, unix_ms);
     }
 
-    /// The eviction record of a block that has no entry.
+    /// Returns why and when a block left the store. Returns `None` if the block is stored, or if the history has no
+    /// record of it.
     pub(crate) fn eviction_record(&self, id: &BlockId) -> Option<EvictionRecord> {
         match self.find(id) {
             Some(_) => None,
@@ -398,7 +407,7 @@ impl Shard {
         }
     }
 
-    /// The block in the arena that belongs to an entry.
+    /// Returns the replica of an entry's block in the arena, or `None` if the block is not in the arena.
     pub(crate) fn host(&self, handle: EntryHandle) -> Option<&Arc<HostBlock>> {
         let entry = self.entry(handle);
         if !entry.is_in_arena() {
@@ -407,7 +416,7 @@ impl Shard {
         Some(&self.arena_entry(entry).block)
     }
 
-    /// Sets the block in the arena of an entry that has none.
+    /// Makes `block` the replica in the arena of an entry that has no such replica yet.
     pub(crate) fn set_host(&mut self, handle: EntryHandle, block: Arc<HostBlock>) {
         assert!(!self.entry(handle).is_in_arena(), "a block is in the arena once");
         let index = match self.free_arena_entries.pop() {
@@ -423,7 +432,7 @@ impl Shard {
         self.entry_mut(handle).set_host(index);
     }
 
-    /// Removes the block in the arena from an entry.
+    /// Detaches the replica in the arena from an entry and returns it. Returns `None` if the block is not in the arena.
     pub(crate) fn take_host(&mut self, handle: EntryHandle) -> Option<Arc<HostBlock>> {
         let entry = self.entry_mut(handle);
         if !entry.is_in_arena() {
@@ -435,8 +444,8 @@ impl Shard {
         self.arena_entries[index as usize].take().map(|arena_entry| arena_entry.block)
     }
 
-    /// Prefetches the memory that is needed to lease a block of the arena and to read its first bytes. The
-    /// accesses then overlap instead of following each other.
+    /// Asks the processor to load the reference counts and the first payload bytes of a block in the arena into its
+    /// cache. A get calls this early, so that the cache misses of the lease and of the first read overlap.
     pub(crate) fn prefetch_host(&self, handle: EntryHandle) {
         let entry = self.entry(handle);
         if entry.is_in_arena() {
@@ -485,7 +494,8 @@ impl Shard {
     }
 }
 
-/// The entry with a number from the table. Borrows only the chunks, so that the table can change meanwhile.
+/// Returns the entry with the number `entry`, which must exist. Unlike a method of the shard, this function borrows only
+/// the chunks, so the hash table can call it while the table is being changed.
 fn entry_in(chunks: &[Box<EntryChunk>], entry: u32) -> &IndexEntry {
     let slot = &chunks[entry as usize / CHUNK_ENTRIES][entry as usize % CHUNK_ENTRIES];
     slot.as_ref().expect("the table names existing entries")

@@ -18,7 +18,8 @@ pub(super) struct Table {
     count: usize,
 }
 
-/// The eight bits of a hash that a bucket holds, at their position in the bucket.
+/// Returns the eight bits of `hash` that a bucket stores, shifted to their position in the bucket. A lookup compares this
+/// tag first, and so skips most other entries without reading them.
 fn tag(hash: u64) -> u32 {
     // The lowest bits select the shard and the upper half selects the bucket, so neither would distinguish neighbours.
     let hash_bits = (hash as u32 >> 16) & 0xff;
@@ -38,7 +39,8 @@ impl Table {
         size_of_val(&*self.buckets)
     }
 
-    /// The entry with this hash for which `is_match` returns true.
+    /// Returns the number of the entry with this `hash`, or `None` if there is none. The table has no keys, so it calls
+    /// `is_match` with the number of each candidate to compare the key.
     pub(super) fn find(&self, hash: u64, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         if self.buckets.is_empty() {
             return None;
@@ -57,7 +59,8 @@ impl Table {
         }
     }
 
-    /// Adds an entry that is not in the table.
+    /// Adds the number of an entry that is not in the table yet. `hash_of` returns the hash of any other entry, which the
+    /// table needs when it grows.
     pub(super) fn insert(&mut self, hash: u64, entry: u32, hash_of: impl Fn(u32) -> u64) {
         assert!(entry < ENTRIES_MAX, "a bucket has enough bits for every entry");
         // At most four fifths of the buckets are used, so that the probe sequences of lookups stay short.
@@ -68,7 +71,8 @@ impl Table {
         self.count += 1;
     }
 
-    /// Removes an entry that is in the table.
+    /// Removes the number of an entry that is in the table. `hash_of` returns the hash of any other entry, which the
+    /// table needs to close the gap.
     pub(super) fn remove(&mut self, hash: u64, entry: u32, hash_of: impl Fn(u32) -> u64) {
         let wanted = tag(hash) | entry;
         let mut hole = self.home_bucket(hash);
@@ -92,7 +96,7 @@ impl Table {
         self.count -= 1;
     }
 
-    /// Adds half as many buckets, and places all entries again.
+    /// Enlarges the table by half, and inserts all entries again.
     fn grow(&mut self, hash_of: impl Fn(u32) -> u64) {
         let bucket_count = (self.buckets.len() * 3 / 2).max(BUCKETS_MIN);
         let old_buckets = std::mem::replace(&mut self.buckets, vec![EMPTY; bucket_count].into_boxed_slice());
@@ -113,8 +117,8 @@ impl Table {
         self.buckets[index] = tag(hash) | entry;
     }
 
-    /// The first bucket for a hash: its upper half, scaled to the number of buckets, which is not a power of
-    /// two.
+    /// Returns the bucket at which the search for `hash` begins. The upper half of the hash is scaled to the number of
+    /// buckets by a multiplication, because that number is not a power of two.
     fn home_bucket(&self, hash: u64) -> usize {
         (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize
     }

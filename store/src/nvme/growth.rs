@@ -46,7 +46,8 @@ impl GrowthBackoff {
         now_us >= self.next_try_us
     }
 
-    /// Records a refusal; true if it is the first since the slab grew.
+    /// Records that the slab could not grow, and postpones the next attempt by [`GROWTH_RETRY_MS`]. Returns true for the
+    /// first refusal since the slab last grew, so that the caller logs it only once.
     pub(crate) fn record_refusal(&mut self, now_us: u64) -> bool {
         self.next_try_us = now_us.saturating_add(GROWTH_RETRY_MS * 1_000);
         let is_first_refusal = !self.is_refused;
@@ -63,7 +64,8 @@ impl GrowthBackoff {
     }
 }
 
-/// Lengthens the device by an extent, up to `len_bytes`, if enough space on the file system stays free.
+/// Lengthens `device` to `len_bytes`, which adds `extent_bytes` to it. Refuses if its file system would then have less
+/// free space than [`reserve_bytes`].
 pub(crate) fn lengthen(device: &dyn Device, len_bytes: u64, extent_bytes: u64) -> Result<(), GrowthError> {
     if let Some(FileSystemSpace { free_bytes, total_bytes }) = device.space()? {
         let reserve_bytes = reserve_bytes(total_bytes);
@@ -75,7 +77,8 @@ pub(crate) fn lengthen(device: &dyn Device, len_bytes: u64, extent_bytes: u64) -
     Ok(())
 }
 
-/// Space that stays free on a file system of `total_bytes`.
+/// Returns the bytes that slabs leave free on a file system of `total_bytes`, for the index and the Raft log. That is a
+/// quarter of a small file system, [`METADATA_RESERVE_BYTES`] of a medium one, and a fixed fraction of a large one.
 pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
     let base_reserve_bytes = (total_bytes / 4).clamp(METADATA_RESERVE_BYTES_MIN, METADATA_RESERVE_BYTES);
     base_reserve_bytes.max(total_bytes / METADATA_RESERVE_DIVISOR)

@@ -4,13 +4,15 @@ use super::format::{FOOTER_BYTES, Footer};
 use crate::arena::SlotMut;
 
 impl SlotMut {
-    /// Makes the slot a record of `stored`, the compressed form of another slot's payload.
+    /// Fills the slot with a record for the disk: `stored`, which is the compressed payload of another slot, then zeros
+    /// and `footer`.
     pub(crate) fn store(&mut self, stored: &[u8], footer: &Footer) {
         self.record_mut()[..stored.len()].copy_from_slice(stored);
         self.write_footer(stored.len(), footer);
     }
 
-    /// Makes the slot a record of its payload.
+    /// Completes the record for the disk around the payload in the slot, by writing the padding of zeros and `footer`
+    /// after it.
     pub(crate) fn seal(&mut self, footer: &Footer) {
         self.write_footer(self.len(), footer);
     }

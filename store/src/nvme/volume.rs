@@ -86,9 +86,11 @@ impl SlabExtent {
 }
 
 impl Volume {
-    /// Creates a volume of `slabs`, with the extents that the index on disk lists by their numbers.
+    /// Creates a volume of `slabs`, and assigns a number to each extent that exists on them. `known_extents` has the
+    /// numbers and places that the index on disk lists.
     ///
-    /// A listed extent without a place on disk is missing. An extent that is not listed gets a number.
+    /// A listed extent keeps its number. It counts as missing if its slab is absent or has become too short. Extents that
+    /// are not listed get unused numbers.
     pub(crate) fn new(
         slabs: Vec<VolumeSlab>,
         extent_bytes: u64,
@@ -135,7 +137,8 @@ impl Volume {
         Self { slabs, extent_bytes, locations: RwLock::new(locations), cut_off: Mutex::new(cut_off) }
     }
 
-    /// The stripes of the extents, by their numbers; `None` for missing extents. Each slab is one stripe.
+    /// Returns for each extent number the index of its slab, which the space map calls its stripe. The value is `None`
+    /// for a missing extent.
     pub(crate) fn stripes(&self) -> Vec<Option<u16>> {
         self.locations.read().iter().map(|location| location.map(SlabExtent::stripe)).collect()
     }
@@ -145,7 +148,7 @@ impl Volume {
         self.locations.read()[extent as usize].expect("the extent is not missing").stripe()
     }
 
-    /// True if an extent begins on its slab where the previous one ends.
+    /// True if `extent` directly follows extent `extent - 1` on one slab, so that a record may span both.
     pub(crate) fn continues(&self, extent: u32) -> bool {
         let Some(previous_extent) = extent.checked_sub(1) else { return false };
         let locations = self.locations.read();
@@ -163,7 +166,8 @@ impl Volume {
         self.slabs.iter().any(|slab| slab.number == number)
     }
 
-    /// Sets whether a slab may grow, and counts towards the capacity.
+    /// Records whether the drive of a slab is in service. An offline slab does not grow and does not count towards the
+    /// capacity.
     pub(crate) fn set_online(&self, slab: usize, is_online: bool) {
         self.slabs[slab].is_online.store(is_online, Ordering::Relaxed);
     }
@@ -179,13 +183,15 @@ impl Volume {
         extents
     }
 
-    /// The place of an extent; `None` if it is missing.
+    /// Returns the place of an extent as the index on disk records it, with the slab's number from its superblock.
+    /// Returns `None` if the extent is missing.
     pub(crate) fn location_of(&self, extent: u32) -> Option<ExtentLocation> {
         let location = self.locations.read().get(extent as usize).copied().flatten()?;
         Some(ExtentLocation { slab: self.slabs[location.slab].number, local: location.local })
     }
 
-    /// The slab of a sector, and the offset there.
+    /// Translates a sector of the volume to its slab and the offset in bytes there. The sector's extent must not be
+    /// missing.
     pub(crate) fn locate(&self, sector: u64) -> SlabOffset {
         let volume_offset = sector * SECTOR_BYTES as u64;
         let extent = (volume_offset / self.extent_bytes) as usize;
@@ -205,7 +211,7 @@ impl Volume {
         &*self.slabs[slab].device
     }
 
-    /// Lets the device discard the contents of an extent, if it can.
+    /// Asks the device to discard (TRIM) the contents of an extent. `done` receives the result later.
     pub(crate) fn discard(&self, extent: u32, done: CompletionCallback) {
         let first_sector = u64::from(extent) * (self.extent_bytes / SECTOR_BYTES as u64);
         let SlabOffset { slab, offset } = self.locate(first_sector);
@@ -237,9 +243,8 @@ impl Volume {
         online.map(|slab| u64::from(slab.extents_max) * self.extent_bytes).sum()
     }
 
-    /// Adds an extent to the least full slab that may grow now, and returns its number: a new one, or the
-    /// one that its place had before. Returns `None` if all slabs have their maximum size or no free space.
-    /// Those without space pause, and `on_refusal` is called for each.
+    /// Adds an extent to the least full slab that may grow now, and returns the extent's number. Returns `None` if no
+    /// slab can grow. If lengthening a slab fails, `on_refusal` is called, and that slab is not tried again for a while.
     pub(crate) fn grow(&self, now_us: u64, on_refusal: &mut dyn FnMut()) -> Option<u32> {
         // A slab that fails to grow pauses, so the next round tries another one.
         loop {
@@ -251,7 +256,8 @@ impl Volume {
         }
     }
 
-    /// Like [`Volume::grow`], for one slab.
+    /// Adds an extent to one slab, and returns the extent's number. Returns `None` if the slab may not grow now, or if
+    /// lengthening it fails. A failure calls `on_refusal` and pauses the growth of the slab.
     pub(crate) fn grow_slab(&self, slab: usize, now_us: u64, on_refusal: &mut dyn FnMut()) -> Option<u32> {
         if !self.slabs[slab].may_grow(now_us) {
             return None;
@@ -266,7 +272,8 @@ impl Volume {
         }
     }
 
-    /// Records the place of a new extent, and returns its number: the one that this place had before, or else a new one.
+    /// Records the place of an extent that a slab has just gained, and returns the extent's number in the volume. A place
+    /// that the slab had before it was truncated gets its former number back, so that a failed extent stays failed.
     fn assign_number(&self, place: SlabExtent) -> u32 {
         let mut locations = self.locations.write();
         let former_number = self.cut_off.lock().remove(&place);
@@ -328,6 +335,7 @@ impl SlabState {
         self.growth.lock()
     }
 
+    /// True if the slab is online, is below its maximum size, and is not pausing after a failed attempt to grow.
     fn may_grow(&self, now_us: u64) -> bool {
         let growth = self.growth();
         self.is_online.load(Ordering::Relaxed)

@@ -105,7 +105,8 @@ impl Store {
         committed.blocking_recv().map_err(|_| EraseError::Index)
     }
 
-    /// Begins to erase all space that holds no block. [`Scrub::run`] does the work.
+    /// Prepares the erasure of all space that holds no block, by listing the extents of both tiers. Nothing is erased
+    /// until [`Scrub::run`].
     pub fn begin_scrub(&self) -> Scrub {
         let core = self.core();
         let mut drives = Vec::new();
@@ -123,8 +124,8 @@ impl Store {
 }
 
 impl Scrub {
-    /// Erases what is left, while the store serves. `report` receives the remaining bytes after each extent. Blocks the
-    /// caller.
+    /// Erases the free space that earlier calls have not erased yet, while the store keeps serving. Blocks the caller.
+    /// After each extent, `report` receives the number of bytes that remain.
     ///
     /// # Errors
     /// [`EraseError`] for the part that is still left. Everything else is erased, and the next call continues.
@@ -149,7 +150,9 @@ impl Scrub {
     }
 }
 
-/// Erases `ranges` on the drives and syncs the drives. A failure does not stop the remaining work; the last one is returned.
+/// Erases the free sectors in `ranges` on the drives, syncs the drives, and deletes damaged slab files that were set
+/// aside. Afterwards `ranges` has the sectors that are left for a later call. A failure does not stop the remaining work;
+/// the last failure is returned.
 fn scrub_drives(
     nvme: &NvmeTier,
     drives: &[Arc<Drive>],
@@ -180,9 +183,10 @@ fn scrub_drives(
     result
 }
 
-/// Passes over `ranges` once, and leaves the parts in it that are not erased. Stops early if the store closes.
+/// Erases the free sectors in `ranges` of one tier, at most `step_sectors` at a time, and skips the sectors of stored
+/// blocks. Afterwards `ranges` has the sectors that were in use or could not be erased. Stops early if the store closes.
 ///
-/// `erase` receives sectors that are allocated as a record, and releases that record. Returns its last failure.
+/// `erase` receives sectors that are allocated as a record, and must release that record. Its last failure is returned.
 fn scrub(
     space: &Mutex<SpaceMap>,
     ranges: &mut Vec<Range<u64>>,

@@ -101,8 +101,9 @@ pub(super) fn get_host(core: &Core, id: &BlockId) -> Option<Lease> {
     shard.host(handle).map(|host| Lease::new(host, Tier::Host))
 }
 
-/// Leases a block, and reads it from NVMe into the arena if necessary. Without `forced_promotion`, [`promotion_of`]
-/// decides whether the block stays there.
+/// Leases a block, and reads it from NVMe if necessary. If another call is reading the block already, waits for that read
+/// and looks the block up again. `forced_promotion` decides whether a block that was read stays in the arena; if it is
+/// `None`, [`promotion_of`] decides.
 pub(super) async fn get(
     core: &Core,
     id: &BlockId,
@@ -134,7 +135,8 @@ pub(super) async fn get(
                 };
 
                 if let Some(entry) = core.index.shard(id).entry_of_version(&record.version) {
-                    // Without effect on a promoted block: the flag is cleared when it leaves the arena.
+                    // Remembers this read, so that a second one soon after promotes the block. For a block that was
+                    // promoted now, the flag has no effect, because it is cleared when the block leaves the arena.
                     entry.set_streamed();
                 }
                 match outcome {
@@ -147,8 +149,8 @@ pub(super) async fn get(
     }
 }
 
-/// Reads and verifies the NVMe record that an earlier process wrote of a block. Does nothing if the record is
-/// verified already.
+/// Reads and verifies the NVMe record of a block that was recovered from a previous run. Does nothing if the block is not
+/// stored or is verified already.
 ///
 /// After a crash the index may name reused slots. When this returns, the block is verified and in the arena,
 /// or it is not stored. So a put never relies on an unverified replica, and never discards a durable one
@@ -205,7 +207,8 @@ impl Drop for ReadGuard<'_> {
     }
 }
 
-/// Records a use of a block and leases it in the arena, or else starts or joins its read from NVMe.
+/// Records a use of a block, and leases the block if it is in the arena. Otherwise registers the caller for the block's
+/// read from NVMe. `has_waited_for_read` is true if the caller has already waited for another call's read of this block.
 fn look_up(core: &Core, id: &BlockId, urgency: Urgency, has_waited_for_read: bool) -> LookupResult {
     let now_us = core.clock.now_us();
     let mut shard = core.index.shard(id);
@@ -232,8 +235,9 @@ fn look_up(core: &Core, id: &BlockId, urgency: Urgency, has_waited_for_read: boo
     }
 }
 
-/// Decides whether a get promotes a block. The start of a chain is promoted, up to the size of an extent: it is cheap,
-/// and often shared. The rest is promoted by its second read, if the arena would have kept it since the first one.
+/// Decides whether a block that a get reads from NVMe stays in the arena. Blocks within the first extent's worth of bytes
+/// of their chain always stay, because the start of a chain is small and often shared. A later block stays on its second
+/// read, if the first read was so recent that the arena would still hold the block.
 fn promotion_of(core: &Core, entry: &IndexEntry) -> Promotion {
     let preceding_bytes = u64::from(entry.depth()) * u64::from(entry.payload_len());
     let is_start = core.nvme.as_ref().is_some_and(|nvme| preceding_bytes < nvme.volume.extent_bytes());
@@ -241,7 +245,8 @@ fn promotion_of(core: &Core, entry: &IndexEntry) -> Promotion {
     if is_start || returns_soon { Promotion::Always } else { Promotion::IfAwaited }
 }
 
-/// Starts or joins the read of a block whose record is not verified; `None` if there is no such block.
+/// Registers the caller for the read of a recovered block whose record is not verified yet. Returns `None` if there is
+/// nothing to verify.
 fn start_or_join_verification(core: &Core, id: &BlockId) -> Option<SingleFlight> {
     let mut shard = core.index.shard(id);
     if shard.get(id)?.is_verified() {
@@ -250,7 +255,9 @@ fn start_or_join_verification(core: &Core, id: &BlockId) -> Option<SingleFlight>
     start_or_join_read(&mut shard, id, Urgency::default())
 }
 
-/// Starts the read of a block's record, or joins the read in flight; `None` if there is no record.
+/// Registers the caller for the read of a block from NVMe, so that concurrent calls share one read. No I/O starts here.
+/// The first caller becomes the leader, which must create a [`ReadGuard`] and read the record. Later callers become
+/// followers, and raise the urgency of the read to their own. Returns `None` if the block has no record on NVMe.
 pub(crate) fn start_or_join_read(shard: &mut Shard, id: &BlockId, urgency: Urgency) -> Option<SingleFlight> {
     let entry = shard.get(id)?;
     let NvmeReplica::Stored(sector) = entry.nvme() else { return None };
@@ -322,7 +329,7 @@ pub(crate) async fn read_record(
     }
 }
 
-/// The current urgency of the read of a record.
+/// Returns the highest urgency of the calls that have joined the read of a record so far.
 fn urgency_of(core: &Core, record: &StoredRecord) -> Urgency {
     let id = &record.version.id;
     match core.index.shard(id).reads_in_flight.get(id) {
@@ -337,8 +344,10 @@ fn is_awaited(core: &Core, record: &StoredRecord) -> bool {
     core.index.shard(id).reads_in_flight.get(id).is_some_and(|reading| reading.awaited)
 }
 
-/// Verifies a record that was read in full, and promotes or drops it. Returns `None` if the record was replaced or evicted
-/// during the read.
+/// Verifies the record that a read has put into `slot`. A valid record is returned as a lease, and stays in the arena if
+/// `promotion` or a waiting call asks for that. An invalid record is removed from the index and returned as a miss.
+/// Returns `None` if the record is invalid because it was evicted during the read; the caller then looks the block up
+/// again.
 fn finish_read(
     core: &Core,
     nvme: &NvmeTier,
@@ -376,7 +385,8 @@ fn finish_read(
     }
 }
 
-/// Compares a record with its index entry, and decompresses it if necessary (INV-BYTES, INV-FENCE).
+/// Checks the footer and the checksum of the record in `slot` against `record`, its description in the index (INV-BYTES,
+/// INV-FENCE). A compressed record is decompressed in place, so a valid slot holds the plain payload afterwards.
 fn check_record(record: &StoredRecord, slot: &mut SlotMut) -> RecordCheck {
     let Ok(footer) = Footer::decode(slot.footer()) else { return RecordCheck::Corrupt };
     let BlockVersion { id, generation } = record.version;
@@ -392,6 +402,7 @@ fn check_record(record: &StoredRecord, slot: &mut SlotMut) -> RecordCheck {
 
     let Some(stored) = slot.stored(footer.stored_len) else { return RecordCheck::Corrupt };
     if footer.codec == Codec::Raw {
+        // The slot was reserved for the payload's length, so an uncompressed record must have all sectors of the slot.
         let fills_slot = slot.slot().record_len() == slot.slot().sectors() as usize * SECTOR_BYTES;
         if !fills_slot || !has_checksum(stored, crc32) {
             return RecordCheck::Corrupt;
@@ -416,8 +427,8 @@ fn has_checksum(payload: &[u8], crc32: u32) -> bool {
     crc32fast::hash(payload) == crc32
 }
 
-/// Enters a block that was read from NVMe into the index as its arena replica, if the index still names its
-/// record.
+/// Keeps a block that was read from NVMe in the arena: enters it into the index and the eviction queues, and marks its
+/// record as verified. Does nothing if the block was removed or replaced meanwhile, or is in the arena already.
 fn promote(core: &Core, record: &StoredRecord, block: &Arc<HostBlock>) {
     let id = &record.version.id;
     let mut shard = core.index.shard(id);
@@ -436,7 +447,8 @@ fn promote(core: &Core, record: &StoredRecord, block: &Arc<HostBlock>) {
     core.enqueue_host(id, block);
 }
 
-/// True if the index still names the record. Otherwise its slot may have been reused during the read.
+/// True if the index still has this record as the block's NVMe replica. Otherwise the record's sectors may have been
+/// reused during the read.
 fn is_indexed(core: &Core, record: &StoredRecord) -> bool {
     core.index.shard(&record.version.id).names_record(&record.version, record.sector)
 }

@@ -116,9 +116,9 @@ impl Store {
         self.inner.close().await;
     }
 
-    /// Like [`Store::close`], but writes the most valuable blocks first and gives up the others at `deadline`. Blocks
-    /// that were acknowledged as durable are on NVMe already. Returns ten seconds after the deadline at the latest: writes
-    /// that the devices have begun should end.
+    /// Closes the store like [`Store::close`], but writes the most valuable blocks first, and gives up the writes that
+    /// have not begun by `deadline`. Blocks that were acknowledged as durable are on NVMe already. The writes in flight
+    /// get ten more seconds; after that, the call returns even if the store is not closed.
     ///
     /// *Cancel safe*: the store closes even if the caller stops waiting.
     pub async fn close_by(&self, deadline: Instant) {
@@ -161,8 +161,9 @@ impl Store {
         get::get_host(self.core(), id)
     }
 
-    /// Leases a block, and reads it from NVMe into the arena if necessary. Concurrent gets of one block share
-    /// one read. The block stays in the arena if it is near the start of its chain, or if it was read recently too.
+    /// Leases a block, and reads it from NVMe into the arena if necessary. Concurrent gets of one block share one read. A
+    /// block that was read stays in the arena after the lease only if it is near the start of its chain, was also read
+    /// recently, or was awaited by another get.
     ///
     /// # Errors
     /// [`GetError::Deadline`] if the block is stored but could not be read in time, [`GetError::Closed`]. A
@@ -298,11 +299,13 @@ impl Store {
         self.core().remove(id).await
     }
 
-    /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the
-    /// block. A raised priority with an end keeps that end if the new retention has the same priority and an earlier one.
+    /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the block.
+    ///
+    /// A priority above the default that has an end is not shortened by a retention with an equal priority and an earlier
+    /// end, because another client may rely on the later end.
     pub fn retain(&self, id: &BlockId, retention: Retention) -> bool {
         let is_stored = self.core().retain(id, retention);
-        // A copy that is being made may have missed the change.
+        // The new retention must also reach the copies on other nodes, including a copy that is being made right now.
         self.core().mark_unshared(id);
         is_stored
     }
@@ -316,8 +319,9 @@ impl Store {
         self.core().apply_capacity()
     }
 
-    /// Replaces the quotas of all namespaces, and evicts the blocks that exceed them in the last tier. A namespace without
-    /// an entry is unlimited. Memory above a disk tier has the quotas in proportion to its size, and only while it is full.
+    /// Replaces the quotas of all namespaces, and evicts the blocks that exceed them in the last tier. A namespace
+    /// without an entry is unlimited. In a store with an NVMe tier, the arena gets proportionally smaller quotas, which
+    /// apply only when it is full.
     ///
     /// *Units*: payload bytes, but at least a sector for each block.
     pub fn set_quotas(&self, quotas: &BTreeMap<NamespaceId, u64>) {
@@ -331,8 +335,9 @@ impl Store {
         self.core().demote(id, now)
     }
 
-    /// Keeps a block on this node for `duration`, whatever else has to be evicted. A second pin replaces the
-    /// end of the first. The namespace of the block may pin `quota_bytes` in this store.
+    /// Keeps a block on this node for `duration`, whatever else has to be evicted. A second pin replaces the end of the
+    /// first. `quota_bytes` limits the bytes that the block's namespace may pin in this store. If the block is only in
+    /// the arena, the call also starts its write to NVMe.
     ///
     /// # Errors
     /// [`PinError`]: no tier holds the block, or too many bytes are pinned in its tier or by its namespace.
@@ -371,14 +376,16 @@ impl Store {
         replica::evict_from_arena(self.core(), id)
     }
 
-    /// Sets the source of information about replicas on other nodes. The store asks it whether a part of a segment is lost.
-    /// Only the first call has an effect.
+    /// Sets the source of information about replicas on other nodes. When the store evicts one part of a segment, it
+    /// demotes the other parts unless this source knows another replica of the evicted part. Only the first call has an
+    /// effect.
     pub fn set_remote_replicas(&self, remote_replicas: Arc<dyn RemoteReplicas>) {
         // Fails if a source is set already; the first one stays.
         let _ = self.core().remote_replicas.set(remote_replicas);
     }
 
-    /// Moves up to `max` deltas to `out`, oldest first.
+    /// Moves up to `max` deltas to `out`, oldest first. Each delta reports a replica that the store has gained or lost.
+    /// The result says whether more deltas are left, or whether deltas were lost in an overflow.
     pub fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         self.core().deltas.take(max, out)
     }
@@ -390,7 +397,7 @@ impl Store {
         self.core().deltas.ready().await;
     }
 
-    /// All replicas of this store, as additions.
+    /// Returns all replicas of this store, each as a delta that reports an addition.
     ///
     /// Changes during the call are in the deltas: report the inventory first, then the deltas.
     pub fn inventory(&self) -> Vec<BlockDelta> {
@@ -403,7 +410,7 @@ impl Store {
         replicas
     }
 
-    /// Calls `visit` with every replica, as an addition, without a copy of the whole inventory. A slow
+    /// Calls `visit` with each delta of [`Store::inventory`] until it breaks, without building the whole list. A slow
     /// `visit` blocks no other call.
     ///
     /// Changes during the visit are in the deltas: report the visited replicas first, then the deltas.
@@ -411,15 +418,16 @@ impl Store {
         self.core().index.for_each_replica(visit)
     }
 
-    /// The eviction records of blocks, one result per id. `None` for a block that is stored, that was never
-    /// stored, or whose record was replaced: about the last `EVICTION_HISTORY_MAX` are remembered. Does not
+    /// Returns for each of `ids` why and when the block left the store. The result is `None` for a block that is stored,
+    /// was never stored, or left too long ago: the history has about the last `EVICTION_HISTORY_MAX` records. Does not
     /// count as a use.
     pub fn eviction_records(&self, ids: &[BlockId]) -> Vec<Option<EvictionRecord>> {
         ids.iter().map(|id| self.core().index.shard(id).eviction_record(id)).collect()
     }
 
-    /// The drives that are out of service. The store continues with the others, or in memory, and takes a drive back
-    /// once its path can be used again.
+    /// Returns the faults of the drives that are out of service, and of those that stay in service only because no other
+    /// drive works better. The store continues with the remaining drives or in memory, and takes a drive back once its
+    /// path can be used again.
     pub fn drive_faults(&self) -> Vec<DriveFault> {
         self.inner.drives.iter().filter_map(|drive| drive.fault()).collect()
     }
@@ -455,7 +463,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Refuses further calls, and waits until the threads have ended unless another call has stopped them.
+    /// Refuses further calls, stops the threads, and waits until they have written the earlier puts. If another call is
+    /// stopping the threads already, this call returns at once.
     async fn close(&self) {
         self.core.closed.store(true, Ordering::SeqCst);
         self.core.arena.notify_waiters();

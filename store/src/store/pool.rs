@@ -85,18 +85,20 @@ impl RankedBlock {
         self
     }
 
-    /// Whether `later` is this block, and has not been used, demoted, retained, pinned or replaced in between.
+    /// True if `later` is a snapshot of this block too, and the block was not used, demoted, retained, pinned or replaced
+    /// between the two snapshots.
     pub fn is_unchanged_in(&self, later: &Self) -> bool {
-        // The rank contains the age, which grows by itself. Its other parts follow from the private fields.
+        // The comparison ignores `rank`, because its idle time grows by itself. The private fields cover the other parts
+        // of the rank.
         *later == Self { rank: later.rank, ..*self }
     }
 
-    /// Whether the retention was set between this moment and `later`.
+    /// True if the retention of the block has changed between this snapshot and the snapshot `later`.
     pub fn is_retained_in(&self, later: &Self) -> bool {
         self.retention != later.retention
     }
 
-    /// Whether both blocks were last used at the same time, as those of one request are.
+    /// True if this block and `other` have an equal time of last use, as all blocks of one request have.
     pub fn is_used_with(&self, other: &Self) -> bool {
         self.used_at == other.used_at
     }
@@ -111,7 +113,8 @@ impl Store {
         self.core().nvme.is_some()
     }
 
-    /// The space of the last tier. Takes a few locks and no time that grows with the store.
+    /// Returns the capacity, the usage and the eviction counters of the last tier, which is NVMe if the store has disks
+    /// and otherwise the arena. The cost of the call does not grow with the size of the store.
     pub fn last_tier(&self) -> LastTier {
         let core = self.core();
         let counters = &core.counters;
@@ -159,7 +162,8 @@ impl Store {
         self.core().index.shard(id).get(id).map(|entry| RankedBlock::of(entry, now_us))
     }
 
-    /// The blocks of one part of the store. `shard` is below [`Store::SHARDS`].
+    /// Returns the ids of all blocks in one shard of the index, so that a caller can walk through the store in small
+    /// steps. `shard` must be below [`Store::SHARDS`].
     pub fn blocks_in_shard(&self, shard: usize) -> Vec<BlockId> {
         self.core().index.shard_at(shard).entries().map(IndexEntry::id).collect()
     }
@@ -174,8 +178,10 @@ impl Store {
         victim
     }
 
-    /// The blocks that the last tier would evict next, in that order, until they have `bytes` of payload. The blocks of one
-    /// request are not separated. Pinned, leased and excluded blocks are left out, and at most 4,096 are examined.
+    /// Returns the blocks that the last tier would evict next, in that order, until their payloads add up to `bytes`.
+    /// Evicts nothing. The list may exceed `bytes`, because it ends only where the blocks of another request begin.
+    /// Pinned and leased blocks are left out, and so are those for which `is_excluded` is true. At most 4,096 blocks are
+    /// examined.
     pub fn coldest(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<RankedBlock> {
         let mut coldest: Vec<RankedBlock> = Vec::new();
         let mut listed_bytes = 0;
@@ -193,7 +199,8 @@ impl Store {
         coldest
     }
 
-    /// What the last tier holds of a namespace.
+    /// Returns the bytes that a namespace uses in the last tier, and the rank of its next victim there. `incoming_bytes`
+    /// is zero, because only the caller knows the copies in flight.
     pub fn namespace_space(&self, id: NamespaceId) -> v1::NamespaceSpace {
         let core = &**self.core();
         let now_us = core.clock.now_us();
@@ -213,19 +220,20 @@ impl Store {
         }
     }
 
-    /// Removes a block from every tier because another node has it. Returns false and changes nothing if the block is
-    /// pinned or has changed.
+    /// Removes a block from every tier after it was moved to another node. Returns false and changes nothing if the block
+    /// is pinned, or has changed since the snapshot `block` was taken.
     pub fn release_moved(&self, block: &RankedBlock) -> bool {
         self.remove_unchanged(block, EvictionReason::Moved)
     }
 
-    /// Evicts a block from every tier because of its rank. Returns false and changes nothing if the block is pinned or has
-    /// changed.
+    /// Evicts a block from every tier, and records its low rank as the reason. Returns false and changes nothing if the
+    /// block is pinned, or has changed since the snapshot `block` was taken.
     pub fn evict(&self, block: &RankedBlock) -> bool {
         self.remove_unchanged(block, EvictionReason::LowestRank(block.rank.retention().priority))
     }
 
-    /// Evicts the `count` least valuable blocks from every tier, but at most 4,096 that are on the last tier.
+    /// Evicts up to `count` of the least valuable blocks from every tier, for example to make space in a full directory.
+    /// The candidates are the next victims of the last tier, at most 4,096, and the blocks that are only in the arena.
     pub fn evict_lowest(&self, count: usize) {
         let mut lowest = Vec::new();
         self.preview(|block| {
@@ -262,8 +270,11 @@ impl Store {
         true
     }
 
-    /// Applies a rank from another node, and returns false if no tier holds the block. `source` determines which parts of
-    /// the rank apply. A lookup counts as a change of this node, so that the other copies learn of it too.
+    /// Applies the rank that another node reports for a block. Returns false if no tier holds the block.
+    ///
+    /// The rank of a copy contributes a later use and a stronger retention. A lookup by an engine contributes only its
+    /// use, which this node then passes on to the other copies. A retention that a client has set applies as in
+    /// [`Store::retain`].
     pub fn update_rank(&self, id: &BlockId, rank: &v1::BlockRank, source: v1::RankSource) -> bool {
         let core = self.core();
         match source {
@@ -279,13 +290,15 @@ impl Store {
         }
     }
 
-    /// Makes [`Store::take_changed_ranks`] return a block again.
+    /// Marks the rank of a block as changed, so that [`Store::take_changed_ranks`] returns the block. The caller uses
+    /// this when an earlier change may not have reached all copies.
     pub fn mark_rank_changed(&self, id: &BlockId) {
         self.core().mark_unshared(id);
     }
 
-    /// Returns the blocks in one part of the store that were used or retained since the last call for that part. `shard`
-    /// is below [`Store::SHARDS`]. Ranks from other copies do not count as changes.
+    /// Returns the blocks in one shard of the index that were used or retained since the last call for that shard. The
+    /// caller sends their ranks to the copies on other nodes. Ranks that came from other copies do not count as changes.
+    /// `shard` must be below [`Store::SHARDS`].
     pub fn take_changed_ranks(&self, shard: usize) -> Vec<BlockId> {
         let versions = self.core().index.shard_at(shard).take_unshared_ranks();
         versions.iter().map(|version| version.id).collect()
@@ -304,8 +317,9 @@ impl Store {
         put::write_to_nvme(self.core(), id, Priority::MAX);
     }
 
-    /// Limits the writes to NVMe. Call it once, before the first put. A burst may have the budget of an hour, but at most an
-    /// eighth of the tier. Further new blocks wait in memory. Durable puts and pins are always written, and count too.
+    /// Limits the writes to NVMe to `bytes_per_day`. Call it once, before the first put. A burst may use the budget of an
+    /// hour, but at most an eighth of the tier. New blocks beyond the budget wait in memory. Durable puts and pinned
+    /// blocks are always written, and are charged to the budget too.
     pub fn set_write_budget(&self, bytes_per_day: u64) {
         if let Some(nvme) = &self.core().nvme {
             let now_us = self.core().clock.now_us();
@@ -314,13 +328,14 @@ impl Store {
         }
     }
 
-    /// Starts the writes that the write budget allows by now. Each put does this too.
+    /// Starts the writes of blocks that wait for the write budget, as far as the budget allows by now. A put whose block
+    /// has to wait does this too.
     pub fn write_deferred(&self) {
         put::write_deferred(self.core());
     }
 
-    /// The blocks that wait for the write budget, in the order of their writes, until they have `bytes` of payload.
-    /// Excluded blocks are left out, and at most 4,096 are examined.
+    /// Returns the blocks that wait for the write budget, in the order of their writes, until their payloads add up to
+    /// `bytes`. Blocks for which `is_excluded` is true are left out, and at most 4,096 blocks are examined.
     pub fn deferred(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<RankedBlock> {
         let Some(nvme) = &self.core().nvme else { return Vec::new() };
         let ids: Vec<BlockId> = match &*nvme.budget.lock() {
@@ -360,7 +375,8 @@ impl Store {
         }
     }
 
-    /// Up to `count` of the arena's next victims that have no replica on NVMe.
+    /// Returns up to `count` of the arena's next victims that have no replica on NVMe. The eviction queues of NVMe do not
+    /// contain these blocks.
     fn lowest_only_in_memory(&self, count: usize) -> Vec<RankedBlock> {
         let core = &**self.core();
         let now_us = core.clock.now_us();
@@ -391,7 +407,9 @@ impl Store {
 }
 
 impl Core {
-    /// Counts an eviction from the last tier, before its slot is free. The caller holds no lock of a shard.
+    /// Updates the counters of [`LastTier`] for a block that the last tier evicts, and remembers at which size the tier
+    /// was full. Call it before the block's slot is freed, so that this size includes the block. The caller holds no lock
+    /// of a shard.
     pub(crate) fn record_eviction(&self, goal: EvictionGoal, used_at: Tick, now_us: u64) {
         // Evictions for a quota or a smaller size do not show that the tier is full.
         if !matches!(goal, EvictionGoal::Space | EvictionGoal::Window) {

@@ -109,7 +109,8 @@ struct PutRequest {
 }
 
 impl PutRequest {
-    /// The position at which the block enters the eviction queues of a tier.
+    /// Returns the position at which the new block enters the eviction queues of `tier`. A client's put is recorded with
+    /// the tier's eviction policy, which chooses the position. A copy keeps the rank that it has on the other node.
     fn queue_position(&self, core: &Core, tier: LocalTier) -> QueuePosition {
         match &self.origin {
             PutOrigin::Client => core.admit(&self.id, self.retention.packed_depth(), tier, self.now_us),
@@ -144,7 +145,9 @@ impl PutRequest {
         matches!(self.origin, PutOrigin::Copy(copy_purpose, _) if copy_purpose == purpose)
     }
 
-    /// Decides when a new block is written. One that has to wait joins the queue of the write budget.
+    /// Decides whether and when a new block is written to NVMe. A block that has to wait for the write budget is added to
+    /// the budget's queue here. Durable puts and the copies of a drain ignore the budget. Copies of popular blocks and
+    /// blocks of a low priority stay only in memory.
     fn schedule_write(&self, core: &Core) -> WriteTime {
         let Some(nvme) = &core.nvme else { return WriteTime::Never };
         if self.ack == AckLevel::Durable {
@@ -176,7 +179,8 @@ impl PutRequest {
     }
 }
 
-/// Publishes a filled slot under `id` and starts the write to NVMe.
+/// Publishes a filled slot under `id`, starts the write to NVMe, and waits for that write if `ack` requests durability.
+/// If the block is stored already, the slot is dropped, and the put applies to the stored block.
 pub(super) async fn put(
     core: &Arc<Core>,
     id: BlockId,
@@ -199,7 +203,7 @@ pub(super) async fn put(
 
     let existing = core.index.shard(&id).begin_repeated_put(core, &request)?;
     if let Some(existing) = existing {
-        // The slot is not needed, and the put may wait for long.
+        // The slot is freed first, because the put may wait a long time for durability.
         drop(slot);
         return finish_repeated_put(core, &request, existing, deadline).await;
     }
@@ -266,7 +270,8 @@ fn check_put(core: &Core, slot: &SlotMut, meta: &PutMeta, ack: AckLevel) -> Resu
     Ok(())
 }
 
-/// Assigns a generation and writes the footer. The bytes never change afterwards.
+/// Turns a filled slot into an immutable block: assigns its generation and writes its footer. Fails with
+/// [`PutError::Overloaded`] if no generation is reserved at the moment.
 fn seal(
     core: &Core,
     request: &PutRequest,
@@ -285,7 +290,8 @@ fn seal(
     Ok(Arc::new(HostBlock::new(slot.into_slot(), generation, crc32)))
 }
 
-/// Adds a new block to the index, or returns the block that is already stored.
+/// Adds a new block to the index, which makes it readable, and decides when it is written to NVMe. The caller continues
+/// with [`start_new_block`]. If another put has stored the block first, begins a repeated put of that block instead.
 fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<PublishResult, PutError> {
     let mut shard = core.index.shard(&request.id);
     // Another put may have stored the block while the shard was not locked.
@@ -328,7 +334,8 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     Ok(PublishResult::New { write_time, durability })
 }
 
-/// Starts the write of a new block, or makes it a candidate for eviction.
+/// Starts the write of a block that was just published, if the write is due now. The block then becomes a candidate for
+/// eviction when the write ends. Any other block becomes a candidate at once.
 fn start_new_block(core: &Arc<Core>, request: &PutRequest, block: Arc<HostBlock>, write_time: WriteTime) {
     match write_time {
         WriteTime::Now => {
@@ -357,8 +364,9 @@ pub(super) fn write_deferred(core: &Arc<Core>) {
     }
 }
 
-/// Writes a block to NVMe that is only in the arena, for example so that a pin outlives the process. The block keeps its
-/// rank. `write_priority` orders it among the writes that wait for the device.
+/// Starts to write a block to NVMe that is only in the arena, for example because it is pinned. Does nothing for other
+/// blocks. The write does not wait for the write budget, and the block keeps its rank. `write_priority` orders the write
+/// among those that wait for the device.
 pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId, write_priority: Priority) {
     let Some(nvme) = &core.nvme else { return };
     if core.is_closed() {
@@ -419,8 +427,10 @@ async fn wait_until_durable(
 }
 
 impl Shard {
-    /// Begins the put of a stored block, which [`finish_repeated_put`] completes; `None` if the block is not stored. Blocks
-    /// are immutable, so other bytes are refused.
+    /// Performs the steps of a put of an already stored block that need the lock of the shard. It refuses other bytes,
+    /// because blocks are immutable, and counts a client's put as a use. For a durable put, it marks a missing write as
+    /// pending and registers a waiter. Returns `None` if the block is not stored. Otherwise the caller must continue with
+    /// [`finish_repeated_put`], which starts that write.
     fn begin_repeated_put(
         &mut self,
         core: &Core,
@@ -462,6 +472,7 @@ impl Shard {
         Ok(Some(existing))
     }
 
+    /// Registers a put that waits until the block is durable, and returns the receiver for the result of the write.
     fn add_durability_waiter(&mut self, id: &BlockId) -> DurabilityReceiver {
         let (sender, receiver) = oneshot::channel();
         let waiters = self.waiters.entry(*id).or_default();

@@ -34,7 +34,8 @@ enum CopySource {
     Missing,
 }
 
-/// Leases a block for another node; `None` if it cannot be read.
+/// Leases a block that is to be copied to another node, and reads it from NVMe if necessary. Does not count as a use.
+/// Returns `None` if the block is not stored or its record cannot be read.
 pub(super) async fn read_copy(
     core: &Core,
     id: &BlockId,
@@ -55,6 +56,7 @@ pub(super) async fn read_copy(
                 let _read_guard = ReadGuard::new(core, id, ended);
                 match read_record(core, &record, Promotion::IfAwaited, deadline, deadline).await? {
                     Some(GetOutcome::Hit(lease)) => {
+                        // The rank was taken before the read, so its idle time lacks the duration of the read.
                         let block = block.aged_by(started_at.elapsed());
                         return Ok(Some(BlockCopy { lease, block }));
                     }
@@ -90,7 +92,8 @@ pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
     true
 }
 
-/// Leases a block in the arena, or else starts or joins its read from NVMe. Does not count as a use.
+/// Leases a block if it is in the arena, and otherwise registers the caller for its read from NVMe. Also returns a
+/// snapshot of the block's rank. Does not count as a use.
 fn find_source(core: &Core, id: &BlockId) -> CopySource {
     let now_us = core.clock.now_us();
     let mut shard = core.index.shard(id);

@@ -51,7 +51,7 @@ impl Clock {
         }
     }
 
-    /// The time on the store's clock, which starts at [`Self::OPENED_US`].
+    /// Returns the current time on the store's clock in microseconds. The clock starts at [`Self::OPENED_US`].
     pub(crate) fn now_us(&self) -> u64 {
         let since_opening_us = match &self.source {
             TimeSource::Real { origin } => origin.elapsed().as_micros() as u64,
@@ -61,15 +61,16 @@ impl Clock {
         Self::OPENED_US + since_opening_us
     }
 
-    /// The instant at which the store's clock will show `at_us`.
+    /// Converts a time on the store's clock to an `Instant`, for use as a deadline. A time in the past becomes the
+    /// present.
     pub(crate) fn instant_of(&self, at_us: u64) -> Instant {
         let now = self.now();
         let wait_us = at_us.saturating_sub(self.now_us()).min(WAIT_US_MAX);
         now + Duration::from_micros(wait_us)
     }
 
-    /// The wall-clock time of a moment on the store's clock. Only retention that outlives the process is
-    /// stored in wall-clock time.
+    /// Converts a time on the store's clock to milliseconds since 1970. The index on disk records the end of a retention
+    /// in this form, because the store's clock starts again with each process.
     pub(crate) fn unix_ms_at(&self, at_us: u64) -> u64 {
         let now_us = self.now_us();
         if at_us >= now_us {

@@ -26,7 +26,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Queues a message; returns it if the mailbox is closed.
+    /// Queues a message and wakes the receiver. If the mailbox is closed, the message is returned as the error.
     pub(crate) fn send(&self, message: T) -> Result<(), T> {
         let mut state = self.state.lock();
         if state.closed {
@@ -69,7 +69,7 @@ impl<T> Mailbox<T> {
         self.state.lock().messages.is_empty()
     }
 
-    /// Refuses further messages and returns those that were not read.
+    /// Refuses further messages, and returns the queued messages that the receiver has not taken.
     pub(crate) fn close(&self) -> VecDeque<T> {
         let mut state = self.state.lock();
         state.closed = true;

@@ -89,6 +89,8 @@ struct Alarm<'a> {
 }
 
 impl Alarm<'_> {
+    /// Returns `Ready` if the simulated time has reached `deadline`. Otherwise registers the waker of the task, which
+    /// [`SimulatedTime::advance_to`] wakes at that time.
     fn poll(&mut self, deadline: Instant, cx: &mut Context<'_>) -> Poll<()> {
         let deadline_us = deadline.saturating_duration_since(self.time.origin).as_micros() as u64;
         let mut state = self.time.state.lock();

@@ -45,8 +45,9 @@ impl Core {
         Ok(evicted_count)
     }
 
-    /// The extents that are in service and have no pinned block. Empty ones are first, and the others follow in the order
-    /// of their most valuable blocks.
+    /// Returns those of `extents` that can be withdrawn, the cheapest first. An extent can be withdrawn if it is in
+    /// service and has no pinned block. Empty extents come first, and the others are ordered by the value of their most
+    /// valuable block.
     fn rank_extents(&self, nvme: &NvmeTier, extents: &[u32]) -> Vec<u32> {
         let candidates = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
         let mut ranked = Vec::new();

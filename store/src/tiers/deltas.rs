@@ -45,6 +45,8 @@ impl DeltaQueue {
         Self { state: Mutex::new(DeltaQueueState::default()), ready: Notify::new(), max }
     }
 
+    /// Queues a delta and wakes the task that waits for deltas. If the queue is full, all deltas are dropped, and the
+    /// next [`Self::take`] reports the overflow.
     pub(crate) fn push(&self, delta: BlockDelta) {
         let mut state = self.state.lock();
         if state.overflowed {

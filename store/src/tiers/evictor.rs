@@ -70,7 +70,8 @@ impl EvictableNamespace {
         self.quota_bytes.is_some_and(|quota_bytes| self.charged_bytes > quota_bytes)
     }
 
-    /// Ends the retentions whose time is over. Forgets the value of the front if that may have changed.
+    /// Ends the retentions of this namespace that have expired. Forgets the remembered value of the next victim if that
+    /// victim may have changed.
     fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
         let has_any_expired = self.queues.expire(now_us, blocks);
         // Blocks that were busy may be free by now.
@@ -81,6 +82,7 @@ impl EvictableNamespace {
 }
 
 impl Evictor {
+    /// Adds a block to the eviction queues of its namespace, and charges its bytes to the namespace's quota.
     pub(crate) fn insert(&mut self, block: EntryHandle, queued: &QueuedBlock) {
         let namespace = self.namespaces.entry(queued.namespace).or_default();
         namespace.front = Front::Unknown;
@@ -88,6 +90,8 @@ impl Evictor {
         namespace.queues.insert(block, queued.priority, queued.queue_position, queued.depth);
     }
 
+    /// Removes a block from the eviction queues and from the quota of its namespace. `queued` must describe the block as
+    /// it is queued now.
     pub(crate) fn remove(&mut self, block: EntryHandle, queued: &QueuedBlock) {
         let namespace = self.namespaces.get_mut(&queued.namespace).expect("a queued block has a namespace");
         namespace.front = Front::Unknown;
@@ -109,7 +113,8 @@ impl Evictor {
         self.namespaces.retain(|id, namespace| namespace.charged_bytes > 0 || quotas.contains_key(id));
     }
 
-    /// Evicts up to [`EVICTIONS_MAX`] blocks of namespaces that exceed their quota. Returns true if it stopped at that limit.
+    /// Evicts blocks of the namespaces that exceed their quotas. Returns true if it stopped after [`EVICTIONS_MAX`]
+    /// blocks, so that the caller should call it again.
     pub(crate) fn enforce_quotas(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> bool {
         for _ in 0..EVICTIONS_MAX {
             let Some(victim) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) else {
@@ -123,7 +128,8 @@ impl Evictor {
         true
     }
 
-    /// The block that is evicted next; `None` if none can be evicted.
+    /// Returns the block to evict next, or `None` if no block can be evicted. The blocks of namespaces that exceed their
+    /// quotas go first.
     fn next(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<EntryHandle> {
         if let Some(victim) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) {
             return Some(victim);
@@ -131,10 +137,12 @@ impl Evictor {
         self.next_of(|_| true, now_us, blocks)
     }
 
-    /// The least valuable first block of the namespaces for which `is_included` is true.
+    /// Compares the next victims of the namespaces for which `is_included` is true, and returns the least valuable one.
+    /// Also reports the oldest protected block of the chosen namespace to the eviction policy.
     ///
-    /// Only the queues of namespaces that may contain that block are read. The remembered values are valid lower
-    /// bounds, because a use only makes a block more valuable, and any other change of the queues resets them.
+    /// Each namespace remembers the value of its next victim, so only the queues of the namespace with the lowest
+    /// remembered value are read. A remembered value is a lower bound, because a use only makes a block more valuable,
+    /// and any other change of the queues resets the value.
     fn next_of(
         &mut self,
         is_included: fn(&EvictableNamespace) -> bool,
@@ -190,7 +198,7 @@ impl Evictor {
             self.insert(*block, queued);
         }
 
-        // Choosing a victim sets the policy's oldest protected block, which the preview has moved.
+        // The searches above have advanced the policy's oldest protected block. One more search restores the true one.
         self.next(now_us, blocks);
     }
 
@@ -218,7 +226,8 @@ impl Evictor {
         }
     }
 
-    /// Evicts blocks until a record of `sectors` fits. Returns false if it does not fit.
+    /// Evicts blocks until `space` has a free run of `sectors`. Returns false if that is not possible now. The space is
+    /// not allocated, so another thread may take it before the caller does.
     ///
     /// The blocks with the lowest values go first, whatever their size. When much of the tier is free and the record still
     /// does not fit, adjacent blocks are evicted instead ([`SpaceMap::cheapest_window`]).
@@ -278,8 +287,8 @@ impl Evictor {
         }
     }
 
-    /// Evicts the adjacent blocks with the lowest value that make space for a record. Returns false if there are none, or if
-    /// one of them is in use by now.
+    /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`. Returns false if there is no
+    /// such group, or if one of its blocks has come into use. The blocks that were evicted before that one stay evicted.
     fn clear_window(&mut self, space: &Mutex<SpaceMap>, sectors: u32, blocks: &impl EvictableBlocks) -> bool {
         let window = space.lock().cheapest_window(sectors, |owner| {
             // A record without an owner is being written or read, and has to stay.

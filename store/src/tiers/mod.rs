@@ -88,7 +88,8 @@ impl Core {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Counts a replica that was added, and queues its delta. The caller holds the lock of the shard.
+    /// Records that `tier` has gained a replica: updates the counters and the eviction policy, and queues a delta for the
+    /// store's caller. The caller holds the lock of the block's shard, which keeps the deltas of a block in order.
     pub(crate) fn report_addition(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
         match tier {
             LocalTier::Host => self.counters.host_blocks.add(1),
@@ -101,7 +102,8 @@ impl Core {
         self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: true, payload_len });
     }
 
-    /// Counts a replica that is removed, and queues its delta. The caller holds the lock of the shard.
+    /// Records that `tier` has lost a replica: updates the counters and the eviction policy, and queues a delta for the
+    /// store's caller. The caller holds the lock of the block's shard, which keeps the deltas of a block in order.
     pub(crate) fn report_removal(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
         match tier {
             LocalTier::Host => self.counters.host_blocks.subtract(1),
@@ -114,7 +116,9 @@ impl Core {
         self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: false, payload_len });
     }
 
-    /// Records a use of a block. The caller holds the lock of its shard.
+    /// Reports a use of a block to the eviction policy of each tier that holds it, and advances the block's time of last
+    /// use. A changed time marks the rank as changed. The eviction queues are not touched; they catch up when space is
+    /// needed.
     pub(crate) fn record_use(&self, shard: &mut Shard, handle: EntryHandle, now_us: u64) {
         let host_position = shard.host(handle).map(|host| host.queue_position());
         let entry = shard.entry_mut(handle);
@@ -144,7 +148,8 @@ impl Core {
         self.policies.of(tier).record_put(self.index.hash(id), link, depth, Tick::from_us(now_us))
     }
 
-    /// Takes the generation of the next put; `None` if the durability thread has not reserved more yet.
+    /// Takes the generation for a new put. Returns `None` if the generations that the index on disk has reserved are used
+    /// up, until the durability thread has reserved more.
     pub(crate) fn next_generation(&self) -> Option<Generation> {
         match &self.nvme {
             Some(nvme) => nvme.next_generation(),

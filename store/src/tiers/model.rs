@@ -135,7 +135,8 @@ impl TierModel {
         entry.used_at = entry.used_at.max(used_at);
     }
 
-    /// Changes the retention of a block, if it is in the tier.
+    /// Changes the retention of a block and requeues it under its new priority. Does nothing if the block is not in the
+    /// tier.
     pub fn retain(&mut self, block: u32, retention: Retention, now_us: u64) {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
         let handle = EntryHandle::from_bits(block);

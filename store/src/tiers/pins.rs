@@ -42,7 +42,7 @@ struct PinnedBytes {
 }
 
 impl PinnedBytes {
-    /// The bytes that a pin of this block holds.
+    /// Returns the bytes with which a pin of this block counts against the limit of each tier.
     fn of(entry: &IndexEntry) -> Self {
         let block_bytes = u64::from(entry.charged_bytes());
         match entry.nvme() {
@@ -62,7 +62,7 @@ impl Pin {
 }
 
 impl Pins {
-    /// Bytes of pinned blocks.
+    /// Returns the pinned bytes of both tiers together. A block whose write is pending counts in both.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.host + self.bytes.nvme
     }
@@ -87,7 +87,8 @@ impl Pins {
         true
     }
 
-    /// Adds a pin, or changes the end of an existing one.
+    /// Adds a pin, or replaces the block's existing pin. Fails without a change if the pinned bytes would exceed
+    /// `quota_bytes` of the block's namespace, or the `limit` of a tier.
     fn insert(
         &mut self,
         id: BlockId,
@@ -115,7 +116,8 @@ impl Pins {
         Ok(())
     }
 
-    /// Ends the part of a pin that keeps the block in the arena, because it is now on NVMe.
+    /// Stops counting a pinned block against the limit of the arena. The caller has made the block durable on NVMe, so
+    /// the pin no longer keeps it in the arena.
     pub(crate) fn leave_arena(&mut self, id: &BlockId) {
         let Some(pin) = self.by_id.get_mut(id) else { return };
         // A pin that does not count on NVMe stays counted in the arena.
@@ -158,13 +160,14 @@ impl Core {
             entry.set_pinned(false);
             true
         });
-        // A pin without a block would be the first expired one for ever.
+        // If the block is gone, its pin is removed here. Otherwise `expire_pins` would find that pin again for ever.
         if changed.is_none() && !self.index.contains(id) {
             self.pins.lock().remove(id);
         }
     }
 
-    /// Pins a block on this node for `duration`. A second pin replaces the end of the first.
+    /// Protects a stored block from eviction for `duration`. A second pin replaces the end of the first. `quota_bytes`
+    /// limits the pinned bytes of the block's namespace.
     pub(crate) fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
         let now_us = self.clock.now_us();
         self.expire_pins(now_us);

@@ -38,7 +38,12 @@ impl Core {
         removed.is_some()
     }
 
-    /// Removes a block from every tier if it is stored and `may_remove` accepts its entry.
+    /// Removes a block from every tier, together with its pin and any write that has not begun. Puts that wait for the
+    /// block to become durable fail. Returns `None` and changes nothing if the block is not stored or `may_remove`
+    /// rejects its entry.
+    ///
+    /// The deletion of a durable replica from the index on disk is only queued. For a pending replica, the caller has to
+    /// queue that deletion if it needs one.
     pub(crate) fn remove_from_tiers(
         &self,
         id: &BlockId,
@@ -69,14 +74,14 @@ impl Core {
         if removed.nvme == NvmeReplica::Pending
             && let Some(nvme) = &self.nvme
         {
-            // A write that still waits would keep the memory.
+            // A write that has not begun is cancelled, because its job would keep the block's slot allocated.
             let cancelled_job = nvme.write_queue.lock().cancel(removed.version.generation);
             if let Some(job) = cancelled_job {
                 job.end(nvme);
             }
         }
 
-        // The queues are locked, so no thread has used the handle since its entry was removed.
+        // The handle is free for reuse, but the eviction queues have stayed locked, so no other block is queued under it.
         if let Some(replica) = host_replica {
             self.dequeue_host(&mut host_evictor, handle, &replica);
         }
@@ -103,7 +108,8 @@ impl Core {
         true
     }
 
-    /// Takes an extent of the slabs out of service: its blocks lose their NVMe replicas (INV-EIO).
+    /// Takes an extent of the slabs out of service after an I/O error, and removes the NVMe replicas in it (INV-EIO). The
+    /// durability thread records the failure in the index on disk later.
     ///
     /// Returns false and changes nothing if the durability thread has ended, because the failure could not be
     /// recorded. A closed store allocates no slots, and the next run verifies every record that it reads.

@@ -36,7 +36,11 @@ pub(super) struct DetachedNvmeReplica {
 }
 
 impl Core {
-    /// Makes a block of the arena a candidate for eviction, if the index still names it.
+    /// Adds `block` to the eviction queues of the arena, and wakes the calls that wait for a slot. Adds nothing if the
+    /// block is queued already, or is no longer the replica of `id` in the index.
+    ///
+    /// The call also demotes the rest of segments that have lost a part, and enforces the quotas if the arena is the last
+    /// tier.
     pub(crate) fn enqueue_host(&self, id: &BlockId, block: &Arc<HostBlock>) {
         self.demote_incomplete_segments();
 
@@ -83,7 +87,9 @@ impl Core {
         !candidates.is_empty()
     }
 
-    /// Whether the store can do without a block in the arena: it is on NVMe, or it need not be written.
+    /// True if the state of its NVMe replica allows a block to be evicted from the arena. A durable block may always
+    /// leave. Any other block must be unpinned, and if its write is pending, that write must be one that can be
+    /// cancelled. Leases are not checked here.
     pub(crate) fn may_leave_arena(&self, shard: &Shard, entry: &IndexEntry, now_us: u64) -> bool {
         match entry.nvme() {
             NvmeReplica::Stored(_) => true,
@@ -99,8 +105,9 @@ impl Core {
         }
     }
 
-    /// Evicts a block from the arena, and cancels its write if that has not begun. Returns `None` if the block has to
-    /// stay. The slot becomes free with the last reference to the block.
+    /// Evicts a block from the arena and returns it. A write of the block that has not begun is cancelled. Returns `None`
+    /// if the block has to stay. Leases do not prevent this eviction; the slot becomes free with the last reference to
+    /// the block.
     pub(crate) fn evict_host(
         &self,
         evictor: &mut Evictor,
@@ -143,8 +150,9 @@ impl Core {
         Some(host)
     }
 
-    /// Removes a block from the arena, the index and its eviction queue. Removes the index entry too if no
-    /// replica is left, and records the reason. The slot becomes free with the last reference to the block.
+    /// Removes the arena replica of a block from the index and from the eviction queues, and returns it. If the block has
+    /// no other replica, its index entry is removed too, and `reason` enters the eviction history. The slot becomes free
+    /// with the last reference to the block.
     pub(crate) fn unpublish_host(
         &self,
         evictor: &mut Evictor,
@@ -161,7 +169,8 @@ impl Core {
         replica.block
     }
 
-    /// Removes the block in the arena from its index entry; `None` if the entry has none.
+    /// Takes the arena replica out of an index entry and reports its removal. Returns `None` if the block is not in the
+    /// arena. The caller passes the result to [`Core::dequeue_host`], which needs no lock of the shard.
     pub(super) fn detach_host_replica(
         &self,
         shard: &mut Shard,
@@ -188,8 +197,11 @@ impl Core {
         }
     }
 
-    /// Makes a durable record the NVMe replica of its block. Returns false if the index no longer expects it
-    /// or its extent has failed; the caller then still owns the slot.
+    /// Makes the durable record at `sector` the NVMe replica of its block, and acknowledges the puts that wait for it.
+    /// Then evicts blocks of namespaces that exceed their quotas.
+    ///
+    /// Returns false if the index no longer expects this write, or if the record's extent is out of service. The caller
+    /// must then release the record's sectors.
     pub(crate) fn publish_nvme(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) -> bool {
         let mut evictor = nvme.evictor.lock();
         let mut shard = self.index.shard(&version.id);
@@ -215,7 +227,8 @@ impl Core {
         true
     }
 
-    /// Makes a replica on NVMe a candidate for eviction.
+    /// Adds the durable replica of a block to the eviction queues of NVMe, and makes the block the owner of its record in
+    /// the space map. Does nothing if the block has no durable replica.
     pub(crate) fn enqueue_nvme(
         &self,
         nvme: &NvmeTier,
@@ -230,8 +243,8 @@ impl Core {
         nvme.space.lock().set_owner(sector, Some(handle.to_bits()));
     }
 
-    /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the
-    /// block.
+    /// Changes the retention of a block in every tier, unless the change would only shorten a promised duration. The
+    /// index on disk records the change later. Returns false if no tier holds the block.
     pub(crate) fn retain(&self, id: &BlockId, retention: Retention) -> bool {
         let shard = self.index.shard(id);
         let Some(entry) = shard.get(id) else { return false };
@@ -247,7 +260,8 @@ impl Core {
         true
     }
 
-    /// Changes the retention of one version of a block, in every tier.
+    /// Sets the retention of a block if it still has this `version`, and moves the block to the eviction queues of its
+    /// new priority. Also queues the change for the index on disk, and reorders a write that waits for the write budget.
     pub(crate) fn change_retention(&self, version: &BlockVersion, new_retention: &BlockRetention) {
         let nvme_replica = self.update_and_requeue(&version.id, |entry| {
             if entry.generation() != version.generation {
@@ -265,7 +279,8 @@ impl Core {
         self.reorder_deferred_write(&version.id, new_retention.priority);
     }
 
-    /// Replaces the quotas of all namespaces, and evicts what exceeds them in the last tier.
+    /// Replaces the quotas of all namespaces, and evicts the blocks that exceed them in the last tier. An arena above an
+    /// NVMe tier gets proportionally smaller quotas, which apply only when it needs space.
     pub(crate) fn set_quotas(&self, quotas: &BTreeMap<NamespaceId, u64>) {
         let now_us = self.clock.now_us();
         match &self.nvme {
@@ -300,7 +315,8 @@ impl Core {
         host_quotas
     }
 
-    /// Marks a block as no longer needed until its first use after `at`. Returns false if no tier holds it.
+    /// Marks a block as no longer needed, so that each tier evicts it before the other blocks of its priority. A use
+    /// later than `at` cancels the demotion. Returns false if no tier holds the block.
     pub(crate) fn demote(&self, id: &BlockId, at: Tick) -> bool {
         let hash = self.index.hash(id);
         self.policies.host.record_demotion(hash);
@@ -325,7 +341,7 @@ impl Core {
         changed.is_some()
     }
 
-    /// Gives a block another priority among those that wait for the write budget, if it is one of them.
+    /// Changes the priority by which a block waits for the write budget. Does nothing if the block does not wait for it.
     fn reorder_deferred_write(&self, id: &BlockId, priority: Priority) {
         if let Some(nvme) = &self.nvme
             && let Some(budget) = &mut *nvme.budget.lock()
@@ -334,8 +350,8 @@ impl Core {
         }
     }
 
-    /// Applies the last use of a rank from another node, if it is later than that of the block here. Returns false if no
-    /// tier holds the block.
+    /// Adopts the last use or the demotion that `rank` reports for a copy on another node, if that event is later than
+    /// the block's last use or demotion here. Returns false if no tier holds the block.
     pub(crate) fn merge_last_use(&self, id: &BlockId, rank: &BlockRank) -> bool {
         let remote = QueuePosition::from_rank(rank, self.clock.now_us());
         let mut shard = self.index.shard(id);
@@ -358,7 +374,8 @@ impl Core {
         true
     }
 
-    /// Applies the retention of a rank from another node, if it is stronger than that of the block here.
+    /// Adopts the retention that `rank` reports for a copy on another node, if it has a higher priority than the block
+    /// has here, or an equal priority for a longer time.
     pub(crate) fn merge_retention(&self, id: &BlockId, rank: &BlockRank) {
         let stored = self.index.shard(id).get(id).map(IndexEntry::retention);
         if stored.is_some_and(|stored| stored.is_weaker_than(rank.retention(), self.clock.now_us())) {
@@ -366,7 +383,7 @@ impl Core {
         }
     }
 
-    /// Records that the copies of a block on other nodes need its rank.
+    /// Marks the rank of a block as changed, so that it is sent to the copies on other nodes later.
     pub(crate) fn mark_unshared(&self, id: &BlockId) {
         let mut shard = self.index.shard(id);
         if let Some(handle) = shard.find(id) {
@@ -374,7 +391,8 @@ impl Core {
         }
     }
 
-    /// Ends the wait of a block for the write budget. Returns false if it did not wait.
+    /// Removes a block from the queue of blocks that wait for the write budget. Returns false if it was not in that
+    /// queue.
     pub(crate) fn cancel_deferred_write(&self, id: &BlockId) -> bool {
         let Some(nvme) = &self.nvme else { return false };
         match &mut *nvme.budget.lock() {
@@ -383,8 +401,9 @@ impl Core {
         }
     }
 
-    /// Demotes the remaining parts of segments that have lost one, because an engine needs all parts. The eviction
-    /// itself cannot do this, because it holds the lock of the queues.
+    /// Demotes the remaining parts of segments that have lost a part, because an engine can use a segment only with all
+    /// its parts. An eviction only lists the lost part in `lost_parts`, because it holds the lock of the eviction queues
+    /// that a demotion needs. One call examines about [`DEMOTED_PARTS_MAX`] parts.
     fn demote_incomplete_segments(&self) {
         let mut examined_count = 0;
         let mut undecided = Vec::new();
@@ -433,7 +452,9 @@ impl Core {
         self.requeue(id, |entry, _| change(entry))
     }
 
-    /// Like [`Core::update_and_requeue`], for changes that also concern the block in the arena.
+    /// Applies `change` to the index entry of a block and to its replica in the arena, and moves the block to the
+    /// matching eviction queues of both tiers. `change` returns whether it has changed anything. Returns the state of the
+    /// NVMe replica, or `None` if the block is not stored or was not changed.
     fn requeue(
         &self,
         id: &BlockId,
@@ -480,7 +501,9 @@ impl Core {
         Some(replica)
     }
 
-    /// Gives up the write of a block. The block stays in the arena and can be evicted now.
+    /// Records that a block will not be written to NVMe, and sends `result` to the puts that wait for its durability. The
+    /// block stays in the arena and becomes a candidate for eviction. Does nothing if the index no longer expects the
+    /// write.
     pub(crate) fn give_up_writing(
         &self,
         version: &BlockVersion,
@@ -496,8 +519,8 @@ impl Core {
         self.enqueue_host(&version.id, block);
     }
 
-    /// Removes the NVMe replica at `sector` and frees its slot, if the index still names it there. Returns
-    /// true if it did.
+    /// Removes the NVMe replica of a block and frees its sectors. Returns false and changes nothing unless the block
+    /// still has this `version` and its record still begins at `sector`.
     pub(crate) fn remove_nvme_replica(
         &self,
         nvme: &NvmeTier,
@@ -537,7 +560,8 @@ impl Core {
         replica.sector
     }
 
-    /// Removes the NVMe replica from its index entry; `None` if the entry has no durable one.
+    /// Takes the durable NVMe replica out of an index entry and reports its removal. Returns `None` if there is no such
+    /// replica. The caller passes the result to [`Core::dequeue_nvme`], and releases the record's sectors.
     pub(super) fn detach_nvme_replica(
         &self,
         shard: &mut Shard,
@@ -563,7 +587,9 @@ impl Core {
         nvme.space.lock().set_owner(replica.sector, None);
     }
 
-    /// Removes an index entry if it has no replica left. Its last replica was in `tier`.
+    /// Removes an index entry and its pin if the block has no replica left, and records `tier` and `reason` in the
+    /// eviction history. If the block is one part of a segment, it is listed as lost, so that the other parts are demoted
+    /// later.
     fn remove_if_empty(&self, shard: &mut Shard, handle: EntryHandle, tier: Tier, reason: EvictionReason) {
         let entry = shard.entry(handle);
         if !entry.is_empty() {
@@ -586,8 +612,9 @@ impl Core {
         shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
     }
 
-    /// Frees the slot of a replica that the index no longer names. The slot may be reused before the index on
-    /// disk drops the replica. A reader then finds the footer of another record (INV-FENCE).
+    /// Frees the sectors of a replica that has left the index in memory, and queues its deletion from the index on disk.
+    /// The sectors may be reused before that deletion is durable. After a crash, a reader then finds the footer of
+    /// another record and reports a miss (INV-FENCE).
     pub(crate) fn release_nvme_slot(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) {
         // Queued before the slot is free, so the deletion is committed no later than the next record of the
         // slot.
@@ -596,7 +623,8 @@ impl Core {
     }
 }
 
-/// A block as it is queued for eviction from the arena; `None` if it is in no queue there. The caller has locked the queues.
+/// Returns the values under which a block is filed in the eviction queues of the arena, or `None` if it is not queued
+/// there. The caller has locked those queues.
 fn queued_in_arena(entry: &IndexEntry, host: Option<&HostBlock>) -> Option<QueuedBlock> {
     let host = host.filter(|host| host.is_queued())?;
     Some(entry.queued(LocalTier::Host, host.queue_position()))

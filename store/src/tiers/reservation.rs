@@ -60,7 +60,8 @@ impl Core {
         self.clock.timeout_at(deadline, waiting).await.unwrap_or(Err(ReserveError::Deadline))
     }
 
-    /// Makes one attempt for the first call that waits for a slot of `sectors`; `None` if the call has to wait longer.
+    /// Tries once to get a slot for the call at the head of the wait queue: in free space, by evictions, or by emptying a
+    /// reserved window. Returns `None` if the call has to wait longer.
     fn retry_reserve(&self, payload_len: usize, sectors: u32) -> Option<Result<SlotMut, ReserveError>> {
         if self.is_closed() {
             return Some(Err(ReserveError::Closed));
@@ -71,8 +72,9 @@ impl Core {
         self.drain_window_for(payload_len, sectors).map(Ok)
     }
 
-    /// The next time at which blocks can be evicted without any event that notifies the waiting calls: a pin ends, or the
-    /// disk is far behind.
+    /// Returns when a call that waits for a slot should try again without being notified, or `None` if there is no such
+    /// time. Blocks become evictable without a notification when a pin ends, and when the disk has been behind for so
+    /// long that unwritten blocks may be evicted.
     fn next_evictable_at(&self) -> Option<Instant> {
         let pin_ends_us = self.pins.lock().next_expiry_us();
         let disk_behind_us = self.nvme.as_ref().and_then(|nvme| nvme.write_queue.lock().evictable_from_us());
@@ -82,6 +84,7 @@ impl Core {
         Some(self.clock.instant_of(earliest_us))
     }
 
+    /// Builds the error for a payload that is too long, with the name of the limit that applies to this store.
     fn too_large(&self, payload_len: usize) -> ReserveError {
         let limit = self.payload_bytes_max;
         let limit_name = if limit == hearth_proto::limits::BLOCK_BYTES_MAX {
@@ -95,8 +98,9 @@ impl Core {
     /// Returns a slot, after evictions if necessary; `None` if no slot can be freed now. Never waits.
     pub(crate) fn try_reserve(&self, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
-        // In a full arena, a slot would be wherever the last victim was. Further evictions leave space on other NUMA nodes
-        // for the callers there. Without an NVMe tier, they would lose blocks.
+        // In a full arena, the slot would lie on whichever NUMA node had the last victim. So blocks are evicted until the
+        // caller's own node has space. A store without an NVMe tier skips this, because the extra evictions would lose
+        // blocks.
         if self.nvme.is_some() && self.arena.needs_local_space(sectors) {
             let now_us = self.clock.now_us();
             let blocks = HostCandidates { core: self, now_us };
@@ -123,8 +127,9 @@ impl Core {
         None
     }
 
-    /// Continues to drain a window for a slot of `sectors`. Returns the slot once the window is empty. The caller waits in
-    /// the queue for this length, and the reservation ends with that queue.
+    /// Reserves a window of `sectors` adjacent sectors if none is reserved yet, and evicts its blocks, leased ones
+    /// included. Returns the window as a slot once all its records are released, and `None` until then. The caller must
+    /// be in the wait queue for this length, because the reservation ends when that queue becomes empty.
     fn drain_window_for(&self, payload_len: usize, sectors: u32) -> Option<SlotMut> {
         let mut evictor = self.host_evictor.lock();
         let now_us = self.clock.now_us();
@@ -137,8 +142,9 @@ impl Core {
         self.arena.allocate_reserved(payload_len)
     }
 
-    /// Reserves a window for `sectors` unless one is reserved, and returns the blocks in it. Returns `None` if each window
-    /// has a block that must stay, or if the reserved one is for another length.
+    /// Reserves the cheapest window of `sectors` unless a window is reserved already, and returns the blocks that are
+    /// still in the reserved window. Returns `None` if every window has a block that must stay, or if the reserved window
+    /// has another length.
     ///
     /// The caller has locked the eviction queues of the arena, so no block is removed meanwhile.
     fn reserve_window(&self, sectors: u32) -> Option<Vec<EntryHandle>> {
@@ -156,7 +162,9 @@ impl Core {
         Some(owners.map(EntryHandle::from_bits).collect())
     }
 
-    /// The cost of draining the record of `owner`; `None` if its block has to stay, or if its shard is locked.
+    /// Returns the cost of freeing one record of the arena for a window. `owner` is the handle of the record's block; a
+    /// record without one is in use by a put, a read or a write. Returns `None` if the block is pinned and only in the
+    /// arena, or if its shard is locked. The caller holds the lock of the space map, and so must not wait for a shard.
     fn drain_cost(&self, owner: Option<u32>) -> Option<DrainCost> {
         let Some(owner) = owner else { return Some(DrainCost::Transfer) };
         let block = EntryHandle::from_bits(owner);

@@ -27,7 +27,8 @@ pub(crate) struct NvmeCandidates<'a> {
 }
 
 impl HostCandidates<'_> {
-    /// True if a block of the arena can be evicted as long as its shard stays locked.
+    /// True if a block of the arena is not leased and may leave the arena. The result stays valid while `shard` is
+    /// locked.
     fn is_evictable(&self, shard: &Shard, entry: &IndexEntry, host: &HostBlock) -> bool {
         // New leases need the lock of this shard, or another lease, which is already counted.
         !is_leased(host) && self.core.may_leave_arena(shard, entry, self.now_us)
@@ -52,7 +53,8 @@ impl EvictionCandidates<EntryHandle> for HostCandidates<'_> {
         let host = shard.host(block).expect("a candidate of the arena tier is in the arena");
         host.set_queue_position(queue_position);
         if self.core.nvme.is_none() {
-            // The entry has the position in the last tier, from which the rank follows.
+            // The block's rank is computed from the position in its entry, which must follow the last tier: here, the
+            // arena.
             shard.entry_mut(block).set_queue_position(queue_position);
         }
     }
@@ -170,12 +172,14 @@ impl EvictableBlocks for NvmeCandidates<'_> {
     }
 }
 
-/// The state of a block that has this position in the queues of a tier, if nothing prevents its eviction.
+/// Describes a block at `queue_position` to the eviction queues. The result says that the block can be evicted; a caller
+/// that knows of a lease or a pin overrides `is_free`.
 pub(crate) fn candidate_state(entry: &IndexEntry, queue_position: QueuePosition) -> CandidateState {
     CandidateState { used_at: entry.used_at, queue_position, depth: entry.depth(), is_free: true }
 }
 
-/// The value of a block that has this position in the queues of a tier.
+/// Returns the value by which a block at `queue_position` in `tier` is compared with other victims. It includes a use
+/// that the eviction queues have not applied yet.
 pub(crate) fn block_value(entry: &IndexEntry, tier: LocalTier, queue_position: QueuePosition) -> BlockValue {
     let level = entry.effective_priority(tier).level;
     BlockValue { level, queue_position: queue_position.after_use(entry.used_at) }

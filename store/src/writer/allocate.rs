@@ -23,7 +23,8 @@ impl Writer {
         }
     }
 
-    /// Allocates a slot of `sectors` in free space or in a new extent.
+    /// Allocates `sectors` in free space, and grows the slabs if necessary. Returns the first sector, or `None` if
+    /// nothing fits and no slab can grow. New extents are added to the next commit.
     fn allocate_without_eviction(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u64> {
         let core = &self.core;
         let count_refusal = &mut || core.counters.growth_failures.add(1);

@@ -52,12 +52,13 @@ impl Batch {
             && self.extents.is_empty()
     }
 
-    /// True if a call or a block waits for the result of the commit.
+    /// True if something waits for this commit: a written block for its publication, a call for its deletions, or future
+    /// puts for new generations.
     pub(super) fn has_waiters(&self) -> bool {
         !self.records.is_empty() || !self.waiters.is_empty() || self.generations_until.is_some()
     }
 
-    /// True if the commit must start at once.
+    /// True if the commit must start at once, because something waits for it or because it records a failed extent.
     pub(super) fn is_urgent(&self) -> bool {
         self.has_waiters() || self.has_failed_extents
     }
@@ -67,7 +68,7 @@ impl Batch {
         !self.deletes.is_empty() || !self.rank_changes.is_empty() || !self.extents.is_empty()
     }
 
-    /// True if the deletions alone are enough for a commit.
+    /// True if [`DEFERRED_DELETES_MAX`] deletions have accumulated. They then no longer wait for other changes.
     pub(super) fn has_many_deletes(&self) -> bool {
         self.deletes.len() >= DEFERRED_DELETES_MAX
     }
@@ -131,7 +132,7 @@ impl Batch {
         changes
     }
 
-    /// Answers the calls whose changes are durable now.
+    /// Notifies the calls that wait for the deletions of this batch. The caller has made those deletions durable.
     pub(super) fn notify_waiters(&mut self) {
         for done in self.waiters.drain(..) {
             notify_waiter(done);
@@ -164,7 +165,8 @@ fn has_durable_replica(core: &Core, id: &BlockId) -> bool {
     shard.get(id).is_some_and(|entry| matches!(entry.nvme(), NvmeReplica::Stored(_)))
 }
 
-/// The index entry of a block; `None` if the block is not durable.
+/// Builds the current entry of a block for the index on disk. Returns `None` if the block no longer has this `version` or
+/// is not durable.
 fn durable_entry(core: &Core, version: &BlockVersion) -> Option<BlockEntry> {
     let mut shard = core.index.shard(&version.id);
     let entry = shard.entry_of_version(version)?;

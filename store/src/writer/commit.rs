@@ -39,7 +39,8 @@ impl Writer {
         batch.has_deferred_changes() && nvme.pending_writes.lock().len() == 0
     }
 
-    /// Starts a commit if one is due and none is in flight.
+    /// Hands the next batch to the thread of the index, if a commit is due and none is in flight. The result arrives
+    /// later as [`WriterMessage::Committed`].
     pub(super) fn start_commit(&mut self, nvme: &NvmeTier) {
         if self.committing.is_some() || !self.is_commit_due(nvme) {
             return;
@@ -57,7 +58,8 @@ impl Writer {
         self.commits.submit(changes, Box::new(done));
     }
 
-    /// Handles the end of the commit: publishes the blocks that the index on disk names now.
+    /// Handles the result of the commit in flight. After a success, notifies the calls that wait for deletions, makes the
+    /// newly reserved generations available, and publishes the written blocks.
     pub(super) fn finish_commit(&mut self, nvme: &NvmeTier, result: io::Result<()>) {
         let mut batch = self.committing.take().expect("a commit that ends was started");
         if let Err(error) = result {
@@ -79,7 +81,9 @@ impl Writer {
         }
     }
 
-    /// Handles a refused commit. It is unknown whether the changes are on disk.
+    /// Handles a commit that has failed, whose changes may or may not be on disk. The writes of its blocks are given up,
+    /// and the calls that wait for it are dropped without an answer. Its deletions and extents are kept for the next
+    /// commit.
     fn handle_refused_commit(&mut self, nvme: &NvmeTier, mut batch: Batch, error: &io::Error) {
         self.core.counters.io_errors.add(1);
         self.may_commit = false;
@@ -105,8 +109,9 @@ impl Writer {
         self.next_batch.merge_refused(batch);
     }
 
-    /// Drops the changes that the index has refused, so that a stopping thread can end. They are kept while writes are
-    /// pending, because the records of those writes need the entries of their extents.
+    /// Drops the changes of a failed commit if the store is stopping, because the thread could not end while they are
+    /// queued. They are kept while writes are pending, because the records of those writes need the entries of their
+    /// extents.
     pub(super) fn drop_refused_changes(&mut self, nvme: &NvmeTier) {
         let was_refused = !self.may_commit && self.committing.is_none();
         if self.is_stopping && was_refused && nvme.pending_writes.lock().len() == 0 {

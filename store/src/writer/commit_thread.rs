@@ -42,7 +42,8 @@ impl CommitThread {
     }
 }
 
-/// The loop of the thread. It ends when the queue is dropped.
+/// Commits the queued changes one batch after the other, and passes each result to its callback. Returns when the sender
+/// of `commits` is dropped.
 fn run(mut disk_index: Box<dyn DiskIndex>, commits: &Receiver<QueuedCommit>) {
     while let Ok(QueuedCommit { changes, callback }) = commits.recv() {
         let result = disk_index.commit(&changes);

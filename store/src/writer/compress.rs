@@ -10,8 +10,9 @@ use crate::nvme::format::codec::{Codec, Compression, Lz4Encoder};
 use crate::nvme::format::{FOOTER_BYTES, Footer};
 use crate::tiers::{Core, NvmeTier};
 
-/// The compressed record of a block. `None` if the block is to be written as it is: compression is off, the block
-/// does not shrink, or the arena has no free slot for a second record now.
+/// Compresses a block into a second slot of the arena, for which other blocks may be evicted, and returns that record.
+/// Returns `None` if the block is to be written uncompressed: compression is off, it saves no sector, or no slot is
+/// available without waiting.
 pub(super) fn compress(
     encoder: &mut Lz4Encoder,
     core: &Core,

@@ -106,7 +106,7 @@ impl Writer {
         self.shut_down();
     }
 
-    /// True when the thread has to stop and nothing is left to do.
+    /// True if the durability thread can exit: it was asked to stop, and no write, commit or discard is left.
     pub(crate) fn has_ended(&self) -> bool {
         let is_idle = self.next_batch.is_empty() && self.committing.is_none() && !self.is_discarding;
         self.is_stopping && is_idle && self.pending_write_count() == 0
@@ -126,7 +126,8 @@ impl Writer {
         format!("{writes} writes, {backlog} without a slot, commits {commits}, discards {discards}")
     }
 
-    /// Handles the messages and starts all work that can start. Never waits.
+    /// Performs one round of the durability thread: handles the queued messages, and starts the writes, the discard and
+    /// the commit that are due. Does not wait for any of them; their results arrive as messages.
     pub(crate) fn run_once(&mut self) {
         let core = Arc::clone(&self.core);
         let nvme = nvme_tier(&core);
@@ -144,7 +145,8 @@ impl Writer {
         self.answer_flushes(nvme);
     }
 
-    /// Closes the mailbox, and handles the messages that arrived too late.
+    /// Closes the mailbox, handles the messages that are left in it, and commits the remaining changes before it returns.
+    /// Writes among those messages are given up.
     pub(crate) fn shut_down(&mut self) {
         let core = Arc::clone(&self.core);
         let nvme = nvme_tier(&core);
@@ -164,6 +166,8 @@ impl Writer {
         }
     }
 
+    /// Applies one message to the state of the writer. Most messages only add a change to the next commit, or a job to
+    /// the backlog.
     fn handle(&mut self, nvme: &NvmeTier, message: WriterMessage) {
         // The result of a refused commit does not cause a retry itself, because the thread would then retry without a pause.
         if !matches!(message, WriterMessage::Committed(_)) {
@@ -222,8 +226,9 @@ impl Writer {
         }
     }
 
-    /// Adds changed ranks to the next commit, shard by shard, until it has [`RANKS_PER_COMMIT`] of them. A stopping
-    /// store has no such limit, because no later commit would take the rest.
+    /// Continues a requested save of the ranks: adds the changed ranks of further shards to the next commit, until that
+    /// commit has [`RANKS_PER_COMMIT`] of them. A stopping store has no such limit, because no later commit would take
+    /// the rest.
     fn collect_changed_ranks(&mut self) {
         while self.shards_to_save > 0 {
             if !self.is_stopping && self.next_batch.rank_change_count() >= RANKS_PER_COMMIT {
@@ -264,7 +269,8 @@ impl Writer {
         nvme.volume.set_online(slab, true);
     }
 
-    /// Assigns slots to blocks of the backlog and hands their records to the device.
+    /// Allocates sectors for the blocks of the backlog in order, and starts their writes. If a block finds no space, it
+    /// waits at the head of the backlog while work in flight may still free some. Otherwise its write is given up.
     fn start_writes(&mut self, nvme: &NvmeTier) {
         while let Some(mut job) = self.backlog.pop_front() {
             if !job.is_wanted(&self.core) {
@@ -300,8 +306,8 @@ impl Writer {
         has_other_writes || self.committing.is_some() || self.is_discarding
     }
 
-    /// Discards the old contents of one free extent, unless a discard is in flight. While blocks wait to be written,
-    /// extents are discarded only if the tier is shrinking.
+    /// Asks the device to discard (TRIM) the old contents of one free extent, unless a discard is in flight. The result
+    /// arrives as a message. While blocks wait to be written, extents are discarded only if the tier is shrinking.
     fn start_discard(&mut self, nvme: &NvmeTier) {
         if self.is_discarding || self.discard_refused || self.is_stopping {
             return;
@@ -323,7 +329,8 @@ impl Writer {
         nvme.volume.discard(extent, Box::new(done));
     }
 
-    /// Handles the end of a discard. The extent returns to the space map whatever the result.
+    /// Returns an extent to the space map after its discard has ended, whatever the result. If the device has refused the
+    /// discard, no further discards are requested.
     fn finish_discard(&mut self, nvme: &NvmeTier, extent: u32, result: io::Result<()>) {
         debug_assert!(self.is_discarding, "a discard that ends was started");
         self.is_discarding = false;
@@ -334,7 +341,8 @@ impl Writer {
         nvme.space.lock().end_discard(extent);
     }
 
-    /// Publishes a durable record, or discards it if its block is no longer expected.
+    /// Makes a record whose commit has succeeded the NVMe replica of its block, which can then be evicted from the arena.
+    /// If the block was removed or the extent has left service meanwhile, the record is released instead.
     fn publish_record(&mut self, nvme: &NvmeTier, record: RecordWrite) {
         let version = record.job.version();
         let is_published = self.core.publish_nvme(nvme, &version, record.sector);
@@ -348,7 +356,8 @@ impl Writer {
         }
     }
 
-    /// Releases the slot of an unusable record, and tries another slot if the block is still expected.
+    /// Releases the sectors of a record that cannot be used. If the block still waits for its write, the job returns to
+    /// the backlog for another attempt. After [`ATTEMPTS_MAX`] attempts, or while the store stops, the write is given up.
     fn discard_record(&mut self, nvme: &NvmeTier, mut record: RecordWrite) {
         release_slot(nvme, &record);
         if !record.job.is_wanted(&self.core) {
@@ -364,8 +373,9 @@ impl Writer {
         }
     }
 
-    /// Handles a failed write or sync. Its bytes never count as written: the extent is taken out of service
-    /// (INV-EIO).
+    /// Handles a failed write or sync, whose bytes never count as written (INV-EIO). A full file system pauses the growth
+    /// of the slab, and an error of the device takes the record's extents out of service. The block may then be written
+    /// elsewhere.
     fn handle_failed_write(&mut self, nvme: &NvmeTier, record: RecordWrite, error: &io::Error) {
         self.core.counters.io_errors.add(1);
         match error.raw_os_error() {

@@ -59,7 +59,8 @@ impl FreeRuns {
         Some(*start..*end)
     }
 
-    /// The shortest run of a stripe with at least `sectors`; of equal ones, the first.
+    /// Returns the shortest run of a stripe that has at least `sectors`. Among equally long runs, the lowest position
+    /// wins.
     pub(super) fn tightest(&self, stripe: u16, sectors: u64) -> Option<Range<u64>> {
         self.shortest_first(stripe, sectors).next()
     }

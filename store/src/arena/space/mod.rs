@@ -103,8 +103,9 @@ impl SpaceMap {
         }
     }
 
-    /// Adds an extent, out of service, and returns its number. `continues` is true if it begins on its device where the
-    /// previous one ends.
+    /// Adds an extent on the device `stripe`, and returns its number. Its sectors are not free until
+    /// [`SpaceMap::put_in_service`]. `continues` is true if the extent directly follows the previous extent on that
+    /// device, so that a record may span both.
     pub(crate) fn add_extent(&mut self, stripe: u16, continues: bool) -> u32 {
         if continues {
             let previous_stripe = self.extents.last().map(|previous| previous.stripe);
@@ -114,7 +115,7 @@ impl SpaceMap {
         self.extents.len() as u32 - 1
     }
 
-    /// Sets the stripe of an extent that was absent and is back.
+    /// Sets the stripe (the device) of an extent that was missing and exists again.
     pub(crate) fn set_stripe(&mut self, extent: u32, stripe: u16) {
         self.extents[extent as usize].stripe = stripe;
     }
@@ -124,13 +125,15 @@ impl SpaceMap {
         self.extents.len() as u32
     }
 
-    /// True if a record may have this length, and ends within the extents.
+    /// True if `sectors` is a valid length for a record, and a record of that length at `start` would end within the
+    /// tier. Recovery checks the entries of the index on disk with this.
     pub(crate) fn contains(&self, start: u64, sectors: u32) -> bool {
         (1..=RECORD_SECTORS_MAX).contains(&sectors) && start.saturating_add(sectors.into()) <= self.end()
     }
 
-    /// Adds the record that an index entry names, while its extents are out of service. Returns false if there is no
-    /// such place. The caller ends with [`SpaceMap::resolve_overlaps`].
+    /// Adds a record from the index on disk during recovery, before its extents are put into service. Returns false if
+    /// the record lies outside the tier, in an extent that is not absent, or across extents that are not adjacent on
+    /// their device. After the last record, the caller must call [`SpaceMap::resolve_overlaps`].
     pub(crate) fn load(&mut self, start: u64, sectors: u32, owner: u32) -> bool {
         if !self.contains(start, sectors) {
             return false;
@@ -147,8 +150,9 @@ impl SpaceMap {
         true
     }
 
-    /// Removes loaded records until none overlap, which happens only if the index contradicts itself. `prefer` returns
-    /// the owner whose record stays. Returns the owners of the others.
+    /// Removes loaded records until no two overlap, and returns the owners of the removed records. Records overlap only
+    /// if the index on disk contradicts itself. `prefer` receives the owners of two overlapping records, and returns the
+    /// owner whose record stays.
     pub(crate) fn resolve_overlaps(&mut self, prefer: impl Fn(u32, u32) -> u32) -> Vec<u32> {
         let removed = self.records.resolve_overlaps(prefer);
         for record in &removed {
@@ -183,7 +187,8 @@ impl SpaceMap {
         self.extents[extent as usize].state == ExtentState::Absent
     }
 
-    /// Ends the failure of an extent, which has no records. It stays out of service.
+    /// Clears the failure of an extent without records, and schedules the discard of its old contents. The extent stays
+    /// out of service until [`SpaceMap::put_in_service`].
     pub(crate) fn reuse_failed(&mut self, extent: u32) {
         self.set_state(extent, ExtentState::Absent);
         self.undiscarded.insert(extent);
@@ -212,7 +217,8 @@ impl SpaceMap {
         self.extents_of_record(start).any(|extent| !self.is_in_service(extent))
     }
 
-    /// The extents that contain the record that begins at a sector; without such a record, the extent of the sector.
+    /// Returns the extents that the record at sector `start` spans. If no record begins there, returns the extent of that
+    /// sector.
     pub(crate) fn extents_of_record(&self, start: u64) -> Range<u32> {
         let end = self.record_at(start).map_or(start + 1, |record| record.end());
         self.extents_of(start..end)
@@ -232,14 +238,15 @@ impl SpaceMap {
         self.free.tightest(stripe, sectors.into()).is_some()
     }
 
-    /// The stripe whose turn it is, if the next record does not fit there.
+    /// Returns the stripe that receives the next record in the rotation, if it has no free run of `sectors`. The caller
+    /// then adds an extent to that stripe, so that records stay spread over all devices.
     pub(crate) fn stripe_to_grow(&self, sectors: u32) -> Option<u16> {
         let stripe = self.cursor.order(self.stripes).next()?;
         if self.has_space_on(stripe, sectors) { None } else { Some(stripe) }
     }
 
-    /// Allocates the tightest free run for a record, on the stripe whose turn it is if possible. Returns its first
-    /// sector; `None` if no run is long enough.
+    /// Allocates a record of `sectors` in the shortest free run that fits, and returns its first sector. The stripes are
+    /// tried in the order of their rotation. Returns `None` if no run is long enough.
     pub(crate) fn allocate(&mut self, sectors: u32) -> Option<u64> {
         self.allocate_preferring(None, sectors)
     }
@@ -261,7 +268,8 @@ impl SpaceMap {
         None
     }
 
-    /// Releases the record that begins at a sector. The caller no longer reads or writes it.
+    /// Frees the sectors of the record that begins at `start`, and schedules the discard of extents that become empty.
+    /// The caller must no longer read or write the record.
     pub(crate) fn release(&mut self, start: u64) {
         let range = self.remove_record(start).range();
         self.add_free(range.clone());
@@ -274,8 +282,9 @@ impl SpaceMap {
         }
     }
 
-    /// True if an eighth of the tier is free, and at least `sectors` in total. If no run fits the record even then, the
-    /// free space is scattered, and evicting more blocks in order is no longer worthwhile.
+    /// True if at least an eighth of the tier is free, and the free sectors add up to at least `sectors`. The caller asks
+    /// this when no free run fits a record. True then means that the free space is fragmented, so the caller should evict
+    /// adjacent blocks instead of more blocks in their usual order.
     pub(crate) fn is_scattered(&self, sectors: u32) -> bool {
         let capacity_sectors = u64::from(self.in_service_count) * self.extent_sectors;
         let free_sectors = self.free.sectors();
@@ -287,7 +296,8 @@ impl SpaceMap {
         self.records.get(start)
     }
 
-    /// Sets the owner of a record; `None` clears it. Only records with an owner can be part of a window.
+    /// Sets or clears the owner of the record at `start`. The owner is the handle of the block's index entry, and is set
+    /// while the block is in the eviction queues. It lets the caller find the blocks to evict from a range of sectors.
     pub(crate) fn set_owner(&mut self, start: u64, owner: Option<u32>) {
         self.records.set_owner(start, owner);
     }
@@ -324,8 +334,9 @@ impl SpaceMap {
         self.used_sectors * SECTOR_BYTES as u64
     }
 
-    /// Takes a free extent whose old contents the device may discard. No record is allocated there until
-    /// [`SpaceMap::end_discard`].
+    /// Returns an extent without records whose old contents the device should discard (TRIM), or `None` if there is no
+    /// such extent. The sectors of the extent are not free until [`SpaceMap::end_discard`], so that the discard cannot
+    /// erase a new record.
     pub(crate) fn begin_discard(&mut self) -> Option<u32> {
         while let Some(extent) = self.undiscarded.pop_first() {
             let sectors = self.sectors_of(extent);
@@ -356,7 +367,8 @@ impl SpaceMap {
         u64::from(self.count()) * self.extent_sectors
     }
 
-    /// Removes the free runs of an extent, cancels a discard that has not begun, and gives it a state other than `InService`.
+    /// Gives an extent a `state` other than `InService`, so that no further record is allocated there. Also ends the
+    /// reservation of a window, and cancels a discard of the extent that has not begun.
     fn take_out_of_service(&mut self, extent: u32, state: ExtentState) {
         // The reserved window may lie in this extent.
         self.end_reservation();
@@ -384,7 +396,8 @@ impl SpaceMap {
         self.extents[(sector / self.extent_sectors) as usize].stripe
     }
 
-    /// True if no run or record may cross from the previous sector to this one.
+    /// True if no free run or record may span `sector - 1` and `sector`. That is the case at both ends of the tier, and
+    /// between two extents unless they are adjacent on their device and both in service.
     fn is_boundary(&self, sector: u64) -> bool {
         if !sector.is_multiple_of(self.extent_sectors) {
             return false;
@@ -399,7 +412,7 @@ impl SpaceMap {
         !are_joined
     }
 
-    /// The free run that contains the sector before this one, unless a boundary lies between the two.
+    /// Returns the free run that contains `sector - 1`, unless a boundary separates that run from `sector`.
     fn free_run_before(&self, sector: u64) -> Option<Range<u64>> {
         if self.is_boundary(sector) { None } else { self.free.at(sector - 1) }
     }
@@ -436,7 +449,8 @@ impl SpaceMap {
         self.add_free(gap_start..range.end);
     }
 
-    /// Frees sectors, except those in extents out of service. The reservation takes those in its window.
+    /// Adds the sectors of `run` to the free runs. Sectors in the reserved window are counted for the reservation
+    /// instead, and sectors in extents out of service are left out.
     fn add_free(&mut self, run: Range<u64>) {
         for part in self.split_reserved(run) {
             if part.is_empty() {
@@ -452,7 +466,7 @@ impl SpaceMap {
         }
     }
 
-    /// Adds a free run, merged with those that it touches.
+    /// Adds `run` to the free runs, merged with the free runs directly before and after it.
     fn merge_free(&mut self, mut run: Range<u64>) {
         let stripe = self.stripe_of(run.start);
         if let Some(before) = self.free_run_before(run.start) {
@@ -466,7 +480,8 @@ impl SpaceMap {
         self.free.insert(stripe, run);
     }
 
-    /// Removes a range from the free runs. Parts of it may be in use.
+    /// Removes the sectors of `range` from the free runs, and splits the runs that reach beyond the range. Sectors of the
+    /// range that are not free are ignored.
     fn cut_free(&mut self, range: Range<u64>) {
         while let Some(run) = self.free.first_in(&range) {
             let stripe = self.stripe_of(run.start);

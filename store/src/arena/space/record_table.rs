@@ -16,7 +16,7 @@ pub(crate) struct Record {
     pub(crate) start: u64,
     /// Length of the record in sectors.
     pub(crate) sectors: u32,
-    /// The handle that the caller has set.
+    /// The handle of the index entry of the record's block; `None` while the block is not in the eviction queues.
     pub(crate) owner: Option<u32>,
 }
 
@@ -56,7 +56,8 @@ impl Record {
         }
     }
 
-    /// True if this record stays in place of an earlier one that it overlaps.
+    /// Decides which of two overlapping records stays: true for this record, false for `earlier`. `prefer` receives both
+    /// owners and returns the owner whose record stays.
     fn replaces(&self, earlier: &Self, prefer: impl Fn(u32, u32) -> u32) -> bool {
         match (earlier.owner, self.owner) {
             (Some(earlier_owner), Some(owner)) => prefer(earlier_owner, owner) == owner,
@@ -81,13 +82,15 @@ impl RecordTable {
         records.insert(index, PackedRecord::new(offset, sectors, NO_OWNER));
     }
 
-    /// Adds a record in any order. The table can be searched again after [`RecordTable::resolve_overlaps`].
+    /// Adds a record during recovery, without keeping its page sorted. The table must not be searched until
+    /// [`RecordTable::resolve_overlaps`] has sorted it.
     pub(super) fn load(&mut self, start: u64, sectors: u32, owner: u32) {
         let (page, offset) = position(start);
         self.page_with_space(page).push(PackedRecord::new(offset, sectors, owner));
     }
 
-    /// Sorts the records. Of two that overlap, keeps the one whose owner `prefer` returns. Returns the removed records.
+    /// Sorts the loaded records, and removes records until no two overlap. Returns the removed records. `prefer` receives
+    /// the owners of two overlapping records, and returns the owner whose record stays.
     pub(super) fn resolve_overlaps(&mut self, prefer: impl Fn(u32, u32) -> u32) -> Vec<Record> {
         let mut removed: Vec<Record> = Vec::new();
         let mut last_kept: Option<Record> = None;
@@ -120,7 +123,7 @@ impl RecordTable {
     fn page_with_space(&mut self, page: u64) -> &mut Vec<PackedRecord> {
         let records = self.pages.entry(page).or_default();
         if records.len() == records.capacity() {
-            // Doubling would waste a quarter of the memory on average.
+            // The page grows by about an eighth, because doubling would waste a quarter of the memory on average.
             records.reserve_exact(records.len() / 8 + 4);
         }
         records
@@ -179,7 +182,7 @@ impl RecordTable {
         })
     }
 
-    /// The records of the page with the record that begins at a sector, and the index of that record.
+    /// Finds the record that begins at `start`. Returns the list of its page and its index in that list.
     fn find_mut(&mut self, start: u64) -> Option<(&mut Vec<PackedRecord>, usize)> {
         let (page, offset) = position(start);
         let records = self.pages.get_mut(&page)?;

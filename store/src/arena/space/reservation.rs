@@ -16,8 +16,9 @@ pub(super) struct ReservedRange {
 }
 
 impl SpaceMap {
-    /// Reserves the window that begins at `start` for a record of `sectors`. Its records are released as usual.
-    /// Returns false if another window is reserved: one is drained at a time.
+    /// Reserves the `sectors` from `start` on for one waiting record. The records in this window stay until they are
+    /// released, but no other record can take the freed sectors. Returns false if another window is reserved, because
+    /// only one window is emptied at a time.
     pub(crate) fn reserve(&mut self, start: u64, sectors: u32) -> bool {
         if self.reserved.is_some() {
             return false;
@@ -33,8 +34,8 @@ impl SpaceMap {
         true
     }
 
-    /// Allocates the reserved window if it is for a record of `sectors` and all its records were released, and ends the
-    /// reservation.
+    /// Turns the reserved window into a record of `sectors`, and returns its first sector. Returns `None` and changes
+    /// nothing if no window of that length is reserved, or if the window still contains records.
     pub(crate) fn allocate_reserved(&mut self, sectors: u32) -> Option<u64> {
         let ReservedRange { range, .. } =
             self.reserved.take_if(|reserved| reserved.is_for(sectors) && reserved.is_free())?;
@@ -42,7 +43,7 @@ impl SpaceMap {
         Some(range.start)
     }
 
-    /// Ends the reservation if it is for a record of `sectors`. Returns false if it is not.
+    /// Ends the reservation if the reserved window has exactly `sectors`. Returns true if a reservation has ended.
     pub(crate) fn end_reservation_for(&mut self, sectors: u32) -> bool {
         if !self.reserved.as_ref().is_some_and(|reserved| reserved.is_for(sectors)) {
             return false;
@@ -63,7 +64,8 @@ impl SpaceMap {
         self.reserved.as_ref().map(|reserved| reserved.range.clone())
     }
 
-    /// Gives released sectors to the reservation. Returns the parts that lie before and after it, which may be empty.
+    /// Counts the released sectors of `run` that lie in the reserved window as free for the reservation. Returns the
+    /// parts of `run` before and after the window, which the caller adds to the free runs. Either part may be empty.
     pub(super) fn split_reserved(&mut self, run: Range<u64>) -> [Range<u64>; 2] {
         let Some(reserved) = &mut self.reserved else { return [run, 0..0] };
         reserved.free_sectors += reserved.overlap(&run);

@@ -16,8 +16,11 @@ pub(crate) enum ScrubStep {
 }
 
 impl SpaceMap {
-    /// Examines the start of a range within one extent. Returns the step, and the end of the sectors that it covers.
-    /// A record that is allocated for erasing has at most `sectors_max`.
+    /// Decides the next step of a scrub, which erases all sectors that hold no block. `range` is the rest to examine, and
+    /// lies within one extent. Returns the step for the first sectors of `range`, and the end of those sectors.
+    ///
+    /// For [`ScrubStep::Erase`], up to `sectors_max` sectors are allocated as a record, so that no put uses them
+    /// meanwhile. The caller erases and releases that record.
     pub(crate) fn begin_scrub(&mut self, range: Range<u64>, sectors_max: u32) -> (ScrubStep, u64) {
         let start = range.start;
         let extent = self.extents_of(range.clone()).start;

@@ -21,7 +21,8 @@ impl StripeCursor {
         (first..count).chain(0..first)
     }
 
-    /// Records that `sectors` were allocated on `stripe`.
+    /// Records that `sectors` were allocated on `stripe`. If the stripe did not have the turn, its turn begins now: it
+    /// receives the next records too, until it has had its share of sectors.
     pub(super) fn advance(&mut self, stripe: u16, sectors: u32, extent_sectors: u64) {
         let is_new_turn = self.sectors_left == 0 || self.stripe != stripe;
         if is_new_turn {

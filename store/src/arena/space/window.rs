@@ -34,8 +34,9 @@ struct ValuedRecord<V> {
 }
 
 impl SpaceMap {
-    /// Returns the window for a record of `sectors` that is cheapest to evict, or `None` if there is no window. A window
-    /// costs as much as its most valuable record. Only the windows around the longest free runs are compared.
+    /// Finds adjacent records whose eviction frees `sectors` in one piece, together with the free runs between them. Such
+    /// a range is a window, and costs as much as its most valuable record. Only the windows around the longest free runs
+    /// are compared. Returns the cheapest of those, or `None` if there is none.
     ///
     /// `value_of` receives the owner of a record, if the record has one. It returns the value of the record in the order
     /// of eviction, or `None` if the record must stay, for example because it is leased.
@@ -58,8 +59,8 @@ impl SpaceMap {
         (0..self.stripes).flat_map(|stripe| self.free.longest(stripe).take(WINDOWS_COMPARED_MAX))
     }
 
-    /// Returns empty ranges at the starts of evenly spaced records. In a full tier, windows grow from these ranges in place
-    /// of free runs.
+    /// Returns starting points for the search for a window in a tier without any free run: empty ranges at the starts of
+    /// evenly spaced records.
     fn empty_runs_in_full_tier(&self) -> impl Iterator<Item = Range<u64>> {
         let end = self.end();
         let step_sectors = (end / POSITIONS_COMPARED).max(1);
@@ -79,7 +80,7 @@ impl SpaceMap {
         let mut cheapest = None;
         let mut cheapest_cost = None;
         for run in free_runs {
-            // The cost so far bounds the value of each record, so any window that is found is cheaper.
+            // Only records cheaper than the best window so far are accepted, so any window that is found is cheaper.
             let Some(window) = self.window_around(run, sectors.into(), cheapest_cost, &value_of) else {
                 continue;
             };
@@ -121,7 +122,8 @@ impl SpaceMap {
         Some(window)
     }
 
-    /// Returns a record with its value if it can be part of a window, and its value is below `value_bound`.
+    /// Returns `record` with its value if a growing window may include it. Returns `None` if its eviction would not free
+    /// all its sectors, if `value_of` says that it must stay, or if its value is not below `value_bound`.
     fn evaluate<V: Ord + Copy>(
         &self,
         record: Record,
@@ -152,7 +154,8 @@ impl SpaceMap {
         window.records.push_back(after);
     }
 
-    /// True if all sectors of a record become free when it is released.
+    /// True if releasing `record` would make all its sectors available. Sectors in the reserved window or in an extent
+    /// out of service do not become available.
     fn becomes_free(&self, record: &Record) -> bool {
         let range = record.range();
         let is_reserved = self.reserved.as_ref().is_some_and(|reserved| reserved.overlap(&range) > 0);
@@ -177,7 +180,8 @@ impl SpaceMap {
 }
 
 impl<V> Candidate<V> {
-    /// Removes the records at both ends without which the window still has `sectors`.
+    /// Drops records from both ends of the window as long as the rest still has `sectors`, so that no block is evicted
+    /// needlessly.
     fn trim(&mut self, sectors: u64) {
         while let Some(first) = self.records.front()
             && self.range.end - first.record.end() >= sectors

@@ -44,7 +44,7 @@ impl MiniatureCaches {
         self.sampled_zeros
     }
 
-    /// The better policy, or `None` while neither has a clear lead.
+    /// Returns the simulated policy that has had clearly more hits, or `None` while neither has a clear lead.
     pub(super) fn leader(&self) -> Option<SimulatedPolicy> {
         if self.lru_lead >= self.lead_max() {
             Some(SimulatedPolicy::Lru)
@@ -55,7 +55,9 @@ impl MiniatureCaches {
         }
     }
 
-    /// Records that a block entered the tier. Returns true if the sample has become smaller.
+    /// Records that a sampled block entered the real tier, which enlarges both simulated caches by one block. If the
+    /// sample then exceeds [`SAMPLE_MAX`], it is halved and the result is true. The caller must then read `sampled_zeros`
+    /// again.
     pub(super) fn record_insertion(&mut self, hash: u64) -> bool {
         self.counts_by_zeros.resize(u64::BITS as usize + 1, 0);
         self.counts_by_zeros[hash.trailing_zeros() as usize] += 1;
@@ -70,7 +72,8 @@ impl MiniatureCaches {
         is_too_large
     }
 
-    /// Records that a block left the tier.
+    /// Records that a sampled block left the real tier, which shrinks both simulated caches by one block. From the first
+    /// removal on, the tier counts as full, and the simulated LIRS cache evicts blocks.
     pub(super) fn record_removal(&mut self, hash: u64) {
         if let Some(count) = self.counts_by_zeros.get_mut(hash.trailing_zeros() as usize) {
             *count = count.saturating_sub(1);
@@ -89,7 +92,8 @@ impl MiniatureCaches {
         self.blocks.insert(0, block);
     }
 
-    /// Uses a block in both caches, and inserts it where it is missing.
+    /// Simulates an access to a sampled block in the LRU cache and in the LIRS cache, and updates which of them leads in
+    /// hits. A cache that misses the block inserts it.
     pub(super) fn record_use(&mut self, hash: u64, used_at: Tick, depth: u16) {
         let capacity = self.capacity();
         let mut is_lru_hit = false;

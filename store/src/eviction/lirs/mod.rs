@@ -80,12 +80,13 @@ pub struct QueuePosition {
 }
 
 impl QueuePosition {
-    /// The position to which a block moves after its last use, if that use was later than `queued_at`.
+    /// Returns the position that takes the block's last use into account. A block that was used after it was queued
+    /// belongs in the protected queue, at the time of that use. Otherwise the position is unchanged.
     pub(crate) fn after_use(self, used_at: Tick) -> Self {
         if used_at > self.queued_at { Self { segment: Segment::Protected, queued_at: used_at } } else { self }
     }
 
-    /// The position as one number, to store it.
+    /// Packs the position into 32 bits: the segment in the upper two bits, and the time in the others.
     pub(crate) fn to_bits(self) -> u32 {
         (self.segment as u32) << Tick::BITS | self.queued_at.0
     }

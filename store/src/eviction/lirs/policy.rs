@@ -46,8 +46,9 @@ impl LirsPolicy {
         }
     }
 
-    /// Records a use of a stored block, which has `queue_position`. Returns the time to store as its last
-    /// use, unless a later one is stored.
+    /// Records a use of a stored block that is queued at `queue_position`. Returns the time that the caller stores as the
+    /// block's last use, unless it has stored a later one. That time is usually the start of the request, so that all
+    /// blocks of a request age together.
     pub fn record_use(
         &self,
         hash: u64,
@@ -69,8 +70,9 @@ impl LirsPolicy {
         began_at.max(queued_at)
     }
 
-    /// Records the put of a new block. Returns the position by which to insert it into the queues, whose
-    /// `queued_at` is also the last use.
+    /// Records the put of a new block, and returns its position in the eviction queues. The block is protected if it is
+    /// predicted to be used again soon, or while LRU is the better policy. Otherwise it is on probation. The caller also
+    /// stores `queued_at` of the position as the block's last use.
     pub fn record_put(&self, hash: u64, link: ChainLink, depth: u16, now: Tick) -> QueuePosition {
         let request = self.requests.state_after(link, PUT_GAP_TICKS, now);
         let began_at = request.map_or(now, |request| request.began_at);
@@ -87,7 +89,7 @@ impl LirsPolicy {
         QueuePosition { segment, queued_at: began_at }
     }
 
-    /// Records that a block entered the tier.
+    /// Records that a block entered the tier, so that the size of the simulated caches follows that of the tier.
     pub fn record_insertion(&self, hash: u64) {
         let Some(mut miniature) = self.sample(hash) else { return };
         let has_sample_shrunk = miniature.record_insertion(hash);
@@ -96,14 +98,14 @@ impl LirsPolicy {
         }
     }
 
-    /// Records that a block left the tier.
+    /// Records that a block left the tier, so that the size of the simulated caches follows that of the tier.
     pub fn record_removal(&self, hash: u64) {
         if let Some(mut miniature) = self.sample(hash) {
             miniature.record_removal(hash);
         }
     }
 
-    /// Records that a block is no longer needed.
+    /// Records that a block is no longer needed, so that the simulated caches evict it first, as the tier does.
     pub fn record_demotion(&self, hash: u64) {
         if let Some(mut miniature) = self.sample(hash) {
             miniature.record_demotion(hash);
@@ -118,8 +120,8 @@ impl LirsPolicy {
         }
     }
 
-    /// True if a use at `used_at` is no older than the last use of the oldest protected block. A block that had entered
-    /// the tier at that time would still be there.
+    /// True if `used_at` is no earlier than the last use of the oldest protected block. The tier would then still hold a
+    /// protected block that was last used at `used_at`.
     pub(crate) fn is_recent(&self, used_at: Tick) -> bool {
         used_at.0 >= self.oldest_protected.load(Ordering::Relaxed)
     }
@@ -128,6 +130,7 @@ impl LirsPolicy {
     /// more recent than the last use of the oldest protected block.
     fn record_first_put(&self, hash: u64, now: Tick) -> ReusePrediction {
         let tag = hash >> 32;
+        // A word has the upper half of a block's hash in its upper half, and the time of the put in its lower half.
         let word = &self.first_puts[hash as usize % self.first_puts.len()];
         let previous_word = word.swap(tag << 32 | u64::from(now.0), Ordering::Relaxed);
 

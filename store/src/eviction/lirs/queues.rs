@@ -43,7 +43,8 @@ impl<H> Default for EvictionQueues<H> {
 }
 
 impl<H: Copy + Ord> EvictionQueues<H> {
-    /// Adds a candidate at a position, which the caller stores.
+    /// Adds a candidate to the queue of its priority and position, and schedules the end of its priority if that has one.
+    /// The caller must store `queue_position`, because the queues read it back through [`EvictionCandidates::state`].
     pub(crate) fn insert(
         &mut self,
         candidate: H,
@@ -57,7 +58,8 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         self.push(priority.level, candidate, queue_position, depth);
     }
 
-    /// Removes a candidate.
+    /// Removes a candidate and its scheduled expiry. `priority` and `queue_position` must be the values under which the
+    /// candidate is queued now.
     pub(crate) fn remove(
         &mut self,
         candidate: H,
@@ -95,12 +97,14 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         has_any_expired
     }
 
-    /// The last use of the oldest protected candidate that [`Self::next`] has seen most recently; `None` if it has seen none.
+    /// Returns the last use of the oldest protected candidate, as the latest search by [`Self::next`] has found it.
+    /// Returns `None` if no search has found a protected candidate yet.
     pub(crate) fn oldest_protected(&self) -> Option<Tick> {
         self.oldest_protected
     }
 
-    /// The candidate that is evicted next; `None` if none can be evicted.
+    /// Returns the candidate to evict next, or `None` if none can be evicted. The candidate stays queued, but the search
+    /// moves candidates that were used since they were queued, and those that are busy.
     ///
     /// The lowest priority is first, without exception. Takes O(log n) on average: a candidate moves at most
     /// once after each use.
@@ -118,7 +122,9 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         }
     }
 
-    /// The candidate of a priority that is evicted next.
+    /// Returns the candidate of one priority to evict next, or `None` if all are busy. Demoted candidates go first. Then
+    /// follows the probation queue if it exceeds its share, and otherwise the protected queue. Also updates
+    /// `oldest_protected`.
     fn next_of(
         &mut self,
         level: PriorityLevel,
@@ -154,11 +160,10 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         self.queues.get(&key).map_or(0, RecencyQueue::len)
     }
 
-    /// Returns the first candidate of a queue that can be evicted, after moving the candidates before it out of the
-    /// way.
+    /// Returns the oldest candidate of the queue `key` that can be evicted, and requeues the candidates before it.
     ///
-    /// A hit only records its time. This function makes up for the move: a candidate that was used since it was queued
-    /// goes to the protected queue.
+    /// A hit records only its time and leaves the queues unchanged. So a candidate that was used since it was queued
+    /// moves to the protected queue here. A busy candidate, such as a leased block, moves to the end of its own queue.
     fn settle(
         &mut self,
         key: QueueKey,
@@ -198,14 +203,14 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         front
     }
 
-    /// Adds a candidate to the queue of its priority and position. Does not list its expiry.
+    /// Adds a candidate to the queue of its priority and position, without changing `expiries`.
     fn push(&mut self, level: PriorityLevel, candidate: H, queue_position: QueuePosition, depth: u16) {
         let key = QueueKey { level, segment: queue_position.segment };
         let queue = self.queues.entry(key).or_default();
         queue.push(candidate, queue_position.queued_at, depth);
     }
 
-    /// Removes a candidate from the queue of its priority and position. Its expiry stays listed.
+    /// Removes a candidate from the queue of its priority and position, without changing `expiries`.
     fn take(&mut self, level: PriorityLevel, candidate: H, queue_position: QueuePosition) {
         let key = QueueKey { level, segment: queue_position.segment };
         let queue = self.queues.get_mut(&key).expect("a candidate is in the queue of its position");

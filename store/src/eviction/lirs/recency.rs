@@ -57,7 +57,8 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         self.len
     }
 
-    /// Adds a candidate: to the sorted candidates if it belongs among them, and otherwise to a bucket.
+    /// Adds a candidate. It is inserted into `sorted` if it is no newer than the newest candidate there. Otherwise it
+    /// joins the unsorted bucket for its time, which is sorted only when eviction reaches that bucket.
     pub(super) fn push(&mut self, candidate: H, queued_at: Tick, depth: u16) {
         self.len += 1;
         if self.sorted.len() > SORTED_LEN_MAX {
@@ -129,7 +130,7 @@ impl<H: Copy + Ord> RecencyQueue<H> {
         self.buckets.entry(start).or_default().extend(newer_half);
     }
 
-    /// Moves the candidates of the oldest bucket, which the caller has removed, to `sorted`.
+    /// Sorts the candidates of the oldest bucket into `sorted`. The caller has already removed `bucket` from `buckets`.
     fn sort_bucket(&mut self, bucket: Vec<H>, candidates: &impl EvictionCandidates<H>) {
         for candidate in bucket {
             let CandidateState { queue_position, depth, .. } = candidates.state(candidate);

@@ -34,15 +34,17 @@ pub struct ChainLink {
 }
 
 impl ChainLink {
-    /// Names blocks by tenant and position, for callers that do not know the key of the previous block.
-    /// Simultaneous requests of a tenant may then be mistaken for each other.
+    /// Returns the link of the block at `depth` of a chain, with names that consist only of namespace and depth. This
+    /// serves callers that do not know the key of the previous block. Simultaneous requests of one namespace may then be
+    /// mistaken for each other.
     pub fn by_position(namespace: u32, depth: u16) -> Self {
         let previous = depth.checked_sub(1).map(|previous_depth| name_by_position(namespace, previous_depth));
         Self { block: name_by_position(namespace, depth), previous }
     }
 }
 
-/// The name of the block at a position in the chains of a tenant. The multiplication spreads both over all bits.
+/// Hashes a namespace and a position in a chain to the name of a block. The multiplication spreads both over all bits,
+/// because the lowest bits of a name select its word in [`RecentRequests`] and the highest bits are its tag.
 fn name_by_position(namespace: u32, depth: u16) -> u64 {
     let position = u64::from(namespace) << 16 | u64::from(depth);
     position.wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -120,7 +122,8 @@ fn index_of(name: u64) -> usize {
     name as usize % USES
 }
 
-/// The highest bits of a block's name. They are never zero, so an unused word matches no block.
+/// Returns the highest bits of a block's name, which distinguish the blocks that share a word of [`RecentRequests`]. The
+/// result is never zero, so an unused word matches no block.
 fn tag_of(name: u64) -> u64 {
     (name >> (u64::BITS - TAG_BITS)).max(1)
 }

@@ -103,7 +103,8 @@ impl SlabFile {
         Ok(None)
     }
 
-    /// Makes a range read as zeros. [`Self::sync`] makes that durable.
+    /// Makes `len` bytes from `offset` on read as zeros, by the cheapest method that is supported: punching a hole,
+    /// zeroing the range, or writing zeros. The change is durable only after [`Self::sync`].
     ///
     /// *Source*: fallocate(2). On a block device both modes send "write zeroes", and the kernel writes the zeros of
     /// `ZERO_RANGE` itself where the device lacks that command.
@@ -164,7 +165,7 @@ impl SlabFile {
             .map_err(|source| DeviceError::InUse { path: path.into(), source })
     }
 
-    /// Locks the file, or fails with `EBUSY` if another store has locked it.
+    /// Locks the file, or fails with `EBUSY` if another store has locked it. Any other failure counts as success.
     fn try_lock(&self) -> io::Result<()> {
         match self.file.try_lock() {
             Err(TryLockError::WouldBlock) => Err(io::Error::from_raw_os_error(libc::EBUSY)),
@@ -242,7 +243,7 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> D
     move |source| DeviceError::Io { operation, path: path.into(), source }
 }
 
-/// Makes the name of a new file durable.
+/// Syncs the folder that contains `path`, so that the name of a newly created file survives a crash.
 fn sync_folder_of(path: &Path) -> io::Result<()> {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => File::open(folder)?.sync_all(),
@@ -250,7 +251,8 @@ fn sync_folder_of(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The kind of `path`; a missing one will be created as a file.
+/// Returns whether `path` is a file or a block device, and refuses anything else. A missing path counts as a file,
+/// because opening creates one.
 fn kind_of(path: &Path) -> Result<FileKind, DeviceError> {
     match std::fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => Ok(FileKind::File),
@@ -293,7 +295,8 @@ fn open_with_flags(path: &Path, kind: FileKind, flags: libc::c_int) -> io::Resul
     options.open(path)
 }
 
-/// Retries while the previous user of the device still has it open.
+/// Calls `attempt` again while it fails with `EBUSY`, for up to [`DEVICE_BUSY_MS_MAX`], and returns the last result. A
+/// process that has just ended may still hold the file or device for a moment.
 fn retry_while_busy<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..DEVICE_BUSY_RETRIES_MAX {
         match attempt() {

@@ -31,7 +31,7 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Ends a request that no device accepted.
+    /// Ends a request with `error` without performing it. Its waiter is notified on the calling thread.
     pub(crate) fn refuse(self, error: io::Error) {
         match self {
             Self::Read { done, .. } => done.end(Err(error)),
@@ -62,12 +62,14 @@ impl ReadCompletion {
         (Self { sender, observer: None }, ReadFuture(receiver))
     }
 
-    /// Sets the function that is called when the read ends.
+    /// Adds a function that is called when the read ends, before the waiter is notified. A drive measures its reads with
+    /// it.
     pub(crate) fn observed(self, observer: ReadObserver) -> Self {
         Self { sender: self.sender, observer: Some(observer) }
     }
 
-    /// Ends the read. The slot returns to the arena if it was not filled or the read was abandoned.
+    /// Passes the filled slot or the error of a read to its waiter. If the waiter has abandoned the read, the slot is
+    /// dropped and so returns to the arena.
     pub(crate) fn end(self, slot: io::Result<SlotMut>) {
         if let Some(observer) = self.observer {
             observer(slot.as_ref().err());

@@ -14,7 +14,8 @@ use super::transfer_table::TransferTable;
 use super::uring::{RING_IN_FLIGHT_MAX, RingWaker, Uring};
 use super::{Device, FileSystemSpace, stopped};
 
-/// Starts a ring on `slab`.
+/// Starts the thread that serves `slab` through an io_uring, and waits until that thread has created its ring. Returns
+/// the device to which callers submit requests.
 ///
 /// # Errors
 /// The kernel refuses a ring, or the system a thread.
@@ -185,7 +186,8 @@ impl RingDriver {
         }
     }
 
-    /// Arranges that the next request wakes this thread, unless one has already arrived.
+    /// Arranges that the next request wakes this thread, and returns the state of the inbox. The thread must not sleep if
+    /// the result is [`InboxStatus::HasRequests`].
     fn prepare_to_sleep(&mut self) -> InboxStatus {
         // Arming discards earlier wake-ups, so the inbox is checked afterwards.
         self.uring.arm_wake();
@@ -203,8 +205,8 @@ impl RingDriver {
         }
     }
 
-    /// Stops the driver after the ring failed. The kernel may still use the memory in flight, so that memory
-    /// and the ring are never freed.
+    /// Stops the driver after the ring has failed, and fails all waiting and running requests. The kernel may still use
+    /// the memory in flight, so that memory and the ring are leaked on purpose.
     fn abandon(mut self, error: &io::Error) {
         tracing::error!(%error, "the ring failed: the NVMe tier is out of service");
         let requests = {

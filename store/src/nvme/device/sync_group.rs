@@ -50,7 +50,8 @@ impl SyncGroup {
         covered.into_iter().map(move |write| write.end(clone_result(result)))
     }
 
-    /// Ends all writes after the driver failed.
+    /// Fails all writes that wait for a sync or are covered by the running one, because the driver has failed. The caller
+    /// notifies their waiters.
     pub(super) fn abandon(&mut self) -> impl Iterator<Item = CompletedTransfer> {
         let syncing = self.syncing.take().unwrap_or_default();
         self.written.drain(..).chain(syncing).map(|write| write.end(Err(stopped())))
@@ -61,7 +62,8 @@ impl SyncGroup {
     }
 }
 
-/// Copies a result for each of the writes.
+/// Copies the result of a sync for one of the writes that it covers, because `io::Error` is not `Clone`. The copy keeps
+/// the error number, by which the writer classifies the failure.
 fn clone_result(result: &io::Result<()>) -> io::Result<()> {
     let Err(error) = result else { return Ok(()) };
     match error.raw_os_error() {

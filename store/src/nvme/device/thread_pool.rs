@@ -20,7 +20,8 @@ use super::{Device, FileSystemSpace, stopped};
 const DISK_THREADS: usize = 16;
 const _: () = assert!(DISK_THREADS >= TRANSFERS_MIN, "each thread performs one transfer at a time");
 
-/// Starts the threads.
+/// Starts [`DISK_THREADS`] threads that serve `slab` with blocking calls, and returns the device to which callers submit
+/// requests.
 pub(super) fn start(slab: &Arc<SlabFile>) -> io::Result<Arc<dyn Device>> {
     let shared = Arc::new(ThreadPoolShared {
         slab: Arc::clone(slab),

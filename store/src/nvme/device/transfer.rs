@@ -137,14 +137,16 @@ impl Transfer {
         self.submissions += 1;
     }
 
-    /// Makes a write fail whatever its result, because a sync failed while it was in flight.
+    /// Marks a write in flight so that it fails even if the device reports success. The caller has seen a sync fail,
+    /// which may have lost a part of the write. Other kinds of transfers are not affected.
     pub(super) fn fail_on_completion(&mut self) {
         if self.kind == TransferKind::Write {
             self.must_fail = true;
         }
     }
 
-    /// Handles the result of one submission.
+    /// Applies the result of one submission, a number of bytes or an error, and returns whether the transfer has ended or
+    /// its rest must be submitted again. A transfer fails once it has used [`TRANSFER_SUBMISSIONS_MAX`] submissions.
     pub(super) fn record_result(&mut self, result: io::Result<usize>) -> TransferStep {
         let step = match result {
             Ok(transferred_bytes) => self.record_success(transferred_bytes as u64),
@@ -198,6 +200,8 @@ impl Transfer {
         TransferStep::Resubmit
     }
 
+    /// Ends the transfer with `result`. Its waiter learns of that only when the caller calls
+    /// [`CompletedTransfer::notify`].
     pub(super) fn end(self, result: io::Result<()>) -> CompletedTransfer {
         CompletedTransfer { memory: self.memory, waiter: self.waiter, result }
     }
@@ -224,7 +228,8 @@ impl Transfer {
         self.kind == TransferKind::Write && self.submissions == 1
     }
 
-    /// The start of the next submission within the record, if a write submits only its last sector first.
+    /// Returns the offset within the record at which the next submission starts under the planted bug
+    /// `FooterBeforePayload`: the last sector for the first submission of a write, and otherwise the usual offset.
     pub(super) fn start_with_footer_first(&self) -> usize {
         if self.is_first_write() { self.len as usize - SECTOR_BYTES } else { self.progress as usize }
     }

@@ -71,6 +71,7 @@ impl TransferQueue {
         self.discards.pop_front()
     }
 
+    /// Takes a waiting transfer of any kind, so that a failed driver can empty the queue.
     pub(super) fn pop_any(&mut self) -> Option<Transfer> {
         if let Some(read) = self.pop_read() {
             return Some(read);

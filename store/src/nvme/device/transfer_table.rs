@@ -110,12 +110,14 @@ impl TransferTable {
         }
     }
 
+    /// Queues a request. It starts when [`TransferTable::next`] returns its submission.
     pub(crate) fn push(&mut self, request: Request) {
         self.queue.push(Transfer::new(request));
     }
 
-    /// The next operation to submit; the driver calls this until it returns `None`. Reads that are late or
-    /// abandoned end here instead.
+    /// Returns the next operation for the driver to submit, or `None` if nothing can start now. The rest of a partial
+    /// transfer goes before new transfers. Queued reads that are late or abandoned fail here, and their waiters are
+    /// notified through [`TransferTable::pop_completed`].
     pub(crate) fn next(&mut self, now: Instant) -> Option<Submission> {
         while let Some(read) = self.queue.pop_expired_read(now) {
             self.completed.push_back(read.end(Err(io::ErrorKind::TimedOut.into())));
@@ -170,8 +172,9 @@ impl TransferTable {
         self.completed.pop_front()
     }
 
-    /// Moves the memory of a transfer to the driver, if the driver uses it only during a system call. It must
-    /// come back with [`TransferTable::return_memory`] before the completion.
+    /// Takes the memory of a transfer out of the table, so that a driver can use it in a blocking call without the
+    /// table's lock. Returns `None` for a sync or a discard. The driver must call [`TransferTable::return_memory`] before
+    /// it reports the result.
     pub(crate) fn take_memory(&mut self, id: TransferId) -> Option<TransferMemory> {
         let transfer = self.table[id.0 as usize].as_mut()?;
         transfer.memory_mut().take()
@@ -208,7 +211,8 @@ impl TransferTable {
         }
     }
 
-    /// Moves the next transfer that may start into the table.
+    /// Moves the next transfer that may start from the queue into the table of transfers in flight, and returns its id.
+    /// Returns `None` if the table is full or no transfer may start.
     fn start_next(&mut self) -> Option<TransferId> {
         let id = *self.free_ids.last()?;
         let transfer = self.pop_startable()?;
@@ -238,8 +242,8 @@ impl TransferTable {
         Some(other)
     }
 
-    /// Takes a sync, a discard or a write, in this order of preference. One sync and one discard at a time leave
-    /// capacity for the writes.
+    /// Takes the next transfer that is not a read, and records that it has begun. A due sync goes first, then a discard,
+    /// and then a write. Only one sync and one discard run at a time, which leaves capacity for the writes.
     fn pop_other(&mut self) -> Option<Transfer> {
         if self.sync_group.is_sync_due(self.writes_in_flight) {
             self.sync_group.begin_sync();
@@ -303,7 +307,8 @@ fn remaining_span(transfer: &Transfer) -> RecordSpan {
     }
 }
 
-/// Lets a write wait for its sync after its first submission. Only a planted bug does this.
+/// The mistake of the planted bug `FooterBeforePayload`: treats a write as ended after its first submission, which has
+/// written only the footer.
 fn end_after_footer(transfer: &mut Transfer, sync_group: &mut SyncGroup) {
     if transfer.is_first_write() {
         sync_group.add(transfer.end_early());

@@ -90,8 +90,9 @@ impl Uring {
         unsafe { self.push_entry(&entry) };
     }
 
-    /// Lets a [`RingWaker`] end the next [`Uring::wait`]. Earlier wake-ups do not end it: the caller has to check
-    /// afterwards for the events that they announced.
+    /// Queues a poll of the wake-up eventfd unless one is active, so that a [`RingWaker`] can end the next
+    /// [`Uring::wait`]. Wake-ups from before this call may be discarded, so the caller must check for new requests
+    /// afterwards.
     pub(super) fn arm_wake(&mut self) {
         if self.wake.armed {
             return;
@@ -106,17 +107,18 @@ impl Uring {
         unsafe { self.push_entry(&poll.user_data(WAKE)) };
     }
 
-    /// Submits what was pushed, and lets the kernel report what has completed.
+    /// Submits the queued entries to the kernel and lets it post the completions that are ready. Does not wait.
     pub(super) fn submit(&self) -> io::Result<()> {
         self.submit_and_wait(0)
     }
 
-    /// Submits what was pushed and waits for a completion.
+    /// Submits the queued entries to the kernel, and waits for a completion or a wake-up.
     pub(super) fn wait(&self) -> io::Result<()> {
         self.submit_and_wait(1)
     }
 
-    /// Hands every completion to `complete`.
+    /// Calls `complete` with the id and the result of each transfer that the kernel has completed. Completions of the
+    /// wake-up poll are handled here and not passed on.
     pub(super) fn reap(&mut self, mut complete: impl FnMut(TransferId, io::Result<usize>)) {
         for completion in self.ring.completion() {
             let tag = completion.user_data();

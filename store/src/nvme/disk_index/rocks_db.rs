@@ -107,14 +107,16 @@ impl RocksDiskIndex {
         Ok(())
     }
 
-    /// Renames an index that cannot be read, and returns its new path.
+    /// Renames the folder of a damaged index, so that a new index can be created in its place. Returns the new path,
+    /// whose name ends with `unix_ms`.
     pub(crate) fn set_aside(dir: &Path, unix_ms: u64) -> io::Result<PathBuf> {
         let aside = dir.join(format!("{INDEX_FOLDER}.damaged-{unix_ms}"));
         std::fs::rename(dir.join(INDEX_FOLDER), &aside)?;
         Ok(aside)
     }
 
-    /// Writes the first entries of a database without a format number, which must be empty.
+    /// Writes the format number, the store id, the extent size and the first generation to a new database. The caller has
+    /// found no format number, so a database that already has other metadata counts as damaged.
     fn initialize(&self, create_options: &CreateOptions) -> Result<(), OpenError> {
         let has_entries = self.db().iterator(IteratorMode::Start).next().is_some();
         if has_entries {
@@ -169,6 +171,7 @@ impl RocksDiskIndex {
         Ok(extents)
     }
 
+    /// Converts `changes` to one batch of RocksDB, which applies them atomically and in their order.
     fn encode_changes(&self, changes: &DiskIndexChanges) -> WriteBatch {
         let blocks = self.family(BLOCKS);
         let extents = self.family(EXTENTS);
@@ -263,6 +266,8 @@ impl DiskIndex for RocksDiskIndex {
     }
 }
 
+/// Returns the options of RocksDB for the index. They keep its memory, its logs and its open files small, because entries
+/// are read only when the store opens.
 fn database_options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);

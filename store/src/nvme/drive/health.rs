@@ -48,7 +48,9 @@ impl DriveHealth {
         self.samples.push_back(sample);
     }
 
-    /// Why the drive should leave service, given the other drives in service. `None` if it should stay.
+    /// Returns why the drive should leave service, or `None` if it should stay. A drive fails if it has many errors,
+    /// hangs, or is far slower than the `others`. It always stays if none of the others is free of errors, because the
+    /// cause is then probably elsewhere.
     pub(crate) fn fault<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Option<String> {
         let healthy_others: Vec<&Self> = others.filter(|other| other.is_observed_without_errors()).collect();
         if healthy_others.is_empty() {
@@ -77,7 +79,8 @@ impl DriveHealth {
         None
     }
 
-    /// Why the drive would leave service beside a healthy one that is idle.
+    /// Returns the fault that the drive has regardless of the other drives: too many errors, or no completed transfers
+    /// while it is busy. It is found by a comparison with an imaginary drive that is idle and healthy.
     pub(crate) fn own_fault(&self) -> Option<String> {
         let idle_drive = Self { samples: VecDeque::from([DriveActivity::default(); 2]) };
         self.fault(std::iter::once(&idle_drive))
@@ -105,7 +108,8 @@ impl DriveHealth {
         intervals.filter(|(before, after)| condition(before, after)).count()
     }
 
-    /// Bytes per second while the drive is busy.
+    /// Returns the speed of the drive within the window, in bytes per second of busy time. Each transfer counts with a
+    /// fixed number of extra bytes for its overhead.
     fn rate(&self) -> f64 {
         let activity = self.window_activity();
         // The lower bound avoids a division by zero for an idle drive.
@@ -125,7 +129,8 @@ impl DriveHealth {
     }
 }
 
-/// The lower median of the rates of those drives that have completed transfers.
+/// Returns the median speed of those `drives` that have completed transfers, or `None` if none has. Of two middle values,
+/// the lower one is taken.
 fn median_rate(drives: &[&DriveHealth]) -> Option<f64> {
     let mut rates: Vec<f64> = drives.iter().map(|drive| drive.rate()).filter(|rate| *rate > 0.0).collect();
     if rates.is_empty() {

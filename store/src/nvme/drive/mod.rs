@@ -82,12 +82,13 @@ impl Drive {
         Self { path, slab: Mutex::new(slab), transfers: Arc::default(), tolerated_fault: Mutex::default() }
     }
 
-    /// The slab while the drive is in service.
+    /// Returns the open slab and its driver, or the fault that keeps the drive out of service.
     pub(crate) fn slab(&self) -> Result<OpenSlab, DriveFault> {
         self.slab.lock().clone().map_err(|cause| DriveFault { path: self.path.clone(), cause })
     }
 
-    /// The fault that keeps the drive out of service, or else the one with which it stays in service.
+    /// Returns the fault that keeps the drive out of service. For a drive in service, returns the fault that is tolerated
+    /// because no other drive works better, if there is one.
     pub(crate) fn fault(&self) -> Option<DriveFault> {
         let tolerated_cause = self.tolerated_fault.lock().clone();
         if let Err(fault) = self.slab() {
@@ -96,15 +97,17 @@ impl Drive {
         tolerated_cause.map(|cause| DriveFault { path: self.path.clone(), cause })
     }
 
-    /// The sums of all transfers until now.
+    /// Returns the drive's total busy time, transferred bytes and errors until now. The monitor evaluates the health of the
+    /// drive by the differences between such samples.
     pub(crate) fn activity(&self) -> DriveActivity {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
         transfers.activity
     }
 
-    /// Replaces the slab, or the cause of the fault. Returns when the previous driver has stopped, after which no late
-    /// write can reach the drive.
+    /// Puts the drive into service with a new slab, or takes it out of service if `slab` is the cause of a fault. Writes
+    /// and discards in flight on the previous slab fail at once. Returns when the previous driver has stopped, after
+    /// which no late write can reach the drive.
     pub(crate) fn replace(&self, slab: Result<OpenSlab, String>) {
         let previous = std::mem::replace(&mut *self.slab.lock(), slab);
         let Ok(previous) = previous else { return };
@@ -143,8 +146,8 @@ impl Drive {
 }
 
 impl TrackedRequest {
-    /// Records the end of the request, and returns its callback. Returns `None` for a read, and for a request that
-    /// [`Drive::replace`] has already failed.
+    /// Records the end of the request in the drive's measurements, and returns the callback that the caller must run.
+    /// Returns `None` for a read, and for a request that [`Drive::replace`] has already failed.
     fn end(self, error: Option<&io::Error>) -> Option<CompletionCallback> {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
@@ -225,8 +228,8 @@ impl Device for Drive {
     }
 }
 
-/// True if an error counts against the health of the drive. The refusals of the driver itself, of a full file system, and
-/// of a device without discards do not.
+/// True if an error counts against the health of the drive. Errors with other causes do not count: a refusal by the
+/// store's own driver, a full file system, or a device that does not support discards.
 fn is_fault_of_drive(error: &io::Error) -> bool {
     match error.raw_os_error() {
         Some(number) => ![libc::ENOSPC, libc::EDQUOT, libc::EFBIG, libc::EOPNOTSUPP].contains(&number),

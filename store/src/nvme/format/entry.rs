@@ -64,6 +64,7 @@ impl SavedUse {
 }
 
 impl BlockEntry {
+    /// Returns the key of a block in the index on disk: its namespace, then its block key.
     pub(crate) fn key_of(id: &BlockId) -> [u8; BLOCK_KEY_BYTES] {
         let mut key = [0; BLOCK_KEY_BYTES];
         key[..4].copy_from_slice(&id.namespace.0.to_be_bytes());
@@ -97,8 +98,8 @@ impl BlockEntry {
         value
     }
 
-    /// Decodes an entry; `None` if the bytes are not one. Each entry has one encoding: [`BlockEntry::value`]
-    /// returns the same bytes again.
+    /// Decodes a key and a value of the index on disk. Returns `None` if they are not a valid block entry. Each entry has
+    /// only one valid encoding, so [`BlockEntry::value`] returns exactly `value` again.
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let key: &[u8; BLOCK_KEY_BYTES] = key.try_into().ok()?;
         let (value, rest) = value.split_first_chunk::<BLOCK_VALUE_BYTES>()?;
@@ -167,7 +168,7 @@ impl ExtentEntry {
         value
     }
 
-    /// Decodes an entry; `None` if the bytes are not one.
+    /// Decodes a key and a value of the index on disk. Returns `None` if they are not a valid extent entry.
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let extent = u32::from_be_bytes(key.try_into().ok()?);
         let value: &[u8; EXTENT_VALUE_BYTES] = value.try_into().ok()?;
@@ -189,7 +190,7 @@ fn field_at<const N: usize>(value: &[u8], offset: usize) -> [u8; N] {
     field
 }
 
-/// The length of a record as it is stored.
+/// Encodes the length of a record in sectors as the two bytes that a block's entry has for it.
 fn length_bytes(sectors: u32) -> [u8; 2] {
     u16::try_from(sectors).expect("records are bounded by RECORD_SECTORS_MAX").to_le_bytes()
 }

@@ -53,12 +53,12 @@ impl CreatedWith {
         Self::new(&format!(concat!("hearth ", env!("CARGO_PKG_VERSION"), " {:08x}"), folder_hash))
     }
 
-    /// True if both programs used the same folder.
+    /// True if both values have an equal hash of the store's folder, whatever the versions of the programs.
     pub(crate) fn is_from_folder_of(&self, other: &Self) -> bool {
         self.folder_hash() == other.folder_hash()
     }
 
-    /// The word after the name and the version of the program.
+    /// Returns the hash of the store's folder, which is the third word of the text.
     fn folder_hash(&self) -> Option<&str> {
         self.0.split(' ').nth(2)
     }
@@ -72,7 +72,8 @@ impl CreatedWith {
         &self.0
     }
 
-    /// Reads the field: the text, then only zeros.
+    /// Decodes the `created_with` field of a superblock. Returns `None` unless the field has printable ASCII text
+    /// followed only by zeros.
     fn from_field(field: &[u8]) -> Option<Self> {
         let len = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
         let (text, padding) = field.split_at(len);
@@ -128,7 +129,8 @@ pub(crate) enum SuperblockError {
 }
 
 impl Superblock {
-    /// True if a superblock may begin with these bytes.
+    /// True if `bytes` are not empty and match the magic number as far as they reach. This recognises a file whose
+    /// superblock was written only in part.
     pub(crate) fn may_begin_with(bytes: &[u8]) -> bool {
         !bytes.is_empty() && bytes.iter().zip(MAGIC).all(|(found, magic)| found == magic)
     }

@@ -75,7 +75,8 @@ pub(crate) struct AssembledStore {
     pub(crate) report: RecoveryReport,
 }
 
-/// Builds a store with an NVMe tier, without starting threads.
+/// Builds a store with an NVMe tier from `parts`, and loads its index from disk. Starts no threads, so that the
+/// simulation can drive the store itself.
 pub(crate) fn assemble(
     config: &StoreConfig,
     arena: Arc<Arena>,
@@ -88,7 +89,8 @@ pub(crate) fn assemble(
     Ok(AssembledStore { core: Arc::new(core), disk_index, report })
 }
 
-/// A store without an NVMe tier.
+/// Creates the shared state of an empty store without an NVMe tier. [`assemble`] adds that tier afterwards. `seed`
+/// determines the hash of the index.
 pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, seed: u64) -> Core {
     let mut random = Random::new(seed);
     let hash_seed = HashSeed([random.next(), random.next(), random.next(), random.next()]);
@@ -113,7 +115,8 @@ pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, se
     }
 }
 
-/// Loads the index into `core` and builds its NVMe tier.
+/// Loads the index on disk into `core`, and builds the NVMe tier from `slabs`. Entries that are invalid or name missing
+/// extents are dropped. These corrections and the first reservation of generations are committed before the call returns.
 fn recover(
     core: &Core,
     config: &StoreConfig,
@@ -122,7 +125,8 @@ fn recover(
 ) -> Result<(NvmeTier, RecoveryReport), OpenError> {
     let extent_sectors = (config.extent_bytes / SECTOR_BYTES) as u32;
     let mut metadata = disk_index.metadata()?;
-    // Greater extents have no sector numbers: no version of Hearth wrote such an entry.
+    // An index entry cannot address the sectors of extents from this number on. No version of Hearth wrote such an
+    // extent, so its entry is ignored.
     let extents_max = (SECTORS_MAX / u64::from(extent_sectors)).min(u32::MAX.into());
     metadata.extents.retain(|entry| u64::from(entry.extent) < extents_max);
 
@@ -188,6 +192,8 @@ struct IndexLoader<'a> {
 }
 
 impl<'a> IndexLoader<'a> {
+    /// Creates a loader whose space map has all extents of `volume`, none of them in service yet. Extents that the index
+    /// on disk lists as failed are marked so.
     fn new(
         core: &'a Core,
         volume: &Volume,
@@ -233,7 +239,8 @@ impl<'a> IndexLoader<'a> {
         QueuePosition { segment: last_use.segment, queued_at }
     }
 
-    /// True if a record may have this length, and none of its extents is missing.
+    /// True if a record of `sectors` at `sector` has a valid length, and lies entirely in extents that exist on the
+    /// slabs.
     fn has_sectors(&self, sector: u64, sectors: u32) -> bool {
         if !self.space.contains(sector, sectors) {
             return false;
@@ -242,7 +249,9 @@ impl<'a> IndexLoader<'a> {
         extents.all(|extent| self.stripes.get(extent as usize).is_some_and(Option::is_some))
     }
 
-    /// True if this store can have written the entry, with a record of `sectors` that still exists.
+    /// True if an entry of the index on disk is plausible. Its payload must be within the store's limit, and its
+    /// generation must come from an earlier run. Its record of `sectors` must lie in existing extents, and be no longer
+    /// than an uncompressed record.
     fn is_valid(&self, entry: &BlockEntry, sectors: u32) -> bool {
         let payload_len = entry.payload_len as usize;
         payload_len <= self.core.payload_bytes_max
@@ -251,7 +260,8 @@ impl<'a> IndexLoader<'a> {
             && sectors <= record_sectors(payload_len)
     }
 
-    /// Adds a block to the index in memory, unless its entry is invalid.
+    /// Adds a block from the index on disk to the index in memory, as unverified, and adds its record to the space map.
+    /// An entry that is invalid or lies in a failed extent is dropped, and its deletion from disk is queued.
     fn add(&mut self, entry: &BlockEntry) {
         let Some(payload_len) = NonZeroU32::new(entry.payload_len) else { return self.drop_entry(entry) };
         let sectors = entry.sectors;
@@ -300,7 +310,8 @@ impl<'a> IndexLoader<'a> {
         }
     }
 
-    /// Makes the space without records available, and lists the extents that the index on disk does not have.
+    /// Puts the extents into service after all records are loaded, so that their remaining sectors become free. `listed`
+    /// has the extents that the index on disk knows; entries for the others are queued for the next commit.
     fn put_extents_in_service(&mut self, volume: &Volume, listed: &[ExtentEntry]) {
         let listed: BTreeSet<_> = listed.iter().map(|entry| entry.extent).collect();
         // If the tier has become smaller, empty extents stay out of service. `Core::apply_capacity` withdraws others.
@@ -324,8 +335,8 @@ impl<'a> IndexLoader<'a> {
         }
     }
 
-    /// Returns the failed extents to service. Their blocks were dropped during loading (INV-EIO). The old
-    /// records are never read, since the index names none of them.
+    /// Clears the failure of all failed extents, so that they return to service empty, and queues that change for the
+    /// index on disk. Their blocks were dropped during loading (INV-EIO), so their old records are never read.
     fn reuse_failed_extents(&mut self, extents: &[ExtentEntry]) {
         for entry in extents.iter().filter(|entry| entry.failed) {
             self.space.reuse_failed(entry.extent);
@@ -334,7 +345,8 @@ impl<'a> IndexLoader<'a> {
         }
     }
 
-    /// Drops a block that was added to the index in memory, and whose record is not in the space map.
+    /// Undoes [`Self::add`] for a block whose record the space map has refused or removed, and queues the deletion of its
+    /// entry from the index on disk.
     fn drop_block(&mut self, block: EntryHandle) {
         let mut shard = self.core.index.shard_of(block);
         let entry = shard.entry_mut(block);
@@ -352,7 +364,7 @@ impl<'a> IndexLoader<'a> {
         self.report.dropped += 1;
     }
 
-    /// Drops an entry of the index on disk that was not added to the index in memory.
+    /// Counts an invalid entry as dropped, and queues its deletion from the index on disk.
     fn drop_entry(&mut self, entry: &BlockEntry) {
         self.changes.delete_block(&entry.id);
         self.report.dropped += 1;

@@ -78,7 +78,8 @@ impl DriveMonitor {
         Ok(MonitorThread { stop_sender, thread })
     }
 
-    /// Checks the drive once per tick until `stop` is closed.
+    /// Checks the drive once per tick until `stop` is closed. A drive that has failed or lost its contents is taken out
+    /// of service. While the drive is out of service, the monitor tries to reopen it every [`REOPEN_TICKS`].
     fn run(&self, stop: &Receiver<Infallible>) {
         let mut healths = vec![DriveHealth::default(); self.drives.len()];
         let mut offline_ticks = 0;
@@ -115,7 +116,8 @@ impl DriveMonitor {
         }
     }
 
-    /// Adds a sample of each drive to `healths`. Returns why this drive has to leave service; `None` if it stays.
+    /// Adds a sample of each drive to `healths`, and returns why this monitor's drive has to leave service, or `None` if
+    /// it stays. Also updates the fault that is reported for a bad drive which stays in service.
     fn check_health(&self, healths: &mut [DriveHealth]) -> Option<String> {
         for (health, drive) in healths.iter_mut().zip(&self.drives) {
             match drive.slab() {
@@ -133,7 +135,8 @@ impl DriveMonitor {
         fault
     }
 
-    /// Takes the drive out of service.
+    /// Takes the drive out of service for `cause`. Waits up to [`REMOVAL_TIMEOUT`] until the durability thread has
+    /// removed the drive's blocks from the index, and then stops the driver.
     fn retire(&self, cause: String) {
         tracing::error!(path = %self.drive().path.display(), cause, "a drive leaves service, and its blocks are lost");
         // The index forgets the blocks first, so that gets are misses instead of errors.
@@ -149,7 +152,8 @@ impl DriveMonitor {
         self.drive().replace(Err(cause));
     }
 
-    /// Returns the drive to service if it can be opened and is accepted. The error is the reason why it cannot return yet.
+    /// Tries to return the drive to service, without its old blocks. Does nothing and returns `Ok` if the drive at the
+    /// path is not one that `accepted` allows. The error is the reason why the drive cannot return yet.
     fn restore(&self, accepted: AcceptedDrive) -> Result<(), String> {
         let slab_config = &self.nvme_config.slabs[self.slab];
         let reopened = reopen(slab_config, &self.nvme_config.dir, &self.superblock, accepted)?;

@@ -171,8 +171,9 @@ fn recover_and_start_threads(
     Ok(OpenedStore { core, threads: Some(threads), report })
 }
 
-/// The options of a store that is created now. Its first generation follows the wall clock, so it is greater
-/// than those of an earlier store in the same folder.
+/// Returns the initial contents for the index, which apply only if the index has to be created. The store keeps the id
+/// `known_store` from its existing slabs, or gets a random id. The first generation follows the wall clock, so that it
+/// exceeds the generations of an earlier store in the folder.
 fn create_options(
     config: &StoreConfig,
     clock: &Clock,

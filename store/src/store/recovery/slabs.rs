@@ -59,7 +59,8 @@ pub(super) struct ReopenedSlab {
 }
 
 impl ProbedSlabs {
-    /// Reads the start of every slab; changes nothing.
+    /// Reads the start of every configured slab to find out what it contains, and changes nothing. A drive that cannot be
+    /// read is recorded as failed. Other errors, such as a newer format, refuse the start.
     pub(crate) fn probe(nvme: &NvmeConfig) -> Result<Self, OpenError> {
         let probed: Vec<_> = nvme.slabs.iter().map(|slab| probe_slab(&slab.path, &nvme.dir)).collect();
         let has_slab = probed.iter().any(|result| matches!(result, Ok(SlabContent::Slab(_))));
@@ -79,8 +80,9 @@ impl ProbedSlabs {
         Ok(Self { contents })
     }
 
-    /// The id of the store that created slabs from the folder `dir`. A store that has lost its index continues with that id.
-    /// Slabs that were created from another folder do not count, because they may belong to a node that is only stopped.
+    /// Returns the store id in the first slab that a store in the folder `dir` has created. A store that has lost its
+    /// index continues with that id. Slabs that were created from another folder do not count, because they may belong to
+    /// a node that is only stopped.
     pub(crate) fn store_id(&self, dir: &Path) -> Option<StoreId> {
         let this_folder = CreatedWith::hearth_in(dir);
         let superblock =
@@ -88,7 +90,9 @@ impl ProbedSlabs {
         Some(superblock.store_id)
     }
 
-    /// Opens the slabs, and creates those that are new. Damaged files are renamed.
+    /// Checks the probed slabs against the index and opens them. Blank or missing slabs are created with unused numbers,
+    /// and damaged files are renamed first. A faulty drive is no error: its entry in the result has the cause instead of
+    /// a file.
     pub(crate) fn open(
         mut self,
         config: &StoreConfig,
@@ -134,7 +138,8 @@ impl ProbedSlabs {
         Ok(OpenedSlabs { slabs, set_aside: opener.set_aside })
     }
 
-    /// Fails if a slab cannot be locked, unless the cause is a fault of its drive.
+    /// Fails if an existing slab is in use by another process, which is tested by locking it for a moment. A fault of the
+    /// drive is ignored here, because the store can start without that drive.
     fn refuse_locked_slabs(&self, nvme: &NvmeConfig) -> Result<(), OpenError> {
         for (slab, content) in nvme.slabs.iter().zip(&self.contents) {
             if matches!(content, SlabContent::Slab(_))
@@ -146,7 +151,8 @@ impl ProbedSlabs {
         Ok(())
     }
 
-    /// Treats the slabs of other stores as failed drives, if at least one slab belongs to this store.
+    /// Marks the slabs of other stores as failed drives, so that the store starts without them. If no slab belongs to
+    /// this store, nothing is marked, and [`Self::check`] refuses the start.
     fn fail_foreign_slabs(&mut self, nvme: &NvmeConfig, store_id: StoreId) {
         let has_own_slab = self.superblocks().any(|superblock| superblock.store_id == store_id);
         if !has_own_slab {
@@ -201,7 +207,9 @@ struct SlabOpener {
 }
 
 impl SlabOpener {
-    /// Opens and locks the slab at `path`. Unless an intact slab is there, a new one is created with `superblock`.
+    /// Opens and locks the slab at `path`, where the probe has found `content`. A damaged file is renamed first. Unless
+    /// an intact slab is there, a new slab is created with `superblock`. Fails if an earlier path has led to the same
+    /// file or device.
     fn open(
         &mut self,
         path: &Path,
@@ -232,8 +240,8 @@ impl SlabOpener {
     }
 }
 
-/// Opens the slab of a drive that was out of service, erases it, and gives it `superblock`. Returns `None` if the drive is
-/// not `accepted`.
+/// Opens the slab of a drive that was out of service, erases its old blocks, and writes `superblock` to it. Returns
+/// `None` if `accepted` allows only a replacement, and the path still has an intact slab of this store.
 ///
 /// # Errors
 /// Why the drive cannot return yet. Data of others is left unchanged.
@@ -261,7 +269,8 @@ pub(super) fn reopen(
     let is_new = matches!(content, SlabContent::Absent | SlabContent::Blank);
     let file = open_locked(path).map_err(|error| error.with_cause())?;
     if !is_new {
-        // A purge erases only the extents that the store knows, and it does not know those of a drive that was absent.
+        // The old blocks are erased now, because a later purge would miss them: it erases only the extents that the store
+        // knows, and the store does not know those of a drive that was absent.
         erase_extents(&file, slab, superblock).map_err(|error| error.with_cause())?;
     }
     write_superblock(&file, path, superblock).map_err(|error| error.with_cause())?;
@@ -308,7 +317,8 @@ fn open_locked(path: &Path) -> Result<SlabFile, OpenError> {
     Ok(file)
 }
 
-/// Whether a missing path names a device. A file there would take memory, and hide the device when it returns.
+/// True if a missing path probably names a device: it is a symbolic link or lies in `/dev`. No file may be created there,
+/// because it would take memory and hide the device when that returns.
 fn is_device_path(path: &Path) -> bool {
     let is_in_device_folder = path.starts_with("/dev") && !path.starts_with("/dev/shm");
     path.is_symlink() || is_in_device_folder
@@ -361,7 +371,8 @@ enum SlabContent {
     Failed(String),
 }
 
-/// Reads the start of a slab of the store in `dir`; changes nothing.
+/// Reads the start of the file or device at `path` and classifies its content, without changing it. Unknown data and
+/// unsupported formats are errors. `dir` is the store's folder, for the error message.
 fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
     if path.is_dir() {
         return Err(DeviceError::NotADevice { path: path.into() }.into());

@@ -52,19 +52,21 @@ impl WriteBudget {
         }
     }
 
-    /// Counts a write, whether or not the budget has allowed it.
+    /// Subtracts a write from the budget. Writes that cannot wait, such as those of durable puts, may overdraw the budget
+    /// by up to the bytes of one day.
     pub(crate) fn record_write(&mut self, bytes: u64, now_us: u64) {
         self.refill(now_us);
         self.available_bytes = (self.available_bytes - bytes as f64).max(-self.bytes_per_day);
     }
 
-    /// Whether a new block may be written at once.
+    /// True if a new block may be written at once: some budget is left, and no other block waits for it.
     pub(crate) fn allows_write(&mut self, now_us: u64) -> bool {
         self.refill(now_us);
         self.deferred.is_empty() && self.available_bytes > 0.0
     }
 
-    /// Whether half of the burst is used. The rest is reserved for the node's own clients.
+    /// True if at most half of a full burst is left. The node then reports that it is over its budget, which keeps the
+    /// rest for the puts of its own clients.
     pub(crate) fn is_low(&mut self, now_us: u64) -> bool {
         self.refill(now_us);
         self.available_bytes <= self.burst_bytes / 2.0

@@ -88,7 +88,9 @@ impl NvmeTier {
         self.add_extent(extent)
     }
 
-    /// Adds an extent to the slab whose turn it is, if a record of `sectors` does not fit there and the slab may grow.
+    /// Adds an extent to the slab that receives the next record in the rotation, if that slab has no space for `sectors`.
+    /// Returns the extent's entry for the index on disk, or `None` if the slab has space or cannot grow. `on_refusal` is
+    /// called if lengthening the slab fails.
     pub(crate) fn grow_next_stripe(
         &self,
         sectors: u32,
@@ -100,7 +102,8 @@ impl NvmeTier {
         self.add_extent(extent)
     }
 
-    /// Adds an extent of the volume to the space map, and returns its entry for the index on disk.
+    /// Puts an extent that the volume has just gained into service in the space map, unless it has failed before. Returns
+    /// its entry for the index on disk.
     fn add_extent(&self, extent: u32) -> Option<ExtentEntry> {
         let stripe = self.volume.stripe_of(extent);
         let mut space = self.space.lock();
@@ -132,7 +135,8 @@ impl NvmeTier {
         }
     }
 
-    /// Takes the generation of the next put; `None` if the durability thread has not reserved more yet.
+    /// Takes the generation for a new put, and asks the durability thread to reserve more when few are left. Returns
+    /// `None` if the reserved generations are used up.
     pub(crate) fn next_generation(&self) -> Option<Generation> {
         let (generation, should_request_refill) = self.generations.take();
         if should_request_refill {
@@ -163,8 +167,8 @@ impl GenerationAllocator {
         }
     }
 
-    /// Returns the next generation if one is reserved, and whether the caller has to request more. Only one caller for each
-    /// reservation has to.
+    /// Returns the next generation, or `None` if the reserved generations are used up. The second value is true if the
+    /// caller must request a new reservation. It is true for only one caller, once half of a reservation is used.
     fn take(&self) -> (Option<Generation>, bool) {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let reserved_until = self.reserved_until.load(Ordering::Acquire);
@@ -178,7 +182,8 @@ impl GenerationAllocator {
         (generation, !was_requested)
     }
 
-    /// The end of the next reservation.
+    /// Returns the limit up to which the index on disk should reserve generations next. The caller passes it to
+    /// [`Self::extend`] once it is durable.
     pub(crate) fn next_until(&self) -> u64 {
         // Refused puts advance `next` too, so it may be beyond the reservation.
         let next = self.next.load(Ordering::Relaxed);

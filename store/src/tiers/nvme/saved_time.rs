@@ -21,7 +21,9 @@ pub(crate) struct SavedTime {
 }
 
 impl SavedTime {
-    /// Continues the time of the last commit, if there was one.
+    /// Creates the conversion for a store that has just opened. The saved time continues from `last_commit`, plus the
+    /// wall-clock time since then, up to [`GAP_MS_MAX`]. Without an earlier commit, the saved time equals the store's
+    /// clock.
     pub(crate) fn resume(last_commit: Option<SavedClock>, clock: &Clock) -> Self {
         let Some(last_commit) = last_commit else { return Self { offset_us: 0 } };
         let gap_ms = clock.unix_ms().saturating_sub(last_commit.unix_ms).min(GAP_MS_MAX);
@@ -29,17 +31,18 @@ impl SavedTime {
         Self { offset_us: saved_now_us.saturating_sub(clock.now_us()) }
     }
 
-    /// The current time, for a commit.
+    /// Returns the current saved time together with the wall-clock time. Each commit records both, so that
+    /// [`Self::resume`] can continue from them.
     pub(crate) fn now(self, clock: &Clock) -> SavedClock {
         SavedClock { saved_us: clock.now_us().saturating_add(self.offset_us), unix_ms: clock.unix_ms() }
     }
 
-    /// The saved time of a tick, in microseconds.
+    /// Converts a tick of the store's clock to the microseconds that the index on disk records.
     pub(crate) fn to_saved_us(self, tick: Tick) -> u64 {
         tick.begin_us().saturating_add(self.offset_us)
     }
 
-    /// The tick of a saved time. A time in the future counts as the present.
+    /// Converts a time from the index on disk to a tick of the store's clock. A time in the future counts as the present.
     pub(crate) fn to_tick(self, saved_us: u64, clock: &Clock) -> Tick {
         let store_us = saved_us.saturating_sub(self.offset_us);
         Tick::from_us(store_us.min(clock.now_us()))

@@ -87,7 +87,7 @@ impl Lz4Encoder {
         }
     }
 
-    /// Overwrites what the buffers still hold of earlier payloads.
+    /// Overwrites the buffers with zeros, so that no bytes of an erased block stay in the encoder.
     pub(crate) fn erase(&mut self) {
         self.stored.clear();
         // The spare capacity may hold bytes of an earlier, longer payload.
@@ -95,7 +95,8 @@ impl Lz4Encoder {
         self.packed.fill(0);
     }
 
-    /// Returns the stored bytes of `payload`, or `None` if they are longer than `len_max`.
+    /// Compresses `payload` piece by piece, and returns the bytes to store in its record. Returns `None` as soon as they
+    /// would exceed `len_max`.
     pub(crate) fn encode(&mut self, payload: &[u8], len_max: usize) -> Option<&[u8]> {
         self.stored.clear();
         for piece in payload.chunks(PIECE_BYTES) {

@@ -41,7 +41,8 @@ impl WriteJob {
         self.block.slot().record_len() as u64
     }
 
-    /// The record to write for the block. `encode` creates it on the first call.
+    /// Returns the record to write for the block, which may be its compressed form. `encode` creates the record on the
+    /// first call, and later attempts of the write reuse it.
     pub(crate) fn record(
         &mut self,
         encode: impl FnOnce(&Arc<HostBlock>) -> Arc<HostBlock>,
@@ -53,7 +54,7 @@ impl WriteJob {
         BlockVersion { id: self.id, generation: self.block.generation() }
     }
 
-    /// True while the index expects this write.
+    /// True if this version of the block still waits for its write. False if the block was removed or replaced meanwhile.
     pub(crate) fn is_wanted(&self, core: &Core) -> bool {
         let mut shard = core.index.shard(&self.id);
         shard.pending_entry(&self.version()).is_some()
@@ -72,7 +73,8 @@ impl WriteJob {
         self.attempts
     }
 
-    /// Ends the job: the block is durable, or the index no longer expects the write.
+    /// Removes the job from the pending writes, and frees its share of the bytes in flight. The index is not changed, so
+    /// the block must be durable already or no longer wait for this write.
     pub(crate) fn end(self, nvme: &NvmeTier) {
         nvme.pending_writes.lock().end(self.number, self.record_bytes());
         if self.has_begun {
@@ -80,7 +82,8 @@ impl WriteJob {
         }
     }
 
-    /// Ends the job without a durable record. The block stays only in the arena.
+    /// Ends the job without a durable record, and fails the puts that wait for it with `error`. The block stays only in
+    /// the arena, where it can now be evicted.
     pub(crate) fn give_up(self, core: &Core, nvme: &NvmeTier, error: PutError) {
         let version = self.version();
         let block = Arc::clone(&self.block);
@@ -89,7 +92,8 @@ impl WriteJob {
     }
 }
 
-/// The entry for the index on disk of a block whose record begins at `sector`.
+/// Builds the entry for the index on disk from a block's `entry` in memory. `sector` is the start of the block's record,
+/// which must be allocated. Times are converted to forms that stay valid after a restart.
 pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> BlockEntry {
     let retention = entry.retention();
     let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier has records");

@@ -86,7 +86,9 @@ impl WriteQueue {
         self.in_flight_bytes
     }
 
-    /// Returns the job if it begins now. Otherwise it waits until [`Self::next`] returns it.
+    /// Queues the write of a block. If no other write waits and the devices have capacity, returns the job, which the
+    /// caller must start. Otherwise [`Self::next`] returns the job later. `is_awaited` is true if a put waits until the
+    /// block is durable.
     pub(super) fn admit(
         &mut self,
         job: WriteJob,
@@ -111,7 +113,8 @@ impl WriteQueue {
         self.next()
     }
 
-    /// Returns the next job that begins now, if the devices have capacity for it.
+    /// Takes the first waiting job and counts it as in flight; the caller must start it. Returns `None` if no job waits,
+    /// or if the devices have no capacity for that job.
     pub(super) fn next(&mut self) -> Option<WriteJob> {
         let (_, first_job) = self.waiting.first_key_value()?;
         let record_bytes = first_job.record_bytes();
@@ -139,13 +142,14 @@ impl WriteQueue {
         !are_slabs_busy && total_bytes <= self.in_flight_bytes_max
     }
 
-    /// Records the end of a job that had begun.
+    /// Frees the capacity that a job in flight has used, so that a waiting job can begin.
     pub(super) fn end(&mut self, record_bytes: u64) {
         self.in_flight -= 1;
         self.in_flight_bytes -= record_bytes;
     }
 
-    /// Removes the job of a block that still waits.
+    /// Removes and returns the waiting job of the block with this generation. Returns `None` if its write has begun or
+    /// ended. The caller must end the returned job.
     pub(crate) fn cancel(&mut self, generation: Generation) -> Option<WriteJob> {
         let write = self.by_generation.remove(&generation)?;
         self.waiting.remove(&write.rank)
@@ -157,7 +161,8 @@ impl WriteQueue {
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
-    /// Orders the waiting blocks by their value, because the store closes.
+    /// Reorders the waiting blocks of each priority so that the most valuable ones are written first. A store that closes
+    /// may not have the time to write all of them.
     pub(crate) fn prepare_shutdown(&mut self) {
         for (mut rank, job) in std::mem::take(&mut self.waiting) {
             rank.queue_position = Reverse(Some(job.block().queue_position()));
@@ -168,7 +173,9 @@ impl WriteQueue {
         }
     }
 
-    /// Waiting blocks that can be evicted from now on, because the disk is far behind. Each is returned once.
+    /// Returns up to [`CANDIDATES_STEP`] of the oldest waiting blocks, which the caller adds to the eviction queues of
+    /// the arena. Returns none unless the disk is far behind. Each block is returned only once, and its write stays
+    /// queued.
     pub(crate) fn take_candidates(&mut self, now_us: u64) -> Vec<(BlockId, Arc<HostBlock>)> {
         if !self.is_far_behind(now_us) {
             return Vec::new();
@@ -192,13 +199,15 @@ impl WriteQueue {
         self.evictable_from_us().is_some_and(|from_us| from_us <= now_us)
     }
 
-    /// The time from which on waiting blocks can be evicted; `None` if none wait.
+    /// Returns the time at which the oldest waiting block will have waited for [`BEHIND_US`], or `None` if no block
+    /// waits. From that time on, the arena may evict blocks that are not written yet.
     pub(crate) fn evictable_from_us(&self) -> Option<u64> {
         let (_, oldest) = self.by_generation.first_key_value()?;
         Some(oldest.since_us + BEHIND_US)
     }
 
-    /// Moves a waiting block ahead of those for which no put waits, because a put waits until it is durable.
+    /// Moves the waiting write of a block ahead of the writes for which no put waits. The caller has a put that waits
+    /// until this block is durable.
     pub(crate) fn expedite(&mut self, generation: Generation) {
         let Some(write) = self.by_generation.get_mut(&generation) else { return };
         if let Some(job) = self.waiting.remove(&write.rank) {

@@ -19,8 +19,9 @@ pub(crate) struct RecordWrite {
     pub(crate) sector: u64,
 }
 
-/// Writes a block to NVMe, now or when the devices have capacity. `priority` orders the writes that wait, and those for
-/// durable puts precede all others.
+/// Queues the write of a block to NVMe, and charges it to the write budget. The write starts at once if the devices have
+/// capacity, and the call does not wait for it. Among waiting writes, those of durable puts go first, and then those with
+/// a higher `priority`.
 pub(crate) fn submit_write(core: &Core, nvme: &NvmeTier, job: WriteJob, priority: Priority, ack: AckLevel) {
     let now_us = core.clock.now_us();
     if let Some(budget) = &mut *nvme.budget.lock() {
@@ -33,7 +34,7 @@ pub(crate) fn submit_write(core: &Core, nvme: &NvmeTier, job: WriteJob, priority
     let Some(job) = admitted else { return };
     let has_started = start_write(core, nvme, job);
     if !has_started {
-        // The write has ended, and other writes may have waited for that.
+        // The failed start has freed its capacity, for which other writes may have been queued meanwhile.
         start_waiting_writes(core, nvme);
     }
 }
@@ -47,14 +48,16 @@ pub(crate) fn start_waiting_writes(core: &Core, nvme: &NvmeTier) {
     }
 }
 
-/// Gives up all writes that have not begun, and returns their number. The blocks stay in the arena.
+/// Gives up all writes that have not begun, because the time for the shutdown is over, and asks the durability thread to
+/// stop. Returns the number of those writes. Their blocks stay in the arena.
 pub(crate) fn abandon_waiting_writes(core: &Core, nvme: &NvmeTier) -> usize {
     let waiting = nvme.write_queue.lock().take_waiting();
     let count = waiting.len();
     for job in waiting {
         job.give_up(core, nvme, PutError::Closed);
     }
-    // The durability thread may have nothing else to wait for. Sending fails only if that thread has ended.
+    // The message wakes the durability thread, which may have waited only for these writes. Sending fails only if that
+    // thread has ended.
     let _ = nvme.mailbox.send(WriterMessage::Stop);
     count
 }
@@ -70,7 +73,8 @@ fn start_write(core: &Core, nvme: &NvmeTier, job: WriteJob) -> bool {
 }
 
 impl RecordWrite {
-    /// Hands `record` to the device. It is the block itself or its compressed form.
+    /// Starts to write `record`, the block or its compressed form, to the assigned sectors. The durability thread
+    /// receives [`WriterMessage::Written`] when the record is durable or the write has failed.
     pub(crate) fn submit(self, core: &Arc<Core>, nvme: &NvmeTier, record: Arc<HostBlock>) {
         core.counters.nvme_written_bytes.add(record.slot().record_len() as u64);
         core.counters.nvme_written_payload_bytes.add(u64::from(self.job.block().payload_len().get()));
