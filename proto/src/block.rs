@@ -72,7 +72,7 @@ impl FromStr for PrefixHash {
 pub struct BlockKey(pub [u8; 32]);
 
 impl BlockKey {
-    /// Returns the key of the block that ends where `prefix` ends, stored in `layout`.
+    /// Returns the key of the block whose tokens have the hash `prefix`, and whose bytes are stored in `layout`.
     pub fn derive(layout: LayoutId, prefix: &PrefixHash) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 block key");
         hasher.update(&layout.0);
@@ -103,7 +103,8 @@ impl BlockKey {
         self
     }
 
-    /// Returns the keys of the other parts of the same segment; none if this is not the key of a part.
+    /// Returns the keys of the other parts of this key's segment, so that a store can demote them when one part is lost.
+    /// The iterator is empty unless this key has the form that [`Self::part`] gives to a divided segment.
     pub fn other_parts(self) -> impl Iterator<Item = Self> {
         let count = self.u16_at(PART_COUNT_BYTES);
         let own_index = self.u16_at(PART_INDEX_BYTES);
@@ -179,7 +180,7 @@ pub enum RemoteDurability {
     Durable,
     /// No other node is known to have such a replica.
     NotDurable,
-    /// The answer is being fetched, and a later call returns it.
+    /// The directory is being asked in the background. A later call returns its answer.
     Pending,
 }
 

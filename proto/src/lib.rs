@@ -56,7 +56,8 @@ pub mod v1 {
 }
 
 impl v1::Node {
-    /// Whether the cluster no longer waits for this node: it was removed, or is down and was replaced.
+    /// Whether the node no longer counts as a member of the cluster: it was removed, or it is down and another node has
+    /// replaced it.
     pub fn is_retired(&self) -> bool {
         self.state() == v1::NodeState::Removed || self.is_replaced
     }
@@ -68,7 +69,8 @@ impl router::PromptTokens {
         self.engine.saturating_add(self.hearth).saturating_add(self.computed)
     }
 
-    /// The share of the tokens that was not computed, from 0 to 1; `None` without tokens.
+    /// Returns the share of the prompt tokens that engines found in a cache and did not compute, from 0 to 1. Returns
+    /// `None` if no tokens were counted.
     pub fn hit_rate(&self) -> Option<f64> {
         let total = self.total();
         if total == 0 {
@@ -77,7 +79,7 @@ impl router::PromptTokens {
         Some(1.0 - self.computed as f64 / total as f64)
     }
 
-    /// Adds other counts to these.
+    /// Adds the token counts and the saved time of `other` to this value.
     pub fn add(&mut self, other: &Self) {
         self.engine = self.engine.saturating_add(other.engine);
         self.hearth = self.hearth.saturating_add(other.hearth);

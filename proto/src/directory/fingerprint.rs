@@ -52,8 +52,8 @@ impl Fingerprint {
 /// Fixed key that separates this use of the hash from others. It is not secret.
 const HASH_KEY: &[u8; 16] = b"hearth directory";
 
-/// Returns the words of a key's fingerprint. The function is part of the storage format of a cluster and must never
-/// change.
+/// Hashes a block key to the two 64-bit words of its fingerprint. The function is part of the storage format of a cluster
+/// and must never change.
 ///
 /// *Source*: SipHash (Aumasson, Bernstein 2012) with one compression round, three finalization rounds, and 128 bits
 /// of output.

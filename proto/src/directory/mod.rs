@@ -77,7 +77,8 @@ impl DirectoryGroups {
         (0..self.0).map(|position| GroupId(GroupId::DIRECTORY.0 + position))
     }
 
-    /// Returns the position in [`Self::ids`] of the group that holds a block.
+    /// Returns the position in [`Self::ids`] of the directory group that records the locations of the block with this
+    /// key.
     pub fn position_of(self, key: &BlockKey) -> usize {
         // A single group needs no hash.
         if self == Self::ONE {
@@ -91,13 +92,15 @@ impl DirectoryGroups {
         self.position_of_hash(fingerprint.words)
     }
 
-    /// Divides the values of the hash's first word into one range for each group, and returns the range of this hash.
+    /// Returns the position of the group that owns a hash. The values of the hash's first word are divided into equally
+    /// long ranges, one for each group.
     fn position_of_hash(self, [first_word, _]: [u64; 2]) -> usize {
+        // This computes `first_word * count / 2^64`, which is less than `count`.
         let scaled = u128::from(first_word) * u128::from(self.count());
         (scaled >> u64::BITS) as usize
     }
 
-    /// Returns the group that holds a block.
+    /// Returns the directory group that records the locations of the block with this key.
     pub fn group_of(self, key: &BlockKey) -> GroupId {
         GroupId(GroupId::DIRECTORY.0 + self.position_of(key) as u32)
     }

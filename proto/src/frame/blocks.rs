@@ -41,6 +41,7 @@ impl Get {
         out.extend_from_slice(&self.deadline_ms.to_le_bytes());
         let count = u16::try_from(self.entries.len()).expect("the caller's batch is within CHAIN_BLOCKS_MAX");
         out.extend_from_slice(&count.to_le_bytes());
+        // The zero is padding.
         out.extend_from_slice(&[self.urgency.to_wire(), 0]);
         out.extend_from_slice(&self.incarnation.0.to_le_bytes());
         for entry in &self.entries {
@@ -94,7 +95,8 @@ pub struct GetBlock {
 }
 
 impl GetBlock {
-    /// Creates an answer without a payload.
+    /// Creates the answer that reports why the block at `index` of a get is not sent. The fields that describe a stored
+    /// block are zero.
     pub const fn refusal(index: u32, key: BlockKey, status: BlockStatus) -> Self {
         Self {
             index,
@@ -110,6 +112,7 @@ impl GetBlock {
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.index.to_le_bytes());
+        // No tier has the number zero, so zero stands for `None`.
         let tier = self.tier.map_or(0, |tier| tier as u8);
         out.extend_from_slice(&[self.status as u8, tier, 0, 0]);
         out.extend_from_slice(&self.generation.0.to_le_bytes());
@@ -119,6 +122,8 @@ impl GetBlock {
         out.extend_from_slice(&self.block_len.to_le_bytes());
     }
 
+    /// Reads the answer for a block whose bytes follow the frame. `payload_len` is the length in the frame's header. It
+    /// must equal `block_len` if the status is `Ok`, and be zero otherwise.
     pub(super) fn read(fields: &mut FieldReader<'_>, payload_len: u32) -> Result<Self, FrameError> {
         let block = Self::read_fields(fields)?;
         let has_valid_payload = match block.status {
@@ -131,7 +136,8 @@ impl GetBlock {
         Ok(block)
     }
 
-    /// Reads the fields of a block whose bytes do not follow the frame.
+    /// Reads the answer for a block that the client finds in shared memory, or that an RDMA device has written. No
+    /// payload follows such a frame, but its status must be `Ok` and its length that of a block.
     pub(super) fn read_without_payload(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let block = Self::read_fields(fields)?;
         if block.status != BlockStatus::Ok {
@@ -143,7 +149,8 @@ impl GetBlock {
         Ok(block)
     }
 
-    /// Reads the fields, and leaves the check of the length to the caller.
+    /// Reads the fields that all answers for a block have. The caller checks `block_len`, because the rule for that field
+    /// depends on the kind of the frame.
     fn read_fields(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
         let status = fields.status()?;
@@ -197,6 +204,8 @@ impl PutBlock {
         out.extend_from_slice(&self.crc32.to_le_bytes());
     }
 
+    /// Reads a block whose bytes follow the frame. `payload_len` is the length in the frame's header, and must not be
+    /// zero.
     pub(super) fn read(fields: &mut FieldReader<'_>, payload_len: u32) -> Result<Self, FrameError> {
         let block = Self::read_without_payload(fields)?;
         if payload_len == 0 {
@@ -205,7 +214,8 @@ impl PutBlock {
         Ok(block)
     }
 
-    /// Reads the fields of a block whose bytes do not follow the frame.
+    /// Reads the fields without checking for a payload. Frames that state the block's length in a field of their own call
+    /// this directly.
     pub(super) fn read_without_payload(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
         let ack = fields.u8("ack")?;

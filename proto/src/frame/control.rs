@@ -104,7 +104,8 @@ impl KeysRequest {
     }
 }
 
-/// Sets the retention of blocks. For a block that it does not store, the node keeps the retention until the block appears.
+/// Sets the retention of blocks. If the node does not store one of the blocks, it keeps the retention until that block
+/// appears.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retain {
     /// The new retention. Its duration starts when the node receives the frame.
@@ -180,7 +181,8 @@ impl RemoveReply {
     }
 }
 
-/// Reports how many bytes a client has read, so that the node limits what it sends ahead.
+/// Reports how many payload bytes a client has read. The node needs these reports, because it limits the bytes that are
+/// sent and not yet read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceivedBytes {
     /// Payload bytes read since the last report.
@@ -315,7 +317,8 @@ pub struct Goodbye {
 }
 
 impl Goodbye {
-    /// Creates a goodbye. Longer texts are cut to `GOODBYE_TEXT_BYTES_MAX` bytes.
+    /// Creates the last frame of a connection. A longer `text` is cut at a character boundary to at most
+    /// `GOODBYE_TEXT_BYTES_MAX` bytes.
     pub fn new(reason: GoodbyeReason, text: &str) -> Self {
         let mut end = text.len().min(GOODBYE_TEXT_BYTES_MAX);
         while !text.is_char_boundary(end) {

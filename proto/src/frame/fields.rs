@@ -75,7 +75,7 @@ impl<'a> FieldReader<'a> {
         self.array("key").map(BlockKey)
     }
 
-    /// Reads padding, which must be zero in this version.
+    /// Reads `N` bytes of padding, and fails unless all of them are zero.
     pub(super) fn zeros<const N: usize>(&mut self) -> Result<(), FrameError> {
         let padding = self.array::<N>("padding")?;
         if padding != [0; N] {
@@ -84,8 +84,8 @@ impl<'a> FieldReader<'a> {
         Ok(())
     }
 
-    /// Reads the number of elements, each of `element_bytes`, that fill the rest of the body. The result is checked
-    /// against the bytes present, so that the caller may allocate memory for it.
+    /// Reads a 32-bit count of the elements that fill the rest of the body, each of which has `element_bytes`. The count
+    /// must match the remaining bytes exactly, so the caller can safely allocate memory for that many elements.
     pub(super) fn count(&mut self, element_bytes: usize) -> Result<usize, FrameError> {
         let count = self.u32("count")? as usize;
         if count.checked_mul(element_bytes) != Some(self.rest.len()) {
@@ -99,7 +99,8 @@ impl<'a> FieldReader<'a> {
         self.rest.len()
     }
 
-    /// Splits off a reader for the next `len` bytes.
+    /// Consumes the next `len` bytes, and returns a separate reader for them. The caller needs it for a nested structure
+    /// whose decoder expects to reach the end of its reader.
     pub(super) fn part(&mut self, len: usize) -> Result<Self, FrameError> {
         let (part, rest) = self.rest.split_at_checked(len).ok_or_else(|| self.invalid("length"))?;
         self.rest = rest;
@@ -111,7 +112,7 @@ impl<'a> FieldReader<'a> {
         std::mem::take(&mut self.rest)
     }
 
-    /// Checks that no bytes are left.
+    /// Verifies that the decoder has read the whole body. Remaining bytes make the frame invalid.
     pub(super) fn end(self) -> Result<(), FrameError> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.invalid("length")) }
     }
@@ -122,13 +123,14 @@ pub(super) fn is_valid_block_len(len: u32) -> bool {
     (1..=BLOCK_BYTES_MAX).contains(&(len as usize))
 }
 
-/// Writes the priority, two bytes of padding, and the duration. All ones stand for a retention without end.
+/// Appends a retention to `out`: the priority, two bytes of padding, and the duration. The duration `u64::MAX` stands for
+/// a retention without end.
 pub(super) fn put_retention(out: &mut Vec<u8>, retention: Retention) {
     out.extend_from_slice(&[retention.priority.value(), 0, 0]);
     out.extend_from_slice(&retention.duration_ms.unwrap_or(u64::MAX).to_le_bytes());
 }
 
-/// Writes the number of elements that the caller appends after it.
+/// Appends the length of a list to `out`, as 32 bits. The caller then appends the elements.
 pub(super) fn put_count(out: &mut Vec<u8>, count: usize) {
     let count = u32::try_from(count).expect("the caller's batch is within CHAIN_BLOCKS_MAX");
     out.extend_from_slice(&count.to_le_bytes());

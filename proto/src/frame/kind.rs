@@ -99,8 +99,10 @@ impl FrameKind {
         Self::ALL.get(index).copied()
     }
 
-    /// Returns the minimum and maximum length of the body, in bytes.
+    /// Returns the minimum and the maximum length of the body, in bytes. A header with any other length is refused before
+    /// its body is read.
     pub const fn body_bytes(self) -> (usize, usize) {
+        // A body with a list has fields of a fixed length, followed by up to `CHAIN_BLOCKS_MAX` elements of equal length.
         match self {
             Self::Hello => (20, 20),
             Self::HelloAck => (40, 40),

@@ -15,7 +15,7 @@ pub struct RemoteMemory {
 
 impl RemoteMemory {
     const BYTES: usize = 12;
-    /// Stands on the wire for a block without a destination.
+    /// The value that is encoded for a block without a destination, whose place is `None`.
     const ABSENT: Self = Self { address: 0, key: 0 };
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -50,7 +50,8 @@ impl GetInto {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        // One place per entry follows the get, so the length of the body determines where the get ends.
+        // The body is a `Get`, followed by one `RemoteMemory` for each of its entries. `Get::read` needs a reader that
+        // ends with the get, so the number of entries is first computed from the length of the body.
         let bytes_after_head = fields.remaining_bytes().saturating_sub(Get::HEAD_BYTES);
         let count = bytes_after_head / (Get::ENTRY_BYTES + RemoteMemory::BYTES);
         let mut get_fields = fields.part(Get::HEAD_BYTES + Get::ENTRY_BYTES * count)?;

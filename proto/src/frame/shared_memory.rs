@@ -41,7 +41,7 @@ impl LeasedBlock {
     }
 }
 
-/// Ends leases before their time.
+/// Returns leases to the node before they expire, so that the node may evict their blocks again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReturnLeases {
     /// Up to `CHAIN_BLOCKS_MAX` leases. Leases that have ended already are ignored.

@@ -53,8 +53,11 @@ pub struct WrongCluster {
 }
 
 impl ClusterName {
-    /// Derives a name from addresses of the form `host:port`: the first host in alphabetical order, and a hash of all
-    /// addresses. Their order and spelling do not matter. Host names are not resolved, because their addresses change.
+    /// Derives the name of a cluster from its seeds: the addresses, as `host:port`, at which a new node looks for the
+    /// cluster. The name consists of the first host in alphabetical order and a hash of all addresses.
+    ///
+    /// Nodes with equal seeds derive equal names, whatever the order and the spelling of the addresses. Host names are
+    /// not resolved, because their IP addresses change. Without seeds, the name is unknown.
     ///
     /// ```
     /// use hearth_proto::ClusterName;
@@ -120,18 +123,20 @@ impl fmt::Display for ClusterName {
 }
 
 impl ClusterLabel {
-    /// Reads the fields of a message. Returns `None` if the id is missing or malformed.
+    /// Creates a label from the cluster id and the cluster name in a protobuf message. Returns `None` if the id is
+    /// missing or malformed. An invalid name counts as unknown.
     pub fn from_wire(id: &[u8], name: &str) -> Option<Self> {
         let id = ClusterId::try_from(id).ok()?;
         Some(Self { id, name: name.parse().unwrap_or_default() })
     }
 
-    /// Marks a call, so that only nodes of this cluster execute it.
+    /// Adds this label to the metadata of a gRPC call, so that nodes of other clusters refuse the call.
     pub fn mark_call(&self, metadata: &mut MetadataMap) {
         metadata.insert(WANTED_HEADER, self.to_header());
     }
 
-    /// Checks that a node of this cluster may execute a call. A call without a mark is for any cluster.
+    /// Checks that a node of this cluster may execute a gRPC call with this metadata. A call to which [`Self::mark_call`]
+    /// has added no label is accepted by every cluster.
     ///
     /// # Errors
     /// `Unavailable` if the call is marked for another cluster. [`WrongCluster::from_status`] reads this status.
@@ -151,7 +156,7 @@ impl ClusterLabel {
         Err(status)
     }
 
-    /// Returns the id, a slash and the name.
+    /// Formats the label as the value of a gRPC header: the id, a slash and the name.
     fn to_header(&self) -> AsciiMetadataValue {
         format!("{}/{}", self.id, self.name).try_into().expect("ids and names have only printable characters")
     }
@@ -175,14 +180,16 @@ impl fmt::Display for ClusterLabel {
 }
 
 impl WrongCluster {
-    /// Returns the refusal in a status of [`ClusterLabel::check_call`]; `None` for any other status.
+    /// Extracts the two clusters from the status with which [`ClusterLabel::check_call`] has refused a call. Returns
+    /// `None` for any other status.
     pub fn from_status(status: &Status) -> Option<Self> {
         let found = ClusterLabel::from_header(status.metadata().get(FOUND_HEADER)?)?;
         let wanted = ClusterLabel::from_header(status.metadata().get(WANTED_HEADER)?)?;
         Some(Self { found, wanted })
     }
 
-    /// Whether the node's cluster may have replaced the caller's, because both have the same name.
+    /// Whether the node's cluster has the name of the caller's cluster. It may then be the replacement of the caller's
+    /// cluster, and a client may switch to it.
     pub fn has_same_name(&self) -> bool {
         self.found.name == self.wanted.name
     }
@@ -192,7 +199,8 @@ fn is_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '-' | '_' | '.')
 }
 
-/// Returns the host and the port of an address in one spelling.
+/// Splits an address into its host and its port, in a canonical spelling, so that equal addresses have equal hashes. A
+/// host name is in lower case without a final dot. A missing or invalid port becomes zero.
 fn normalize(address: &str) -> (String, u16) {
     if let Ok(socket) = address.parse::<SocketAddr>() {
         return (socket.ip().to_canonical().to_string(), socket.port());

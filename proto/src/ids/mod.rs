@@ -165,7 +165,8 @@ id_of_16_bytes! {
 }
 
 impl ClusterEpoch {
-    /// Returns an epoch of the cluster that was formed at this time, in milliseconds since 1970.
+    /// Creates an epoch from the time at which the cluster was formed, in milliseconds since 1970. The time replaces the
+    /// first six bytes of `random`.
     pub fn new(formed_at_ms: u64, mut random: [u8; 16]) -> Self {
         random[..6].copy_from_slice(&formed_at_ms.to_be_bytes()[2..]);
         Self(random)
@@ -207,7 +208,7 @@ impl TraceParent {
     /// The span id of a caller that only has an id and records no spans. The receiver then decides about sampling.
     pub const NO_SPAN: [u8; 8] = [0xff; 8];
 
-    /// Returns the trace of a caller that records no spans.
+    /// Returns the trace of a caller that has a trace id, but records no spans. The receiver then decides about sampling.
     pub const fn without_span(trace_id: TraceId) -> Self {
         Self { trace_id, span_id: Self::NO_SPAN, is_sampled: false }
     }
@@ -217,12 +218,13 @@ impl TraceParent {
         self.span_id != Self::NO_SPAN
     }
 
-    /// Whether neither id is zero.
+    /// Whether neither the trace id nor the span id is zero, as W3C Trace Context requires.
     pub fn is_valid(&self) -> bool {
         self.trace_id.0 != [0; 16] && self.span_id != [0; 8]
     }
 
-    /// Parses the value of the header; `None` if it is not valid.
+    /// Parses a `traceparent` header, which has the form `version-trace_id-span_id-flags` in hexadecimal digits. Returns
+    /// `None` if the text is not valid.
     fn parse_header(text: &str) -> Option<Self> {
         let mut fields = text.split('-');
         let [version] = hex::decode_array(fields.next()?)?;

@@ -18,7 +18,8 @@ impl MessageType {
         Some(Self(*request_type))
     }
 
-    /// Returns the type of the field with this number, if it is a message.
+    /// Returns the type of this message's field with the protobuf field number `number`. Returns `None` if the field is
+    /// unknown or is not a nested message.
     pub fn of_field(self, number: u64) -> Option<Self> {
         let fields = NESTED_TYPES[self.0];
         let (_, field_type) = fields.iter().find(|(field_number, _)| *field_number == number)?;

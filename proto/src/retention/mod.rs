@@ -157,7 +157,7 @@ impl Default for Priority {
 pub struct Retention {
     /// Blocks with a higher priority are kept longer.
     pub priority: Priority,
-    /// Milliseconds after which the priority returns to [`Priority::DEFAULT`]; `None` means never. A block that has this
-    /// priority is no longer needed then, and is evicted before others.
+    /// Milliseconds after which the priority returns to [`Priority::DEFAULT`]; `None` means never. A block that had the
+    /// default priority already counts as no longer needed after this time, and is evicted before others.
     pub duration_ms: Option<u64>,
 }

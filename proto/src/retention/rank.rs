@@ -9,7 +9,8 @@ use crate::v1::{BlockRank, EvictionQueue};
 pub enum CopyPurpose {
     /// A client expects that an engine will read the block on the receiver.
     Prefetch = 1,
-    /// The engines of the receiver read the block often. The copy stays in memory, and only while they do.
+    /// The engines of the receiver read the block often. The copy is kept only in memory, and only while these reads
+    /// continue.
     Popular = 2,
     /// The sender is about to leave the cluster.
     Drain = 3,
@@ -34,7 +35,8 @@ impl CopyPurpose {
 }
 
 impl BlockRank {
-    /// Creates the rank of a block whose last use was `idle_ms` ago. `retention` is what remains of its retention.
+    /// Creates the rank of a block, which is its place in the order of eviction. The block is in the eviction queue
+    /// `queue`, and was last used `idle_ms` ago. `retention` has the duration that remains from now on.
     pub fn new(retention: Retention, queue: EvictionQueue, idle_ms: u64) -> Self {
         Self {
             priority: retention.priority.value().into(),

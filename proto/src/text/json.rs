@@ -10,13 +10,14 @@ use serde::de::{self, Deserializer, SeqAccess, Visitor};
 use serde::ser::Serializer;
 use serde::{Deserialize, Serialize};
 
-/// Returns an upper bound of the values in a JSON text, without allocating. A parsed value can take a hundred times the
-/// two bytes of its text, so every parser of untrusted JSON limits this number first (INV-BOUND).
+/// Returns an upper bound for the number of values in a JSON text, without allocating memory. A value of two bytes can
+/// take a hundred times as much memory once it is parsed, so every parser of untrusted JSON limits this number first
+/// (INV-BOUND).
 ///
-/// `number_list` is the depth and the key of a list whose numbers are left out, because the caller parses them into a
-/// compact vector. The keys of the outermost object have depth 1.
+/// `number_list` names one list of numbers, by its depth and its key. These numbers need not be counted, because the
+/// caller parses them into a compact vector. The keys of the outermost object have depth 1.
 pub fn count_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
-    /// A lower estimate is not worth an exact count.
+    /// A quick estimate below this value is returned as it is, because so few values are not worth the slower count.
     const ESTIMATE_MAX: usize = 1 << 15;
 
     // Each value except the outermost one follows a separator.
@@ -27,7 +28,8 @@ pub fn count_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
     count_separators_of_values(json, number_list) + 1
 }
 
-/// Counts the separators `,`, `[` and `{`, also those inside strings.
+/// Counts the bytes `,`, `[` and `{` in a JSON text, also those inside strings. This is a quick overestimate of the
+/// number of values.
 fn count_all_separators(json: &[u8]) -> usize {
     // The compiler vectorises the inner loop, because it has no branches and counts in one byte. A chunk is too short to
     // overflow that byte.
@@ -43,8 +45,8 @@ fn count_all_separators(json: &[u8]) -> usize {
     count
 }
 
-/// Counts the separators `,`, `[` and `{`, except those inside strings and between the numbers of the list with the depth
-/// and the key in `number_list`.
+/// Counts the bytes `,`, `[` and `{` that precede a value in a JSON text. Bytes inside strings do not count. Neither do
+/// the commas between the numbers of the list that `number_list` names by its depth and its key.
 fn count_separators_of_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
     let number_list = number_list.map(|(depth, key)| (depth, key.as_bytes()));
     let mut count = 0;
@@ -93,8 +95,10 @@ fn find_closing_quote(json: &[u8], start: usize) -> usize {
     json.len()
 }
 
-/// Returns the length of the digits, commas and white space with which `json` begins.
+/// Returns the number of bytes at the start of `json` that are digits, commas or white space. The caller skips them, as
+/// the content of a list of numbers.
 fn leading_numbers_len(json: &[u8]) -> usize {
+    // The last pattern matches the space and all control characters.
     json.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b',' | ..=b' ')).count()
 }
 
@@ -113,6 +117,7 @@ impl FromStr for Hash64 {
     fn from_str(text: &str) -> Result<Self, Hash64Error> {
         let parsed = match text.strip_prefix("0x") {
             Some(digits) => u64::from_str_radix(digits, 16).ok(),
+            // Some languages have only signed integers, so a negative number stands for the hash with the same bits.
             None if text.starts_with('-') => text.parse::<i64>().ok().map(i64::cast_unsigned),
             None => text.parse::<u64>().ok(),
         };
@@ -190,6 +195,7 @@ pub(crate) mod hex_bytes {
         parse(&String::deserialize(deserializer)?)
     }
 
+    /// Decodes hexadecimal text to bytes, or returns the deserializer's error for an invalid value.
     pub(super) fn parse<E: de::Error>(text: &str) -> Result<Bytes, E> {
         let expected = &"hexadecimal digits, two for each byte";
         let bytes = hex::decode(text);

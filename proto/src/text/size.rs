@@ -11,7 +11,8 @@ pub fn parse(text: &str) -> Result<u64, String> {
     })
 }
 
-/// Returns `None` if the number or the unit is invalid, or if the size has more than 64 bits.
+/// Parses a whole number with an optional unit, in any case, and returns the size in bytes. Returns `None` if the number
+/// or the unit is invalid, or if the size has more than 64 bits.
 fn parse_bytes(text: &str) -> Option<u64> {
     let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digit_count);
