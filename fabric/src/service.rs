@@ -83,7 +83,9 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Whether the peer may store blocks in a namespace that it names, which only nodes need (INV-TENANT).
+    /// Whether the peer may send copies of blocks, which name their namespace themselves. With certificates, only nodes
+    /// may do so, because a tenant could otherwise write to other namespaces (INV-TENANT). Without certificates, every
+    /// peer may.
     pub const fn may_copy(&self) -> bool {
         match self {
             Self::Remote(_) | Self::SameHost => true,
@@ -129,13 +131,14 @@ pub trait BlockService: Send + Sync + 'static {
         None
     }
 
-    /// Memory for payloads that are being received. Beyond it, puts wait, and slow clients lose their connection.
+    /// Returns the limit for the bytes of all payloads that one listener is receiving at a time. At the limit, puts wait,
+    /// and clients that send slowly lose their connection.
     fn receive_bytes_max(&self) -> usize {
         usize::MAX
     }
 
-    /// Returns the runtime whose threads run on the NUMA node with this number, if there is one. It serves the
-    /// connections of that node's clients.
+    /// Returns the runtime whose threads run on the NUMA node with this number, if there is one. That runtime serves the
+    /// connections whose client or RDMA device is on that NUMA node.
     fn runtime_on(&self, _numa_node: u32) -> Option<tokio::runtime::Handle> {
         None
     }
@@ -148,7 +151,8 @@ pub trait BlockService: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<GetHit<Self::Lease>, BlockStatus>> + Send;
 
-    /// Decides whether a put of `len` bytes is wanted, before memory is reserved for it. Does no I/O.
+    /// Decides whether the store accepts a put of `len` bytes, before memory is reserved and the payload is read. Does no
+    /// I/O.
     ///
     /// # Errors
     /// The status with which the put is refused.
@@ -194,7 +198,8 @@ pub trait BlockService: Send + Sync + 'static {
     /// Returns the tiers of this node that hold a block. Does no I/O.
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits;
 
-    /// Returns the length of a block in bytes, if it is known without I/O.
+    /// Returns the length of a block in bytes, if it is known without I/O. The server uses it to budget memory for a get
+    /// whose buffer accepts any length.
     fn payload_len(&self, _namespace: NamespaceId, _key: BlockKey) -> Option<usize> {
         None
     }

@@ -20,7 +20,8 @@ pub(crate) use transit::{TransitMemory, TransitSlot};
 
 /// Length of the longest block, in bytes.
 const ANY_LEN: u32 = BLOCK_BYTES_MAX as u32;
-/// One get may take 1/N of the registered memory, where N is this value, so that several gets are in flight at a time.
+/// One get may take 1/N of the memory that is registered for RDMA, where N is this value, so that several gets are in
+/// flight at a time.
 const RDMA_REQUEST_DIVISOR: usize = 4;
 
 /// Buffer that a block is received into.
@@ -73,16 +74,21 @@ impl BlockBuf {
         Self { memory: vec![0; capacity], ..Self::default() }
     }
 
-    /// Creates a buffer for a block of any length, which is not copied if the node is on this host.
+    /// Creates a buffer that reads a block of any length *in place*: if the node is on this host, the buffer refers to
+    /// the block in the node's memory, and nothing is copied. For any other node, the buffer allocates memory when the
+    /// block arrives.
     ///
-    /// The node then leases the block until the buffer is cleared, reused or dropped. The lease ends earlier when the
-    /// connection ends, or half a minute after the deadline of the get: see [`BlockBuf::is_current`].
+    /// A node on this host leases the block until the buffer is cleared, reused or dropped. The lease ends earlier when
+    /// the connection ends, or half a minute after the deadline of the get: see [`BlockBuf::is_current`].
     pub fn in_place() -> Self {
         Self { in_place_len_max: Some(ANY_LEN), ..Self::default() }
     }
 
-    /// Limits the length of a block in place. Set the limit if it is known: an RDMA device of a remote node can then
-    /// write the block into staging memory.
+    /// Limits the blocks that a buffer from [`BlockBuf::in_place`] accepts to `len` bytes. Other buffers are returned
+    /// unchanged.
+    ///
+    /// Set the limit if it is known, because the RDMA device of a remote node can write a block only into memory that was
+    /// reserved ahead.
     pub fn with_len_max(mut self, len: usize) -> Self {
         if self.is_in_place() {
             self.in_place_len_max = Some(len.min(BLOCK_BYTES_MAX) as u32);
@@ -90,8 +96,10 @@ impl BlockBuf {
         self
     }
 
-    /// Creates a buffer that receives its block into an engine's memory. After a clone has written there, blocks that
-    /// still arrive for the original are dropped.
+    /// Creates a buffer that receives its block into the engine's memory `buf`, on the host or on a GPU.
+    ///
+    /// Clones of the buffer share that memory. Once a clone has written to memory of the host, older buffers may no
+    /// longer write there, so that a late block cannot overwrite the result of a retry.
     pub fn of_engine(buf: &EngineBuf) -> Self {
         match buf.memory() {
             EngineMemory::Host(host_memory) => {
@@ -101,13 +109,16 @@ impl BlockBuf {
         }
     }
 
-    /// Makes a block for a GPU pass through staging memory if it arrives by RDMA.
+    /// Prevents a node's RDMA device from writing this buffer's block directly into GPU memory (GPUDirect). The device
+    /// writes the block into staging memory instead, from which it is copied to the GPU.
     pub fn without_gpudirect(mut self) -> Self {
         self.avoids_gpudirect = true;
         self
     }
 
-    /// Creates a buffer with the same destination. `None` if the destination is the memory of this buffer itself.
+    /// Creates an empty buffer that receives its block where this one would: in place, in an engine's memory or on a GPU.
+    /// A caller needs it to repeat a get that has not returned its buffer. Returns `None` for a buffer that receives into
+    /// memory of its own.
     pub fn replacement(&self) -> Option<Self> {
         let has_own_destination = !self.is_in_place() && self.engine.is_none() && self.target.is_none();
         if has_own_destination {
@@ -140,7 +151,8 @@ impl BlockBuf {
         self.leased.as_ref().is_none_or(|leased| leased.is_current())
     }
 
-    /// Returns the address of the memory that a block is received into.
+    /// Returns the address of the host memory that a block is received into. It serves only to find the NUMA node of that
+    /// memory.
     fn address(&self) -> *const u8 {
         match &self.engine {
             Some(engine) => engine.address(),
@@ -178,8 +190,11 @@ impl BlockBuf {
         self.leased = None;
     }
 
-    /// Passes a range of the memory to `write`, in one or more pieces, to be overwritten. `None` if the memory is an
-    /// engine's and this buffer may no longer write there.
+    /// Calls `write` with the byte range `part` of the destination, and returns its result. The range is passed as
+    /// consecutive slices, because an engine's memory may consist of several pieces.
+    ///
+    /// Returns `None` without calling `write` if the engine has revoked its memory, or if a newer buffer has written
+    /// there.
     pub(crate) fn write<R>(
         &mut self,
         part: Range<usize>,
@@ -192,8 +207,8 @@ impl BlockBuf {
         Some(write(&mut iter::once(only_piece)))
     }
 
-    /// Copies a block into the memory and returns the crc32 of the bytes. `None` if the memory is an engine's and this
-    /// buffer may no longer write there.
+    /// Copies `block` to the start of the destination, and returns the crc32 of the copied bytes for the caller to
+    /// verify. Returns `None` if the engine has revoked its memory, or if a newer buffer has written there.
     pub(crate) fn copy_from(&mut self, mut block: &[u8]) -> Option<u32> {
         self.write(0..block.len(), |pieces| {
             let mut crc32 = 0;
@@ -206,8 +221,8 @@ impl BlockBuf {
         })
     }
 
-    /// Returns the first `len` bytes of the buffer's own memory, to be overwritten. A buffer in place allocates them
-    /// here.
+    /// Returns the first `len` bytes of the buffer's own memory, to be overwritten. A buffer from [`BlockBuf::in_place`]
+    /// starts without memory, so it grows to `len` bytes first.
     fn memory_mut(&mut self, len: usize) -> &mut [u8] {
         if self.is_in_place() && self.memory.len() < len {
             self.memory.resize(len, 0);
@@ -215,19 +230,21 @@ impl BlockBuf {
         &mut self.memory[..len]
     }
 
-    /// Returns the slot into which a node's RDMA device writes the block, if there is one.
+    /// Returns the field with the registered memory into which a node's RDMA device writes the block, so that the caller
+    /// can set or take it. The field is `None` if no such memory is reserved.
     pub(crate) fn transit(&mut self) -> &mut Option<TransitSlot> {
         &mut self.transit.0
     }
 
-    /// Returns the bytes of registered memory that a get over RDMA needs for the block. It is zero if the length of the
-    /// block is unknown.
+    /// Returns the bytes of registered memory that a get over RDMA reserves for this buffer's block. The result is zero
+    /// for a buffer that accepts any length, because the node sends such a block as messages.
     pub fn rdma_slot_bytes(&self) -> usize {
         if self.accepts_any_len() { 0 } else { self.capacity() }
     }
 
-    /// Returns the limit for the [slots](BlockBuf::rdma_slot_bytes) of one get with buffers like this one, so that several
-    /// gets are in flight at a time. A single block may exceed it.
+    /// Returns the limit for the sum of [`BlockBuf::rdma_slot_bytes`] in one get with buffers like this one. The limit is
+    /// a fraction of the registered memory, so that several gets can be in flight at a time. A get of a single block may
+    /// exceed it.
     pub fn rdma_request_bytes_max(&self) -> usize {
         let registered_bytes = match self.gpu() {
             Some(gpu) => gpu.remote_ring().pool.len(),
@@ -250,7 +267,8 @@ impl BlockBuf {
         self.avoids_gpudirect
     }
 
-    /// Returns the path on which the last block has reached the GPU, intact or not.
+    /// Returns the path on which the last block has reached the GPU, also if the block then failed its checksum. Returns
+    /// `None` if no block was passed to a GPU.
     pub fn gpu_path(&self) -> Option<GpuPath> {
         self.gpu_path
     }
@@ -269,7 +287,7 @@ impl BlockBuf {
         self.in_place_len_max == Some(ANY_LEN)
     }
 
-    /// Keeps a leased block.
+    /// Makes the buffer refer to a block in the node's memory, and keeps the block's lease until the buffer is cleared.
     fn set_leased(&mut self, leased: LeasedBytes) {
         assert!(self.is_in_place(), "only a buffer in place can hold a lease");
         self.leased = Some(Arc::new(leased));
@@ -283,8 +301,10 @@ impl BlockBuf {
 }
 
 impl LeasedBytes {
-    /// Moves the block into `buffer`, as a lease if the buffer is in place and else as a copy, and returns the crc32
-    /// of the bytes. `None` if the lease has ended, or if the buffer may no longer be written.
+    /// Delivers the leased block to `buffer`, and returns the crc32 of its bytes for the caller to verify. A buffer that
+    /// reads in place takes over the lease. Any other buffer receives a copy, and the lease is returned to the node.
+    ///
+    /// Returns `None` if the lease has ended, or if the buffer may no longer write to its engine's memory.
     pub(crate) fn deliver(self, buffer: &mut BlockBuf) -> Option<u32> {
         let crc32 = if buffer.is_in_place() {
             copy_crc32::checksum(0, self.bytes())
@@ -301,8 +321,8 @@ impl LeasedBytes {
 }
 
 impl Locality {
-    /// The location of a buffer's memory, or the expected one if the memory was never touched. For a block that goes to
-    /// a GPU it is the location of the GPU.
+    /// Returns the location of a buffer's memory in the host. If the memory was never touched, this is where the system
+    /// would allocate it. For a buffer on a GPU, it is the location of the GPU.
     pub fn of_buffer(buffer: &BlockBuf) -> Self {
         match buffer.gpu() {
             Some(gpu) => gpu.locality(),

@@ -54,7 +54,7 @@ unsafe impl Send for EngineHostMemory {}
 unsafe impl Sync for EngineHostMemory {}
 
 impl EngineBuf {
-    /// Describes memory of the host by its pieces, in their order.
+    /// Wraps the host memory into which an engine wants one block. The bytes of the block fill `pieces` in their order.
     ///
     /// # Safety
     /// Each piece is valid for reads and writes, and nothing else accesses it, until [`EngineBuf::revoke`] has returned
@@ -74,7 +74,7 @@ impl EngineBuf {
         Self(EngineMemory::Host(Arc::new(host_memory)))
     }
 
-    /// Describes memory of a GPU. Work that the engine submitted for this memory must be
+    /// Wraps the GPU memory into which an engine wants one block. Work that the engine submitted for this memory must be
     /// [complete](Gpu::wait_for_engine).
     ///
     /// # Errors
@@ -88,7 +88,8 @@ impl EngineBuf {
         &self.0
     }
 
-    /// Ends all writes to the memory. Waits for copies in flight, but not for any peer.
+    /// Takes the memory back for the engine: no buffer writes there after this call. The call blocks until the copies in
+    /// flight have ended, but does not wait for any node.
     pub fn revoke(&self) {
         match &self.0 {
             EngineMemory::Host(host_memory) => {
@@ -129,6 +130,8 @@ impl Clone for HostWriter {
 }
 
 impl HostWriter {
+    /// Creates a writer with a higher number than all earlier writers of this memory. Its first write ends their
+    /// permission.
     pub(crate) fn new(host_memory: &Arc<EngineHostMemory>) -> Self {
         let earlier_writers = host_memory.writer_count.fetch_add(1, Ordering::Relaxed);
         Self { host_memory: Arc::clone(host_memory), number: earlier_writers + 1 }
@@ -144,7 +147,8 @@ impl HostWriter {
         self.host_memory.start
     }
 
-    /// Excludes all other writers. `None` if a newer buffer has written, or if the engine has revoked the memory.
+    /// Locks the memory, and records this buffer as the latest writer, so that older buffers may no longer write. Returns
+    /// `None` if a newer buffer has written, or if the engine has revoked the memory.
     fn lock_for_writing(&self) -> Option<MutexGuard<'_, WriteState>> {
         let mut state = self.host_memory.state();
         let is_revoked = state.pieces.is_empty();
@@ -155,7 +159,8 @@ impl HostWriter {
         Some(state)
     }
 
-    /// Passes a range of the memory to `write`, piece by piece. `None` if this buffer may no longer write.
+    /// Calls `write` with the slices that make up the byte range `part` of the engine's memory, and returns its result.
+    /// Returns `None` without calling it if a newer buffer has written, or if the engine has revoked the memory.
     pub(crate) fn write<R>(
         &self,
         part: Range<usize>,

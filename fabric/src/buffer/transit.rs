@@ -26,17 +26,20 @@ pub(crate) struct TransitSlot {
 }
 
 impl TransitSlot {
-    /// Creates a slot for the connection with this list of withheld memory.
+    /// Wraps the memory for one block. `withheld` belongs to the connection of the get, and receives the memory if the
+    /// slot is dropped while the node may still write there.
     pub(crate) fn new(memory: TransitMemory, withheld: WithheldMemory) -> Self {
         Self { memory: Some(memory), withheld, is_exposed: false }
     }
 
-    /// Records that the node is asked to write to the slot.
+    /// Records that a get names this slot to the node. From now on, dropping the slot withholds its memory instead of
+    /// freeing it.
     pub(crate) fn expose(&mut self) {
         self.is_exposed = true;
     }
 
-    /// Returns the memory, after the node has confirmed that it writes there no more.
+    /// Returns the memory, which is then no longer protected from reuse. Call this only if the node was never asked to
+    /// write there, or has confirmed that it has stopped.
     pub(crate) fn into_memory(mut self) -> TransitMemory {
         self.memory.take().expect("only this method and `drop` take it")
     }

@@ -28,13 +28,16 @@ impl AcceptGuard {
         Self { service, is_essential: false, is_refusing: AtomicBool::new(false) }
     }
 
-    /// Creates a guard for other nodes and health checks, which may use half of the reserve.
+    /// Creates a guard for a listener that serves other nodes and health checks. Its connections may use half of the
+    /// reserved file descriptors, so that they still succeed when block clients are refused.
     pub const fn essential(service: &'static str) -> Self {
         Self { is_essential: true, ..Self::new(service) }
     }
 
-    /// Checks the result of an accept. Returns `None` after a pause if it is an error, or if no descriptor remains for the
-    /// connection, which is then closed. Only the first failure of a series is logged, and its end.
+    /// Takes the result of a listener's `accept`, and returns the connection if enough file descriptors remain free.
+    ///
+    /// Otherwise the connection is closed. In that case, and after an error, the call returns `None` after a pause, so
+    /// that the caller's loop does not spin. Only the start and the end of a series of failures are logged.
     pub async fn admit<S: AsFd, A>(&self, accepted: io::Result<(S, A)>) -> Option<(S, A)> {
         let error = match accepted {
             Ok((stream, peer)) if self.leaves_reserve(&stream) => {
@@ -56,7 +59,7 @@ impl AcceptGuard {
         None
     }
 
-    /// Whether a descriptor is left for a further connection.
+    /// Whether this guard would admit another connection now, because enough file descriptors are free.
     pub fn has_descriptor(&self) -> bool {
         // A duplicate of any descriptor gets the number that the next connection would get.
         match io::stderr().as_fd().try_clone_to_owned() {
@@ -65,10 +68,11 @@ impl AcceptGuard {
         }
     }
 
-    /// Whether enough descriptors remain after this one. The kernel assigns the lowest free number, so a number near the
-    /// limit means that nearly all are in use.
+    /// Whether the reserved file descriptors remain free while `stream` is open. The kernel assigns the lowest free
+    /// number, so a descriptor number near the limit of the process means that nearly all are in use.
     fn leaves_reserve(&self, stream: &impl AsFd) -> bool {
         let Some(limit) = getrlimit(Resource::Nofile).current else { return true };
+        // With a low limit, three quarters of the descriptors remain for connections.
         let mut reserved_count = RESERVED_DESCRIPTORS_MAX.min(limit / 4);
         if self.is_essential {
             reserved_count /= 2;

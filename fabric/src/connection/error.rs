@@ -81,7 +81,7 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Returns the status with which open requests complete.
+    /// Returns the status with which a client's open requests complete after this error has ended their connection.
     pub(crate) fn status(&self) -> BlockStatus {
         match self {
             Self::Goodbye(goodbye) => match goodbye.reason {
@@ -93,7 +93,8 @@ impl ConnectionError {
         }
     }
 
-    /// Returns the message that a server sends before it closes; `None` if the peer would not read it.
+    /// Returns the last frame with which a server explains this error to the client. Returns `None` if the client would
+    /// not read it, because the connection is closed, broken or stalled.
     pub(crate) fn goodbye(&self) -> Option<Goodbye> {
         let reason = match self {
             Self::Closed | Self::Io(_) | Self::Stalled | Self::Goodbye(_) => return None,

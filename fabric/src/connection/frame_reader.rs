@@ -57,8 +57,8 @@ struct CopiedPiece {
 
 /// Destination of a payload, of exactly its length.
 pub(super) trait PayloadBuffer {
-    /// Passes everything behind the first `filled` bytes to `write`, piece by piece. `None` if the destination was
-    /// revoked.
+    /// Calls `write` with the slices of the destination that follow its first `filled` bytes, and returns its result.
+    /// Returns `None` if the engine has revoked the destination.
     fn write<R>(
         &mut self,
         filled: usize,
@@ -86,8 +86,8 @@ impl PayloadBuffer for IncomingBlock {
     }
 }
 
-/// Copies `bytes` behind the first `filled` bytes of `target`, whose checksum is `crc32`, and returns the checksum of
-/// all of them. `None` if the destination was revoked.
+/// Copies `bytes` into `target` at the offset `filled`. `crc32` is the checksum of the bytes before that offset, and the
+/// result is that checksum extended by `bytes`. Returns `None` if the engine has revoked the destination.
 fn copy_to(
     mut crc32: u32,
     target: &mut (impl PayloadBuffer + ?Sized),
@@ -120,8 +120,8 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Reads the next header and body. The caller then reads the payload, if there is one. `idle` limits the wait for
-    /// the first byte.
+    /// Reads and decodes the header and the body of the next frame. The caller must read or skip the frame's payload
+    /// before the next call. `idle` limits the wait for the first byte of the frame; `None` sets no limit.
     ///
     /// *Cancel safety*: bytes that were read stay in the buffer.
     pub(super) async fn read_frame(
@@ -154,7 +154,7 @@ impl<I: ReadHalf> FrameReader<I> {
         Ok((header, body))
     }
 
-    /// Whether the next header and body are in the buffer.
+    /// Whether the header and the body of the next frame are in the buffer, so that [`Self::read_frame`] needs no input.
     pub(super) fn has_frame(&self) -> bool {
         let buffered = &self.buffer[self.start..self.end];
         let Some((head, _)) = buffered.split_first_chunk() else { return false };
@@ -170,14 +170,16 @@ impl<I: ReadHalf> FrameReader<I> {
         self.end - self.start
     }
 
-    /// Lets the next read begin at the front of the buffer, all of whose bytes were used.
+    /// Resets the buffer, so that the next read from the socket begins at its front. All buffered bytes must have been
+    /// used.
     fn clear_buffer(&mut self) {
         debug_assert_eq!(self.buffered_bytes(), 0, "no byte of the stream is lost");
         self.start = 0;
         self.end = 0;
     }
 
-    /// Waits until `len` bytes are in the buffer.
+    /// Reads from the socket until the buffer has at least `len` unused bytes. `idle` limits the wait for the first byte
+    /// of a frame, and the stall timeout limits the wait for the rest.
     async fn fill_buffer(&mut self, len: usize, idle: Option<Duration>) -> Result<(), ConnectionError> {
         if self.buffered_bytes() == 0 {
             self.clear_buffer();
@@ -191,7 +193,8 @@ impl<I: ReadHalf> FrameReader<I> {
 
         let mut stall_deadline = None;
         while self.buffered_bytes() < len {
-            // The buffer grows with the bytes that arrive, so that a header alone occupies no memory.
+            // The buffer grows only when it is full, and at most fourfold, so that a peer cannot occupy much memory by
+            // sending only a header that announces a long body.
             if self.end == self.buffer.len() {
                 self.buffer.resize(len.min(4 * self.end), 0);
             }
@@ -228,9 +231,11 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Reads the payload of the current frame into `target` and returns its crc32. `None` if the deadline has passed or
-    /// the target was revoked; [`FrameReader::skip_payload`] then reads the rest. `on_progress` receives the bytes of each
-    /// system call.
+    /// Reads the payload of the current frame into `target`, and returns its crc32. `on_progress` receives the number of
+    /// payload bytes of each read from the socket.
+    ///
+    /// Returns `None` if `deadline` passes during a wait, or if the engine has revoked the target. The caller must then
+    /// discard the rest of the payload with [`FrameReader::skip_payload`].
     ///
     /// Bytes behind the payload that arrive with the same system call go to the buffer, so that the next header needs
     /// no call of its own.
@@ -278,8 +283,9 @@ impl<I: ReadHalf> FrameReader<I> {
         range
     }
 
-    /// Reads from the socket once, and copies the payload bytes behind the first `filled` bytes of `target`, whose
-    /// checksum is `crc32`.
+    /// Reads more of the payload from the socket without waiting, and copies it into `target` at the offset `filled`.
+    /// `crc32` is the checksum of the bytes before that offset. Bytes that follow the payload are kept in the buffer for
+    /// the next frame.
     fn copy_available(
         &mut self,
         crc32: u32,
@@ -331,8 +337,8 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Yields after every [`YIELD_BYTES`]. The socket of a fast peer always has data, so that callers whose deadline
-    /// has passed would wait for this task.
+    /// Counts `read_bytes`, and yields to the other tasks of this thread after every [`YIELD_BYTES`]. The socket of a
+    /// fast peer always has data, so this task would otherwise delay callers whose deadline has passed.
     async fn yield_if_due(&mut self, read_bytes: usize) {
         self.bytes_since_yield += read_bytes;
         if self.bytes_since_yield >= YIELD_BYTES {
@@ -341,8 +347,8 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Returns until when the peer must have sent more of the payload: within the stall timeout, and within the time
-    /// for the whole payload, which begins with the first call.
+    /// Returns the time by which the peer must send more of the current payload. It is the earlier of two limits: the
+    /// stall timeout from now, and the deadline for the whole payload, which the first call for a payload sets.
     fn next_payload_deadline(&mut self) -> Instant {
         let now = Instant::now();
         let payload_time_max = transfer_time_max(self.stall, self.payload_left);
@@ -350,8 +356,8 @@ impl<I: ReadHalf> FrameReader<I> {
         payload_deadline.min(now + self.stall)
     }
 
-    /// Waits until the socket is readable. After `until` it fails even if there is data, because a peer that sends few
-    /// bytes at a time always has some.
+    /// Waits until the socket is readable, and fails with `Stalled` at `until`. Once `until` has passed, the call fails
+    /// even if there is data, because a peer that sends a few bytes at a time would otherwise never time out.
     async fn readable_by(&self, until: Instant) -> Result<(), ConnectionError> {
         if until <= Instant::now() {
             return Err(ConnectionError::Stalled);
@@ -362,8 +368,9 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Reads and discards data until the peer closes. Closing this end with unread data could discard the last frame
-    /// before the peer has read it. Returns false if the peer does not close in time.
+    /// Reads and discards data until the peer closes the connection, and returns false if that takes longer than
+    /// `timeout`. A server does this after its last frame, because closing a socket with unread data could discard that
+    /// frame before the peer has read it.
     pub(super) async fn linger(&mut self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, self.discard_until_closed()).await.is_ok()
     }

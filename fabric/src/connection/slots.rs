@@ -160,7 +160,8 @@ impl ConnectionSlots {
         })
     }
 
-    /// Returns a slot for a connection. `None` if every connection is permanent.
+    /// Returns a slot for a new connection of `owner`. If all slots are in use, another connection is evicted first.
+    /// Returns `None` if none can be evicted, because all are permanent.
     pub fn take(self: &Arc<Self>, owner: ConnectionOwner) -> Option<ConnectionSlot> {
         let owner = match owner {
             ConnectionOwner::Address(address) => ConnectionOwner::Address(network_of(address)),
@@ -189,7 +190,8 @@ impl ConnectionSlots {
         self.len() == 0
     }
 
-    /// Evicts the candidates whose requests occupy most memory, as long as `is_short_of_memory` holds.
+    /// Evicts connections as long as `is_short_of_memory` returns true, beginning with the peer whose requests occupy
+    /// most memory. Only connections for which `is_candidate` returns true are evicted, so the shortage may remain.
     fn evict_greediest(
         &self,
         is_short_of_memory: impl Fn() -> bool,
@@ -203,7 +205,7 @@ impl ConnectionSlots {
         }
     }
 
-    /// Frees the place and the memory of a connection, and notifies its task.
+    /// Stops counting a connection and its memory, and notifies its task, which has to end the connection.
     fn evict(&self, peers: &mut PeerTable, state: &SlotState) {
         peers.close(state);
         state.evicted.cancel();
@@ -211,16 +213,19 @@ impl ConnectionSlots {
         self.release(state, usize::MAX);
     }
 
-    /// Counts `bytes` for a connection. Returns the memory that was in use before.
+    /// Adds `bytes` to the memory of a connection, of its peer and of the listener, without checking a limit. Returns the
+    /// peer's and the listener's totals from before, with which the caller checks the limits.
     fn charge(&self, state: &SlotState, bytes: usize) -> MemoryUse {
-        // The connection is last, so that a concurrent eviction releases only what the sums contain.
+        // The connection's counter is updated last, so that a concurrent eviction subtracts from the two totals only what
+        // they contain already.
         let all_bytes = self.held_bytes.fetch_add(bytes, Ordering::Relaxed);
         let peer_bytes = state.usage.held_bytes.fetch_add(bytes, Ordering::Relaxed);
         state.held_bytes.fetch_add(bytes, Ordering::Release);
         MemoryUse { peer_bytes, all_bytes }
     }
 
-    /// Releases up to `bytes` of a connection. After an eviction, less is counted than its requests release.
+    /// Subtracts `bytes` from the memory of a connection, of its peer and of the listener. It subtracts no more than is
+    /// counted for the connection, because an eviction releases the memory before the connection's requests do.
     fn release(&self, state: &SlotState, bytes: usize) {
         let update = state
             .held_bytes
@@ -236,8 +241,9 @@ impl ConnectionSlots {
         self.held_bytes.fetch_sub(released_bytes, Ordering::Relaxed);
     }
 
-    /// Whether a peer may receive `bytes` more. It has to leave half as much free as it occupies, so one peer gets about two
-    /// thirds of the memory, and each of many peers gets less.
+    /// Whether a peer may receive a payload of `bytes` while the memory `used` is occupied. After the payload, half as
+    /// much memory must remain free as the peer occupied before. A single peer thus gets about two thirds of the memory,
+    /// and each of many peers gets less.
     ///
     /// *Source*: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
     fn is_within_share(&self, bytes: usize, used: MemoryUse) -> bool {
@@ -249,8 +255,9 @@ impl ConnectionSlots {
         used.peer_bytes / 2 + bytes <= free_bytes
     }
 
-    /// Counts a payload of `bytes` if it is within its peer's share, if necessary after evicting slow senders. Returns
-    /// whether it was counted.
+    /// Counts a payload of `bytes` for a connection if it is within the peer's share of the memory, and returns whether
+    /// it was counted. To free memory, the call may evict slow senders: connections that have waited longer than `slow`
+    /// for a payload.
     fn try_admit(&self, state: &SlotState, bytes: usize, slow: Duration) -> bool {
         if self.try_charge(state, bytes, usize::MAX) {
             return true;
@@ -282,7 +289,8 @@ impl ConnectionSlots {
         true
     }
 
-    /// Waits until a payload of `bytes` is the oldest waiting one.
+    /// Queues a payload of `bytes` behind the other payloads that wait for memory, and returns when it is the oldest one.
+    /// Later payloads then leave `bytes` free for it, until the reservation is dropped.
     async fn reserve(&self, bytes: usize) -> Reservation<'_> {
         // The semaphore is never closed.
         let permit = self.waiters.acquire().await.ok();
@@ -290,13 +298,17 @@ impl ConnectionSlots {
         Reservation { reserved_bytes: &self.reserved_bytes, _permit: permit }
     }
 
-    /// Whether a payload may overtake a waiting one, which must fit as soon as the earlier payloads have arrived. It also
-    /// leaves its own size free, so that stalled large payloads do not block small ones.
+    /// Whether a payload of `bytes` may be admitted before the oldest waiting payload, which needs `reserved_bytes`. All
+    /// overtaking payloads together must leave that memory free, so that the oldest one fits as soon as the payloads
+    /// admitted before it have arrived.
     fn may_overtake(&self, bytes: usize, reserved_bytes: usize) -> bool {
+        // `bytes` counts twice: a payload also leaves its own size free, so that stalled large payloads do not block
+        // small ones.
         self.overtaking_bytes.load(Ordering::Relaxed) + 2 * bytes + reserved_bytes <= self.bytes_max
     }
 
-    /// Records that a search for slow senders begins now. Returns false if the last one was too recent.
+    /// Returns whether the caller may search for slow senders now, and if so records the time. Searches are at least
+    /// [`SEARCH_INTERVAL_US`] apart, because each one visits every connection.
     fn try_begin_search(&self) -> bool {
         let now_us = self.now_us();
         let update = self.searched_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_us| {
@@ -305,7 +317,8 @@ impl ConnectionSlots {
         update.is_ok()
     }
 
-    /// Returns the memory of a peer without that of its slow senders. `None` if the peer has no open connection.
+    /// Returns the bytes that the connections of `owner` occupy, except for those that have waited longer than `slow` for
+    /// a payload. Returns `None` if the owner has no open connection.
     fn held_without_slow_senders(&self, owner: &ConnectionOwner, slow: Duration) -> Option<usize> {
         let peers = self.peers.lock();
         let peer = peers.by_owner.get(owner)?;
@@ -313,8 +326,9 @@ impl ConnectionSlots {
         Some(timely.map(|state| state.held()).sum())
     }
 
-    /// Evicts slow senders until the connection `waiting`, whose peer counts with `peer_bytes`, may receive `bytes`.
-    /// Peers that occupy less memory than its own peer keep their connections.
+    /// Evicts connections that have waited longer than `slow` for a payload, until a payload of `bytes` for the
+    /// connection `waiting` is within its peer's share. `peer_bytes` is the memory that counts against that share. Peers
+    /// that occupy less memory than the peer of `waiting` keep their connections.
     fn evict_slow_senders(&self, waiting: &SlotState, bytes: usize, peer_bytes: usize, slow: Duration) {
         let is_short_of_memory =
             || !self.is_within_share(bytes, MemoryUse { peer_bytes, all_bytes: self.held() });
@@ -347,12 +361,14 @@ impl ConnectionSlots {
 }
 
 impl MemoryUse {
+    /// Returns these totals with the peer's memory limited to `peer_bytes_max`.
     fn with_peer_bytes_max(self, peer_bytes_max: usize) -> Self {
         Self { peer_bytes: self.peer_bytes.min(peer_bytes_max), all_bytes: self.all_bytes }
     }
 }
 
-/// Returns an IPv4 address, or the /64 of an IPv6 address.
+/// Returns the address under which a peer's connections are counted: an IPv4 address itself, or the /64 prefix of an IPv6
+/// address, because one host can use all addresses of that prefix.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
@@ -399,7 +415,8 @@ impl SlotState {
 }
 
 impl PeerTable {
-    /// Adds a connection, which begins as an anonymous one.
+    /// Adds a connection of `owner`, and returns its state. The connection counts as anonymous until it has authenticated
+    /// and sent a request.
     fn open(&mut self, owner: ConnectionOwner, now_us: u64) -> Arc<SlotState> {
         let peer = self.by_owner.entry(owner.clone()).or_default();
         let state = Arc::new(SlotState {
@@ -423,7 +440,7 @@ impl PeerTable {
         state
     }
 
-    /// Returns the oldest anonymous connection of the peer that has most of them.
+    /// Returns the anonymous connection to evict first: the oldest one of the peer that has most anonymous connections.
     fn oldest_anonymous(&self) -> Option<Arc<SlotState>> {
         let peers = self.by_owner.values();
         let peer = peers.max_by_key(|peer| (peer.anonymous_count, Reverse(peer.oldest_opened_at_us())))?;
@@ -437,9 +454,11 @@ impl PeerTable {
         peer.least_active()
     }
 
-    /// Returns the candidate to evict for its memory: of the peer that occupies most, the connection that occupies most,
-    /// and of equal ones the least active. Anonymous candidates come first if together they occupy more than
-    /// `anonymous_bytes_max`.
+    /// Returns the connection to evict when memory is short, among those that occupy memory and satisfy `is_candidate`.
+    /// The peer that occupies most memory is chosen, then its connection that occupies most, and then the least active
+    /// one.
+    ///
+    /// Anonymous connections come before all others if together they occupy more than `anonymous_bytes_max`.
     fn greediest(
         &self,
         anonymous_bytes_max: usize,
@@ -469,7 +488,7 @@ impl PeerTable {
         }
     }
 
-    /// Frees the place of a connection.
+    /// Stops counting a connection, which frees its slot, and forgets its peer if that has no other connection.
     fn close(&mut self, state: &SlotState) {
         // An evicted connection is closed a second time when its slot is dropped.
         let was_open = state.is_open.swap(false, Ordering::Relaxed);
@@ -486,14 +505,15 @@ impl PeerTable {
         if peer.open_count == 0 {
             self.by_owner.remove(&state.owner);
         } else if peer.queue.len() > 2 * peer.open_count + CLOSED_ENTRIES_MAX {
+            // Closed connections are removed in bulk, because each removal visits the whole queue.
             peer.queue.retain(|state| state.is_open());
         }
     }
 }
 
 impl PeerConnections {
-    /// Returns the time at which the oldest open connection was opened. Among peers with equally many connections, the
-    /// peer that arrived last keeps its connections.
+    /// Returns the time at which the peer's oldest open connection was opened. It breaks ties between peers with equally
+    /// many connections: the peer that arrived first loses a connection.
     fn oldest_opened_at_us(&self) -> Option<u64> {
         let oldest = self.queue.iter().find(|state| state.is_open())?;
         Some(oldest.opened_at_us)
@@ -503,8 +523,9 @@ impl PeerConnections {
         self.queue.iter().any(|state| state.is_evictable())
     }
 
-    /// Returns the connection that was inactive for longest. `None` if all are permanent. An approximation such as CLOCK
-    /// would evict the oldest ones during a wave of new clients, and those carry the heartbeats of nodes.
+    /// Returns the peer's connection that was inactive for longest, or `None` if all are permanent. The search is exact,
+    /// because an approximation such as CLOCK would evict the oldest connections during a wave of new clients, and those
+    /// carry the heartbeats of nodes.
     fn least_active(&self) -> Option<Arc<SlotState>> {
         let evictable = self.queue.iter().filter(|state| state.is_evictable());
         evictable.min_by_key(|state| state.active_at_us()).cloned()
@@ -512,7 +533,8 @@ impl PeerConnections {
 }
 
 impl ConnectionSlot {
-    /// Counts the connection for another owner, once it is known.
+    /// Counts the connection against the limits of `owner` from now on, such as the tenant that its certificate names.
+    /// The connection counts as anonymous until the next [`Self::confirm`].
     pub fn set_owner(&mut self, owner: ConnectionOwner) {
         let now_us = self.slots.now_us();
         let mut peers = self.slots.peers.lock();
@@ -523,21 +545,25 @@ impl ConnectionSlot {
         }
     }
 
-    /// Records a request of a peer that has authenticated, or that does not need to. Only the first call takes a lock.
+    /// Records that the peer has sent a request after authenticating, if it has to. The connection is then no longer
+    /// anonymous, and so no longer among the first to be evicted. Only the first call takes a lock.
     pub fn confirm(&self) {
         if self.state.is_anonymous() {
             self.slots.peers.lock().confirm(&self.state);
         }
     }
 
-    /// Runs work for an anonymous peer, such as a TLS handshake. Each peer makes one step at a time, and other tasks run
-    /// between two steps. A flood therefore delays the flooding peer, and others by one step only.
+    /// Runs CPU-intensive `work` for a peer that has not authenticated, such as a TLS handshake, and returns its output.
+    ///
+    /// Each poll of `work` needs a turn. A peer has one turn at a time, and a few peers have turns at once. A flood of
+    /// handshakes therefore delays the flooding peer, and other peers by only one poll.
     pub async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             // The semaphores are never closed.
             let peer_turn = self.state.usage.turn.acquire().await;
             let listener_turn = self.slots.turns.acquire().await;
+            // Other tasks of this thread run between two polls.
             tokio::task::yield_now().await;
             if let Poll::Ready(output) = futures::poll!(&mut work) {
                 return output;
@@ -560,13 +586,14 @@ impl ConnectionSlot {
         self.slots.elapsed_since(&self.state.active_at_us)
     }
 
-    /// Returns whether requests currently occupy memory. It is always true for a permanent connection, whose memory is
-    /// not counted.
+    /// Returns whether requests of this connection occupy memory now. It is always true for a permanent connection, whose
+    /// memory is not counted.
     pub fn has_requests(&self) -> bool {
         self.state.held() > 0 || self.state.is_permanent()
     }
 
-    /// Keeps the connection whatever others need. It is for peers that this process trusts.
+    /// Exempts the connection from eviction, and from the limit on the memory that [`Self::hold`] counts. It is for peers
+    /// that this process trusts, such as other nodes.
     pub fn make_permanent(&self) {
         self.confirm();
         self.state.is_permanent.store(true, Ordering::Relaxed);
@@ -590,9 +617,11 @@ impl ConnectionSlot {
         held
     }
 
-    /// Waits until a payload of `bytes` is within the peer's share of the memory, and counts it. Meanwhile it evicts
-    /// connections that have waited for a payload for `slow`, unless their peer occupies less than this one. Later payloads
-    /// leave memory for the oldest waiting one.
+    /// Waits until a payload of `bytes` is within the peer's share of the memory, and counts it until the result is
+    /// dropped. Later payloads leave enough memory for the oldest waiting one, so that it does not starve.
+    ///
+    /// To free memory, the call evicts connections that have waited longer than `slow` for their payload, unless their
+    /// peer occupies less memory than this connection's peer.
     ///
     /// *Cancel safety*: nothing is counted. The caller limits the wait.
     pub async fn admit(self: &Arc<Self>, bytes: usize, slow: Duration) -> HeldBytes {
@@ -620,7 +649,9 @@ impl ConnectionSlot {
         }
     }
 
-    /// Records that the connection waits for the payload that was [admitted](Self::admit), until it occupies no memory.
+    /// Records that the connection begins to wait for the bytes of an [admitted](Self::admit) payload. If that takes too
+    /// long, other connections may evict this one as a slow sender. The wait ends when the connection occupies no memory
+    /// any more.
     pub fn start_receiving(&self) {
         self.state.receiving_since_us.fetch_min(self.slots.now_us(), Ordering::Relaxed);
     }
@@ -633,7 +664,9 @@ impl Drop for ConnectionSlot {
 }
 
 impl HeldBytes {
-    /// Counts `bytes` more, and evicts connections as [`ConnectionSlot::hold`] does.
+    /// Adds `bytes` to the memory that this request occupies. If all connections together then exceed the limit,
+    /// connections are evicted as by [`ConnectionSlot::hold`]. Nothing is counted for a permanent or an evicted
+    /// connection.
     pub fn grow(&mut self, bytes: usize) {
         let slots = &self.slot.slots;
         let state = &self.slot.state;

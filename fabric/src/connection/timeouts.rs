@@ -62,7 +62,8 @@ impl Default for ConnectionTimeouts {
     }
 }
 
-/// Returns how long a peer may take to transfer `bytes`, even if it makes progress all the time.
+/// Returns how long a peer may take to transfer `bytes`, even if it makes progress all the time: the stall timeout
+/// `stall`, plus the time that the bytes need at the minimum speed.
 pub(super) fn transfer_time_max(stall: Duration, bytes: usize) -> Duration {
     let slowest_transfer_ms = bytes as u64 * 1_000 / TRANSFER_BYTES_PER_SECOND_MIN;
     stall + Duration::from_millis(slowest_transfer_ms)

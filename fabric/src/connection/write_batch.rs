@@ -96,8 +96,8 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         self.append(None, 0);
     }
 
-    /// Appends a frame whose payload the peer reads from elsewhere. Its length still counts for
-    /// [`WriteBatch::is_full`].
+    /// Appends a frame whose payload of `payload_len` bytes is transferred through shared memory or by RDMA. The payload
+    /// is not written, but its length counts for [`WriteBatch::is_full`].
     pub(super) fn push_out_of_band(&mut self, request_id: u64, body: &Body, payload_len: usize) {
         body.encode(request_id, 0, &mut self.heads);
         self.append(None, payload_len);
@@ -119,8 +119,9 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         }
     }
 
-    /// Writes everything. `stall` limits the time without progress. The whole write is limited by the minimum transfer
-    /// rate, because a peer that reads a few bytes at a time must not occupy the payloads for ever.
+    /// Writes all frames of the batch to `socket`. `stall` limits the time without progress. The whole write must also
+    /// reach the minimum transfer rate, so that a peer that reads a few bytes at a time cannot occupy the payloads for
+    /// ever.
     ///
     /// # Errors
     /// [`ConnectionError::Stalled`] and [`ConnectionError::Io`]: the connection is unusable.
@@ -154,8 +155,8 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         Ok(())
     }
 
-    /// Returns until when the socket must accept more data: within the stall timeout, and within the time for the whole
-    /// batch, which begins with the first call.
+    /// Returns the time by which the socket must accept more data. It is the earlier of two limits: `stall` from now, and
+    /// the deadline for the whole batch, which the first call for a batch sets.
     fn progress_deadline(&mut self, stall: Duration, now: Instant) -> Instant {
         let batch_time_max = transfer_time_max(stall, self.heads.len() + self.payload_bytes);
         let batch_deadline = *self.deadline.get_or_insert(now + batch_time_max);
@@ -166,6 +167,7 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
     fn write_once(&self, socket: &impl WriteHalf) -> io::Result<usize> {
         let mut slices = [IoSlice::new(&[]); WRITEV_BUFFERS_MAX];
         let mut slice_count = 0;
+        // An earlier call may have written the beginning of the first part.
         let mut bytes_to_skip = self.sent_bytes;
         for part in self.parts.iter().take(WRITEV_PARTS_MAX) {
             for piece in [&self.heads[part.head.clone()], part.payload()] {
@@ -181,7 +183,8 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         socket.try_write_vectored(&slices[..slice_count])
     }
 
-    /// Records that the kernel has taken `written_bytes` more, and drops the parts that it has completely.
+    /// Records that the socket has accepted `written_bytes` more. Parts that are completely written are dropped, which
+    /// releases their payloads.
     fn advance(&mut self, written_bytes: usize) {
         self.sent_bytes += written_bytes;
         while let Some(part) = self.parts.front() {

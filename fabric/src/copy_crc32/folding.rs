@@ -14,8 +14,9 @@ const FOLD_FACTOR_LOW: i64 = power(8 * STEP_BYTES + 32);
 /// Factor that shifts the upper 8 bytes of a remainder forward by one step.
 const FOLD_FACTOR_HIGH: i64 = power(8 * STEP_BYTES - 32);
 
-/// Returns x to the power of `exponent`, modulo the crc32 polynomial, with the reflected bits that the multiplication
-/// needs.
+/// Returns x to the power of `exponent`, modulo the crc32 polynomial. Multiplying by this factor moves a remainder
+/// forward in the message. The bits are reversed and shifted by one, as the carry-less multiplication of a bit-reflected
+/// CRC needs.
 const fn power(mut exponent: usize) -> i64 {
     let mut remainder: u32 = 1;
     while exponent > 0 {
@@ -79,8 +80,8 @@ macro_rules! copy {
             }
         }
 
-        /// Folds the remainders forward and adds a step. The first step begins with `crc32`, the checksum of the bytes
-        /// before it.
+        /// Adds the next `step` of the input to the running remainders, and returns the new remainders. They are `None`
+        /// before the first step, which starts from `crc32`, the checksum of the bytes before the input.
         #[inline]
         $(#[target_feature(enable = $feature)])+
         fn add_step(
@@ -104,7 +105,8 @@ macro_rules! copy {
             remainders
         }
 
-        /// Returns the crc32 of all steps and of the `rest` behind them.
+        /// Reduces the remainders of all whole steps to a crc32, and extends it by `rest`, the bytes after the last step.
+        /// `crc32` is the checksum of the bytes before the input.
         $(#[target_feature(enable = $feature)])+
         fn finish(remainders: Option<[Lane; LANES]>, crc32: u32, rest: &[u8]) -> u32 {
             let mut hasher = match remainders {
@@ -178,6 +180,7 @@ pub(super) mod wide {
         _mm256_xor_si256(_mm256_xor_si256(low, high), next)
     }
 
+    /// Splits a vector into its 64-bit words, the lowest first.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn words(remainder: Lane) -> [i64; 4] {
@@ -224,6 +227,7 @@ pub(super) mod narrow {
         _mm_xor_si128(_mm_xor_si128(low, high), next)
     }
 
+    /// Splits a vector into its 64-bit words, the lowest first.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn words(remainder: Lane) -> [i64; 2] {

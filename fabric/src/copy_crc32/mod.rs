@@ -14,7 +14,8 @@ use crate::drivers::counters::count_cpu_bytes;
 /// caches.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// Copies `from` to `to`, which has the same length, and returns the checksum `crc32` extended by these bytes.
+/// Copies `from` to `to`, which has the same length, and returns the checksum `crc32` extended by the copied bytes. Pass
+/// zero as `crc32` for the first bytes of a block.
 pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     assert_eq!(to.len(), from.len(), "the source and the destination of a copy have the same length");
     count_cpu_bytes(from.len());
@@ -29,7 +30,8 @@ pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     copy_by_pieces(crc32, to, from)
 }
 
-/// Returns the checksum `crc32` extended by `bytes`, which are prefetched because they may be in no cache.
+/// Returns the checksum `crc32` extended by `bytes`. Pass zero as `crc32` for the first bytes of a block. Where possible
+/// the bytes are prefetched, because they may be in no cache.
 pub(crate) fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
     count_cpu_bytes(bytes.len());
     #[cfg(target_arch = "x86_64")]

@@ -36,7 +36,7 @@ impl RangePool {
         Arc::new(Self { len, free, released: Notify::new(), turn: tokio::sync::Mutex::new(()) })
     }
 
-    /// Returns the bytes of the pool that a range of `len` bytes occupies.
+    /// Returns the bytes of the pool that a range of `len` bytes occupies: `len` rounded up to 4 KiB, and at least 4 KiB.
     pub(crate) fn occupied_bytes(len: usize) -> usize {
         len.max(1).checked_next_multiple_of(SECTOR_BYTES).unwrap_or(usize::MAX)
     }
@@ -57,8 +57,9 @@ impl RangePool {
         Some(PoolRange::new(self, offsets))
     }
 
-    /// Waits until ranges of all these lengths are free, and allocates them together. Callers hold none of them
-    /// meanwhile, so that they cannot deadlock. `None` if the ranges are longer than the pool.
+    /// Waits until one range of each length in `lens` is free, and allocates all of them at once. A caller holds none of
+    /// the ranges while it waits, so callers cannot deadlock. Returns `None` if the ranges together are longer than the
+    /// pool.
     ///
     /// *Cancel safety*: nothing is allocated before the future completes.
     pub(crate) async fn take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {

@@ -66,7 +66,8 @@ pub(crate) struct LoadJob {
 }
 
 impl LoadJob {
-    /// Returns the block if it is on the host in memory that is not pinned.
+    /// Returns the bytes of the block if a CPU has to copy them to the upload buffer first, because they are in host
+    /// memory that is not pinned. Returns `None` for a block in pinned memory or on the GPU.
     fn unpinned_bytes(&self) -> Option<&[u8]> {
         let memory = match &self.block {
             ArrivedBlock::Leased(leased) => leased.bytes(),
@@ -77,7 +78,7 @@ impl LoadJob {
         Some(&memory[..self.len])
     }
 
-    /// Fails a job that was not queued.
+    /// Completes a job for which the queue had no space, by calling its callback with the error `Busy`.
     pub(crate) fn refuse(self) {
         (self.on_placed)(Err(GpuError::Busy));
     }
@@ -89,7 +90,9 @@ pub(super) struct LoadQueue {
 }
 
 impl LoadQueue {
-    /// Starts the threads. `ring_bytes` are allocated for blocks that arrive on the host. The context must be current.
+    /// Starts the threads that load blocks into the GPU with the number `ordinal`, and returns their queue. For blocks
+    /// that arrive on the host, the call allocates a ring of `ring_bytes` on the GPU, and an upload buffer of that size.
+    /// The context must be current.
     pub(super) fn start(
         context: &Arc<Context>,
         kernel: &Arc<Kernel>,
@@ -185,7 +188,9 @@ impl Loader {
         }
     }
 
-    /// Allocates the memory of a job, and waits for it if necessary.
+    /// Allocates the memory that the GPU needs for a job: the description of its launch, and a slot in the ring unless
+    /// the block has arrived in one. If no memory is free, the call submits the current batch and blocks until earlier
+    /// jobs have ended.
     fn reserve(&mut self, job: LoadJob) -> ReservedLoad {
         let slot = if matches!(job.block, ArrivedBlock::InRing(_)) {
             None
@@ -202,7 +207,8 @@ impl Loader {
         ReservedLoad { job, launch, slot, in_flight: None }
     }
 
-    /// Allocates `len` bytes of a pool, and waits for them if necessary; `None` if the pool is shorter.
+    /// Allocates `len` bytes of `pool`. If they are not free, the call submits the current batch, and blocks the thread
+    /// until they are. Returns `None` if the whole pool is shorter than `len`.
     fn take_range(&mut self, pool: &Arc<RangePool>, len: usize) -> Option<PoolRange> {
         if let Some(range) = pool.try_take(len) {
             return Some(range);
@@ -212,7 +218,8 @@ impl Loader {
         futures::executor::block_on(pool.take(len))
     }
 
-    /// Copies and submits the blocks of the batch, and passes them to the waiter.
+    /// Submits the loads of the current batch to the GPU, after copying the blocks that are not pinned to the upload
+    /// buffer. The call does not wait for the GPU. The waiter's thread does that, and then completes the jobs.
     fn submit_batch(&mut self) {
         if self.batch.is_empty() {
             return;
@@ -271,7 +278,9 @@ impl Loader {
         unsafe { self.kernel.launch(&self.kernels, &load.launch, address, direction) }
     }
 
-    /// Brings the pieces and the block of a load to the GPU before the next kernel runs. Returns the block's address there.
+    /// Submits the uploads that the kernel of a load needs: its list of pieces, and its block unless an RDMA device has
+    /// written that to the GPU already. The stream of the kernels is made to wait for them. Returns the block's address
+    /// on the GPU.
     fn prepare_kernel_input(&self, load: &ReservedLoad) -> Result<u64, GpuError> {
         // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the load until then.
         unsafe { load.launch.upload(&self.uploads) }?;
@@ -292,7 +301,8 @@ impl Loader {
         Ok(address)
     }
 
-    /// Uploads a block to its slot: from its own memory if that is pinned, and else from the upload buffer.
+    /// Submits the copy of a block from the host to its slot on the GPU. The source is the block's own memory if that is
+    /// pinned, and otherwise its copy in the upload buffer.
     fn upload(&self, job: &LoadJob, slot: &RingSlot) -> Result<(), GpuError> {
         let from = match &job.block {
             ArrivedBlock::Staged(staged) if staged.is_pinned() => staged.as_ref().as_ptr(),
@@ -308,6 +318,7 @@ impl ReservedLoad {
     /// Reads the result of the kernel, and releases all memory of the load. The GPU must have finished with it.
     fn into_ended(self) -> EndedLoad {
         let crc32 = if self.in_flight.is_some() { Some(self.launch.crc32()) } else { None };
+        // This ends the copy, for which a revocation of the engine's memory may be waiting.
         drop(self.in_flight);
         EndedLoad { on_placed: self.job.on_placed, crc32 }
     }
@@ -320,7 +331,8 @@ fn finish_loads(batch: Vec<ReservedLoad>, end_event: EndEvent) {
     report_loads(batch, completed);
 }
 
-/// Releases the memory of a batch that has ended with the result `completed`, and calls the callbacks of its jobs.
+/// Releases the memory of a batch that the GPU has finished, and then calls the callback of each job with its checksum.
+/// If `completed` is an error, every job receives that error instead.
 fn report_loads(batch: Vec<ReservedLoad>, completed: Result<(), GpuError>) {
     // All memory is released first, because a callback may wait for a thread that revokes a later block.
     let ended: Vec<EndedLoad> = batch.into_iter().map(ReservedLoad::into_ended).collect();

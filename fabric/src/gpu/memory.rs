@@ -108,7 +108,9 @@ pub struct PagedCache {
 }
 
 impl PagedCache {
-    /// Describes a cache. `null_page` is the number of a page that is never written, and is saved as zeros.
+    /// Creates the description of an engine's paged KV cache, which lies in `allocations`. `runs` lists the contiguous
+    /// parts of one of the engine's blocks, in their order. Each such block is addressed by `column_count` page numbers.
+    /// `null_page` is the number of a page that is never written, and is saved as zeros.
     ///
     /// # Errors
     /// `NotDeviceMemory` if the allocations are on different GPUs, or if a run names none of them.
@@ -127,12 +129,15 @@ impl PagedCache {
         Ok(Self { allocations: allocations.into(), runs, column_count, null_page })
     }
 
-    /// Returns the number of page numbers for one of the engine's blocks.
+    /// Returns how many page numbers address one of the engine's blocks.
     pub fn column_count(&self) -> usize {
         self.column_count
     }
 
-    /// Returns the memory of a stored block. *Shapes*: `pages` has a number for each column of each of the engine's blocks.
+    /// Returns the pieces of GPU memory that hold one stored block, which consists of one or more of the engine's blocks.
+    ///
+    /// *Shapes*: `pages` has [`Self::column_count`] page numbers for each of the engine's blocks, in the order of these
+    /// blocks.
     ///
     /// # Errors
     /// `TooSmall` if a page lies beyond its allocation; otherwise as for [`ScatterList::new`].
@@ -151,7 +156,8 @@ impl PagedCache {
         pieces.finish(Arc::clone(&self.allocations))
     }
 
-    /// Returns the address of a run in a page, or [`Piece::NO_ADDRESS`] for the null page.
+    /// Returns the GPU address of `run` in the page with the number `page`, or [`Piece::NO_ADDRESS`] for the null page.
+    /// Fails with `TooSmall` if the run would exceed its allocation.
     fn run_address(&self, run: &PageRun, page: u32) -> Result<u64, GpuError> {
         let memory = &self.allocations[run.allocation];
         // The numbers come from the engine. Saturation turns an overflow into a length that the check refuses.
@@ -230,7 +236,8 @@ struct PieceList {
 }
 
 impl PieceList {
-    /// Appends `len` bytes at an address to the block.
+    /// Appends `len` bytes at `address` to the block. If they directly follow the last piece in memory, that piece is
+    /// extended instead, so that the kernel has fewer pieces to handle.
     fn push(&mut self, address: u64, len: usize) {
         // The offsets are wrong in a list that is too long, which `finish` refuses.
         let start = self.len as u32;
@@ -246,7 +253,8 @@ impl PieceList {
         }
     }
 
-    /// Returns the list of these pieces, which lie in `memories`, unless it exceeds a limit.
+    /// Converts the pieces to a scatter list, which keeps their allocations `memories` alive. Fails if the block is too
+    /// long, or has no pieces or too many.
     fn finish(self, memories: Arc<[DeviceMemory]>) -> Result<ScatterList, GpuError> {
         let Self { pieces, len } = self;
         if len > BLOCK_BYTES_MAX {
@@ -259,7 +267,8 @@ impl PieceList {
     }
 }
 
-/// Returns the address of the bytes that would extend a piece. A piece without an address is extended by bytes without one.
+/// Returns the address at which further bytes must lie to be merged into `piece`. For a piece of the null page it is
+/// [`Piece::NO_ADDRESS`], so that consecutive null pages are merged too.
 fn address_after(piece: &Piece) -> u64 {
     if piece.address == Piece::NO_ADDRESS {
         return Piece::NO_ADDRESS;

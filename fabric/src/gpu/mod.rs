@@ -89,9 +89,11 @@ impl GpuInner {
 }
 
 impl Gpu {
-    /// Opens the GPU with this number of the driver, in the context that the CUDA runtime uses as well. It allocates a ring
-    /// of `ring_bytes`, rounded up to 8 MiB, and 16 MiB for launches. A block may take a quarter of the ring. On the
-    /// host it pins as much memory as that quarter has.
+    /// Opens the GPU that has the number `ordinal` in the CUDA driver, in the context that the CUDA runtime uses as well.
+    ///
+    /// On the GPU, the call allocates the ring through which all blocks pass: `ring_bytes`, rounded up to a multiple of 8
+    /// MiB. It allocates another 16 MiB for kernel launches. A block may be as long as a quarter of the ring, and host
+    /// memory of that size is pinned.
     ///
     /// The call blocks the thread until the driver has started and compiled the kernel, which may take a second.
     ///
@@ -102,8 +104,9 @@ impl Gpu {
         Self::open_for_steps(ordinal, ring_bytes, 0)
     }
 
-    /// As [`Gpu::open`], for an engine that saves up to `step_bytes` at once. The quarter of the ring for saves grows to that
-    /// size, because the engine's stream waits for the bus for every block that does not fit.
+    /// Opens a GPU as [`Gpu::open`] does, for an engine that saves up to `step_bytes` in one step. The quarter of the
+    /// ring that saves use grows to `step_bytes` if it is smaller. A block that does not fit there is written directly to
+    /// the host, which delays the engine's stream.
     ///
     /// # Errors
     /// As for [`Gpu::open`].
@@ -127,8 +130,8 @@ impl Gpu {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the number of the GPU on which an engine in this process has memory, by an address of that memory. The
-    /// thread in which the engine uses the GPU must call this.
+    /// Returns the number of the GPU on which an engine in this process has allocated the memory at `address`. The thread
+    /// in which the engine uses the GPU must call this, because that thread has a current context.
     ///
     /// # Errors
     /// `NoDriver`, and `NotDeviceMemory` if the driver does not know the address.
@@ -164,8 +167,8 @@ impl Gpu {
         DeviceRegion::allocate(&self.inner.context, len).map(DeviceMemory::new)
     }
 
-    /// Refers to memory that an engine in this process has on the GPU: `len` bytes from `address`. `owner` is dropped
-    /// when no copy uses the memory any more.
+    /// Wraps `len` bytes at `address` that an engine in this process has allocated on this GPU, so that blocks can be
+    /// copied to and from them. `owner` is dropped when the result, its slices and all copies no longer use the memory.
     ///
     /// # Errors
     /// `NotDeviceMemory` if the address is not in memory of this GPU; `TooSmall` if its allocation is shorter.
@@ -219,8 +222,9 @@ impl Gpu {
         Ok(())
     }
 
-    /// Places bytes of the host in some memory, as a load does, and returns the crc32 that the kernel has computed. The
-    /// work is submitted at once, and does not wait for the engine's work on the GPU.
+    /// Copies `bytes` from the host into the pieces of `scatter_list`, as a load does, and returns the crc32 that the
+    /// kernel has computed. The copy is queued by this call, not by the first poll of the future. It does not wait for
+    /// the engine's work on the GPU.
     ///
     /// # Errors
     /// Those of [`Gpu::check`]; `TooSmall` unless there are 1 to `scatter_list.len()` bytes; any error of the driver.
@@ -261,11 +265,12 @@ impl Gpu {
         Ok(placed)
     }
 
-    /// Starts to copy blocks to staging memory, each to a buffer of its length. The engine must have written the bytes
-    /// before this call, and must not change them until the snapshot is complete.
+    /// Starts to copy blocks from the GPU to staging memory, and returns a [`Snapshot`] for each, through which the
+    /// caller awaits the copy. Each entry of `blocks` has the memory of a block and a buffer of the same length. The
+    /// engine must have written the bytes before this call, and must not change them until the snapshot is complete.
     ///
-    /// The result ends before the first block for which no memory on the GPU is free. The call uses the driver, which may
-    /// block the thread.
+    /// If the GPU has no free memory for a block, that block and all later ones are not copied, and the result is shorter
+    /// than `blocks`. The call uses the driver, which may block the thread.
     ///
     /// # Errors
     /// Those of [`Gpu::check`], and `ContextGone`.
@@ -278,9 +283,11 @@ impl Gpu {
         Ok(self.inner.saver.snapshot(blocks, None))
     }
 
-    /// As [`Gpu::snapshot`], but reads the blocks in a stream of the engine. They have the results of the earlier work in
-    /// that stream, and later work may overwrite them. The much slower copy to the host runs beside the later work, for
-    /// the blocks that fit into the ring.
+    /// Starts to copy blocks as [`Gpu::snapshot`] does, but reads them in the engine's `stream`. The snapshots therefore
+    /// contain the results of earlier work in that stream, and later work may overwrite the blocks.
+    ///
+    /// For blocks that fit into the ring, the engine's stream waits only for a copy within the GPU, and not for the much
+    /// slower copy to the host.
     ///
     /// # Errors
     /// As for [`Gpu::snapshot`], and `Capturing`.
@@ -300,14 +307,15 @@ impl Gpu {
         Ok(self.inner.saver.snapshot(blocks, Some(&stream)))
     }
 
-    /// Returns the number of the stream that an engine makes wait for its own stream when it exports memory: `stream`
-    /// in DLPack. Call [`Gpu::wait_for_engine`] before copying to or from that memory.
+    /// Returns the handle of this library's stream for synchronising with an engine. Pass it as `stream` when the engine
+    /// exports memory through DLPack, so that the stream waits for the engine's work. Then call [`Gpu::wait_for_engine`]
+    /// before copying to or from that memory.
     pub fn stream(&self) -> u64 {
         self.inner.engine_sync.number()
     }
 
-    /// Makes [`Gpu::stream`] wait for everything that was submitted to another stream until now, such as the one that
-    /// the CUDA Array Interface names.
+    /// Makes [`Gpu::stream`] wait for everything that was submitted to the engine's `stream` until now, such as the
+    /// stream that the CUDA Array Interface names. The calling thread does not wait: [`Gpu::wait_for_engine`] does that.
     ///
     /// # Errors
     /// `Capturing`, and any error of the driver.
@@ -372,7 +380,7 @@ impl GpuTarget {
         Ok(Self { gpu: gpu.clone(), scatter_list, permission: WritePermission::new() })
     }
 
-    /// Revokes the memory, and waits for kernels in flight.
+    /// Prevents further copies into the memory, and blocks until the kernels in flight have completed.
     pub(crate) fn revoke(&self) {
         self.permission.revoke();
     }

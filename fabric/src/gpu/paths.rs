@@ -89,8 +89,8 @@ impl GpuPaths {
         self.bytes_per_second.lock()[path as usize] = Some(bytes_per_second);
     }
 
-    /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it. A failure is reported
-    /// until a block arrives intact again.
+    /// Returns why RDMA devices do not write directly into this GPU (GPUDirect), and how to fix that. Returns `None` if
+    /// no problem is known. After a failed transfer, the problem is reported until a block arrives intact again.
     pub fn gpudirect_problem(&self) -> Option<&str> {
         if let Some(reason) = self.disabled_reason.get() {
             return Some(reason);
@@ -109,7 +109,8 @@ impl GpuPaths {
         self.disabled_reason.get().is_none() && !self.direct_health.lock().is_paused(Instant::now())
     }
 
-    /// Returns the refusal of an RDMA device to register the ring, unless another device has registered it.
+    /// Returns why no RDMA device can write into the GPU's ring: the error of the first device that failed to register
+    /// it. Returns `None` if no device has failed, or if any device has registered the ring.
     fn ring_problem(&self) -> Option<&str> {
         if self.is_ring_registered.load(Ordering::Relaxed) {
             return None;
@@ -135,7 +136,8 @@ impl GpuPaths {
         }
     }
 
-    /// Records a block of `len` bytes whose checksum the kernel has computed.
+    /// Records that a block of `len` bytes has reached the GPU on `path`. `is_intact` is whether its checksum matched,
+    /// and only intact blocks are counted. A damaged block on the GPUDirect path pauses GPUDirect.
     pub(crate) fn record(&self, path: GpuPath, len: usize, is_intact: bool) {
         if is_intact {
             self.loaded_bytes[path as usize].fetch_add(len as u64, Ordering::Relaxed);
@@ -151,13 +153,14 @@ impl GpuPaths {
         }
     }
 
-    /// Records that a connection has ended after its node was asked to write into the ring, and that no block has
-    /// arrived by GPUDirect since that request.
+    /// Records that a connection has ended after its node was asked to write into the ring, and that no block has arrived
+    /// by GPUDirect since that request. GPUDirect is paused after [`FAILED_CONNECTIONS_MAX`] such connections in a row.
     pub(crate) fn record_failed_connection(&self) {
         self.update_health(DirectHealth::record_failed_connection);
     }
 
-    /// Applies an event, and logs the start and the end of a series of failures.
+    /// Updates the health of GPUDirect by calling `event` with the current time. Logs when GPUDirect begins to fail, and
+    /// when it works again.
     fn update_health(&self, event: fn(&mut DirectHealth, Instant)) {
         let mut health = self.direct_health.lock();
         let was_failing = health.is_failing;
@@ -192,6 +195,7 @@ impl DirectHealth {
         self.paused_until.is_some_and(|until| now < until)
     }
 
+    /// Ends the series of failures, because a block has arrived intact by GPUDirect.
     fn record_intact_block(&mut self, now: Instant) {
         // A block that arrives during a pause was requested before the failure.
         if !self.is_paused(now) {
@@ -207,9 +211,10 @@ impl DirectHealth {
         }
     }
 
-    /// Starts a pause after a failure. It is longer than the last one if that has ended recently.
+    /// Pauses GPUDirect after a failure. The pause grows by [`PAUSE_FACTOR`] if the previous one has ended less than
+    /// [`PAUSE_MAX`] ago.
     fn pause(&mut self, now: Instant) {
-        // The blocks in flight fail together.
+        // The blocks in flight fail together, so further failures during a pause do not extend it.
         if self.is_paused(now) {
             return;
         }

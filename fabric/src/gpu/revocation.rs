@@ -32,7 +32,8 @@ impl WritePermission {
         Arc::new(Self { process_id: std::process::id(), state: Mutex::default(), copy_ended: Condvar::new() })
     }
 
-    /// Admits a copy; `None` if the permission was revoked.
+    /// Counts a copy into the engine's memory as in flight until the result is dropped, so that a revocation waits for
+    /// it. Returns `None` if the engine has revoked the memory, and the copy must not start.
     pub(super) fn begin_copy(self: &Arc<Self>) -> Option<InFlightCopy> {
         let mut state = self.state.lock();
         if state.is_revoked {
@@ -42,7 +43,8 @@ impl WritePermission {
         Some(InFlightCopy { permission: Arc::clone(self) })
     }
 
-    /// Revokes the permission, and waits for copies in flight, because they cannot be cancelled.
+    /// Prevents further copies into the engine's memory, and blocks until the copies in flight have ended, because they
+    /// cannot be cancelled. In a forked child the call does nothing.
     pub(super) fn revoke(&self) {
         let is_forked_child = self.process_id != std::process::id();
         if is_forked_child {

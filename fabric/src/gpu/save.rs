@@ -37,7 +37,8 @@ impl Snapshot {
         self.len
     }
 
-    /// Waits for the copy. Returns the payload of a put, which lies in staging memory, and its crc32.
+    /// Waits until the block is on the host. Returns its bytes, which lie in staging memory and serve as the payload of a
+    /// put, and their crc32.
     ///
     /// # Errors
     /// Any error of the driver.
@@ -96,7 +97,8 @@ impl Saver {
     /// Starts to copy blocks to their staging buffers, each of which has the length of its scatter list. The kernels
     /// run in `engine_stream`, or else in a stream of this saver.
     ///
-    /// The result ends before the first block for which no memory is free. The context must be current.
+    /// Returns a snapshot for each block up to the first one for which no memory is free. That block and the later ones
+    /// are not copied. The context must be current.
     pub(super) fn snapshot(
         &self,
         blocks: Vec<(ScatterList, StagingBuf)>,
@@ -121,7 +123,9 @@ impl Saver {
         snapshots
     }
 
-    /// Allocates the memory of a save without waiting; `None` if none is free.
+    /// Allocates the GPU's memory for saving one block into `staged`, without waiting. Returns the save to submit, and
+    /// the snapshot that will receive its result. Returns `None` if no memory for the launch is free, or if the ring is
+    /// full and `staged` is not pinned.
     fn reserve(&self, scatter_list: ScatterList, staged: StagingBuf) -> Option<(SubmittedSave, Snapshot)> {
         let len = scatter_list.len();
         assert_eq!(staged.as_ref().len(), len, "the buffer has the length of the block");
@@ -146,7 +150,8 @@ impl Saver {
         self.download(saves)
     }
 
-    /// Copies the pieces of all saves to the GPU, and makes the stream of the kernels wait for that.
+    /// Submits the copies of each save's list of pieces to the GPU, and makes `kernel_stream` wait for them, because the
+    /// kernels read these lists.
     fn upload_pieces(&self, saves: &[SubmittedSave], kernel_stream: &Stream) -> Result<(), GpuError> {
         for save in saves {
             // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the save until then.
@@ -156,7 +161,8 @@ impl Saver {
         kernel_stream.wait_for(&self.uploads)
     }
 
-    /// Launches the kernels of all saves after [`Saver::upload_pieces`], and makes the downloads wait for them.
+    /// Launches one kernel for each save, which collects the block's pieces in contiguous memory and computes their
+    /// checksum. The stream of the downloads is made to wait for the kernels. Call this after [`Saver::upload_pieces`].
     fn gather(&self, saves: &[SubmittedSave], kernel_stream: &Stream) -> Result<(), GpuError> {
         for save in saves {
             // SAFETY: `launch` needs valid memory, and a stream that waits for the upload of the pieces. The waiter keeps
@@ -167,7 +173,8 @@ impl Saver {
         self.downloads.wait_for(kernel_stream)
     }
 
-    /// Copies the blocks that have a slot from the ring to their staging memory.
+    /// Submits the copies from the ring to the staging buffers. A save without a slot in the ring needs none, because its
+    /// kernel writes to the staging buffer directly.
     fn download(&self, saves: &mut [SubmittedSave]) -> Result<(), GpuError> {
         for save in saves.iter_mut().filter(|save| save.slot.is_some()) {
             let len = save.scatter_list.len();
@@ -190,7 +197,8 @@ fn finish_saves(saves: Vec<SubmittedSave>, end_event: EndEvent) {
     report_saves(saves, completed);
 }
 
-/// Releases the GPU memory of saves that have ended with the result `completed`, and passes each block to its snapshot.
+/// Releases the GPU memory of saves that the GPU has finished, and passes each block with its checksum to its snapshot.
+/// If `completed` is an error, every snapshot receives that error instead.
 fn report_saves(saves: Vec<SubmittedSave>, completed: Result<(), GpuError>) {
     for SubmittedSave { staged, launch, slot, copied, .. } in saves {
         let crc32 = launch.crc32();

@@ -32,7 +32,8 @@ pub fn copy_thread_count() -> usize {
 }
 
 impl UploadBuffer {
-    /// Allocates and pins the memory, and starts the threads.
+    /// Allocates pinned host memory of the size of `ring`, and starts the threads that copy blocks there. `ordinal` is
+    /// the number of the GPU, for the names of the threads.
     pub(super) fn new(ring: &Arc<Ring>, ordinal: u32) -> Result<Self, GpuError> {
         let memory = PinnedAllocation::new(&ring.region.context, ring.pool.len())?;
         let threads = ThreadPoolBuilder::new()
@@ -43,13 +44,15 @@ impl UploadBuffer {
         Ok(Self { ring: Arc::clone(ring), memory, threads })
     }
 
-    /// Returns the address of the bytes that belong to a slot.
+    /// Returns the host address of the part of this buffer that belongs to a slot of the ring. The part has the same
+    /// offset as the slot.
     pub(super) fn start_of(&self, slot: &RingSlot) -> *mut u8 {
         assert!(slot.is_in(&self.ring), "the slot belongs to the ring of this buffer");
         self.memory.start().wrapping_add(slot.range().start)
     }
 
-    /// Copies each block to the bytes of its slot, and returns when all are copied.
+    /// Copies each block to the part of this buffer that belongs to its slot, from which the GPU can upload it. The call
+    /// returns when all blocks are copied.
     ///
     /// # Safety
     /// No slot is given twice, and no upload from the bytes of these slots is in flight.

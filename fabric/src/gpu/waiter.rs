@@ -33,11 +33,12 @@ impl Waiter {
         Ok(Self { queue })
     }
 
-    /// Has the thread call `finish` with an event after the work of the streams so far. `finish` must wait for that event
-    /// before it releases the memory of the work.
+    /// Passes work that was just submitted to `streams` to the waiter's thread. That thread calls `finish` with an event
+    /// that marks the end of the work. `finish` must wait for the event before it releases the memory of the work.
     ///
-    /// `submitted` is the result of submitting the work. Unless it is an error, the last stream must be ordered after the
-    /// others. The context must be current.
+    /// `submitted` is the result of submitting the work. After a success, the last stream must wait for the others,
+    /// because the event is recorded there. After an error, this call blocks until all streams are idle, and `finish`
+    /// receives the error. The context must be current.
     pub(super) fn push(
         &self,
         streams: &[&Stream],
@@ -58,7 +59,7 @@ impl Waiter {
 
         let work = SubmittedWork { end_event, finish: Box::new(finish) };
         if let Err(refused) = self.queue.send(work) {
-            // Only a panic ends the thread early. The device may still use the memory.
+            // Only a panic ends the thread early. The memory of the work is leaked, because the GPU may still use it.
             std::mem::forget(refused);
         }
     }

@@ -17,8 +17,9 @@ use crate::shm::StagingMemory;
 /// Writes that are in flight at a time.
 const WRITES_IN_FLIGHT: usize = 4;
 
-/// Measures `count` writes of `len` bytes, at most 64 MiB, from the device with the local address `address` to memory of the
-/// host, over a connection within this process. The port must be free.
+/// Returns the time for `count` RDMA writes of `len` bytes each, at most 64 MiB, into host memory. Benchmarks use it as
+/// the physical limit of the device. Both ends of the connection are in this process, and one listens at the local
+/// address `address`, whose port must be free.
 ///
 /// # Errors
 /// The host has no RDMA device at that address, or the connection fails.

@@ -104,7 +104,8 @@ pub(crate) struct RdmaChannel {
 }
 
 impl RdmaChannel {
-    /// Creates a queue pair for `id` that is ready for messages.
+    /// Creates the queue pair for `id`, allocates the buffers for messages, and posts those for receiving. This precedes
+    /// the connection, because the peer may send as soon as it is connected.
     pub(super) fn prepare(
         id: Arc<CmId>,
         domain: Arc<ProtectionDomain>,
@@ -163,7 +164,8 @@ impl RdmaChannel {
         Ok(())
     }
 
-    /// Serves the halves until either end has closed the connection and the device has released all memory.
+    /// Runs the task of the channel, which handles the device's completions for both halves. It returns after either end
+    /// has closed the connection, when the device has finished its work or [`CLOSE_TIMEOUT`] has passed.
     pub(crate) async fn run(self: Arc<Self>) {
         let served = self.serve().await;
         self.close(served.err());
@@ -176,7 +178,8 @@ impl RdmaChannel {
         self.finish_sending(OnWorkError::Continue).await;
     }
 
-    /// Makes both halves return the end of the stream, or the failure.
+    /// Marks the channel as closed, with `failure` if one has ended it. Writes then fail. Reads return the failure or the
+    /// end of the stream, after the bytes that have arrived already.
     fn close(&self, failure: Option<ChannelError>) {
         let mut state = self.state.lock();
         state.has_input_ended = true;
@@ -187,8 +190,8 @@ impl RdmaChannel {
         }
     }
 
-    /// Returns when the peer has ended the connection, or when both halves were dropped and everything they wrote has
-    /// arrived.
+    /// Handles completions and connection events until the peer has disconnected, or until both halves were dropped. In
+    /// the second case, it first waits a limited time for their last messages to arrive.
     async fn serve(&self) -> Result<(), ChannelError> {
         let events = self.pair.id().events();
         loop {
@@ -223,7 +226,8 @@ impl RdmaChannel {
         }
     }
 
-    /// Waits for up to [`CLOSE_TIMEOUT`] until the device has finished all work requests other than receives.
+    /// Handles completions until the device has finished all work requests other than receives, for at most
+    /// [`CLOSE_TIMEOUT`]. `on_error` decides whether a failed work request ends the wait.
     async fn finish_sending(&self, on_error: OnWorkError) {
         let finished = async {
             while self.pair.is_sending() {
@@ -260,7 +264,8 @@ impl RdmaChannel {
         }
     }
 
-    /// Passes on the memory of a work request that has ended, and returns its failure if it has one.
+    /// Handles a work request that has ended: completes a transfer, frees a sent message for reuse, or processes a
+    /// received message. Returns an error if the request has failed, or if the received message cannot be accepted.
     fn handle_completion(&self, completion: WorkCompletion) -> Result<(), ChannelError> {
         let WorkCompletion { work, result } = completion;
         let outcome = result.map(|_immediate| ());
@@ -280,7 +285,9 @@ impl RdmaChannel {
         outcome.map_err(ChannelError::Work)
     }
 
-    /// Takes the credits that came with a message or a signal, and queues a message for the reading half.
+    /// Handles a received message. Its number `immediate` returns credits for sending, and may mark the end of the
+    /// stream. A message with bytes is queued for the reading half. An empty message is a signal, which carries only that
+    /// number.
     fn handle_message(&self, message: Message, immediate: u32) -> Result<(), ChannelError> {
         let mut state = self.state.lock();
         let is_end_of_stream =
@@ -348,8 +355,9 @@ impl RdmaChannel {
         filled_bytes
     }
 
-    /// Gives the buffer of the first unread message back to the device, after its last byte was read. The peer is owed
-    /// a credit for it, and gets a signal once enough credits are owed.
+    /// Removes the first unread message after its last byte was read, and gives its buffer back to the device for
+    /// receiving. This end then owes the peer a credit, which permits one more message. Once enough credits are owed,
+    /// they are sent in an empty message.
     fn release_first_message(&self, state: &mut ChannelState) {
         state.read_offset = 0;
         let Some(message) = state.unread_messages.pop_front() else { return };
@@ -371,7 +379,7 @@ impl RdmaChannel {
         }
     }
 
-    /// Waits until a read returns bytes, the end of the stream, or a failure.
+    /// Waits until a read would return bytes, the end of the stream, or a failure.
     pub(crate) async fn readable(&self) -> io::Result<()> {
         while !self.state.lock().is_readable() {
             self.readable.notified().await;
@@ -406,7 +414,7 @@ impl RdmaChannel {
         Ok(written_bytes)
     }
 
-    /// Waits until a write sends bytes or fails.
+    /// Waits until a write would send bytes or fail.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         while !self.state.lock().is_writable() {
             self.writable.notified().await;
@@ -426,7 +434,8 @@ impl RdmaChannel {
         self.end_half();
     }
 
-    /// Records that a half was dropped.
+    /// Records that the reading or the writing half was dropped. After both, the task of the channel closes the
+    /// connection.
     pub(crate) fn end_half(&self) {
         self.state.lock().open_halves -= 1;
         self.half_dropped.notify_one();

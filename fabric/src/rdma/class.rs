@@ -27,7 +27,8 @@ impl Default for RdmaClass {
     }
 }
 
-/// Returns the first valid value of some environment variables. As for NCCL, -1 selects the system's default.
+/// Returns the number in the first of these environment variables that has a valid one, from 0 to `limit`. Invalid values
+/// are logged and skipped. As for NCCL, the value -1 selects the system's default, for which the result is `None`.
 fn read_number(variables: [&str; 2], limit: u8) -> Option<u8> {
     for variable in variables {
         let Ok(text) = std::env::var(variable) else { continue };

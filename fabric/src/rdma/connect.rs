@@ -46,9 +46,11 @@ pub(crate) enum RdmaConnectError {
     NotHearth(Goodbye),
 }
 
-/// Finds the device and the route to `address`, through the device with the address `source` if one is given.
+/// Finds the local RDMA device and the route to the peer at `address`, and returns an id that is ready for [`connect`].
+/// `source` selects the local device by its address, if it is given.
 ///
-/// If the device refuses the `class`, the connection has the default one.
+/// The route uses the class of service `class`. If the device refuses that class, the call logs a warning and uses the
+/// default.
 pub(crate) async fn resolve(
     address: SocketAddr,
     source: Option<SocketAddr>,
@@ -94,7 +96,8 @@ pub(crate) async fn resolve(
     Ok(with_level)
 }
 
-/// Returns a new id that is bound to the device for `address`, and has no route yet.
+/// Creates an id, and binds it to the local RDMA device that reaches `address`, or to the device with the address
+/// `source`. The id has no route yet.
 async fn resolve_address(
     address: SocketAddr,
     source: Option<SocketAddr>,
@@ -106,7 +109,8 @@ async fn resolve_address(
     Ok(id)
 }
 
-/// Connects a resolved id in a domain of its device. The caller has to run the returned channel.
+/// Connects an id from [`resolve`] to its peer, which must belong to `cluster` unless that id is zero. `domain` must
+/// belong to the device of the id. The returned channel receives nothing until the caller runs [`RdmaChannel::run`].
 ///
 /// *Cancel safety*: dropping the future ends the attempt.
 pub(crate) async fn connect(
@@ -199,8 +203,8 @@ impl RdmaListener {
         self.state.lock().endpoints.retain(|endpoint| endpoint.address != address);
     }
 
-    /// Registers the arena of the service with the device that has a local address, so that no transfer has to. The call
-    /// blocks the thread, and needs a tokio runtime.
+    /// Registers the node's arena, which lies at the addresses `arena`, with the RDMA device that has the local address
+    /// `address`. No transfer then has to wait for a registration. The call blocks the thread, and needs a tokio runtime.
     ///
     /// # Errors
     /// [`VerbsError`]: no device has the address, or it cannot register the arena.
@@ -223,7 +227,8 @@ impl RdmaListener {
         addresses.into_iter()
     }
 
-    /// Waits for the next peer that requests a connection.
+    /// Waits for the next peer that requests a connection. Meanwhile the call handles the removal of devices, and listens
+    /// again at those that are back.
     ///
     /// *Cancel safety*: a request is removed only when it is returned.
     pub(crate) async fn next(&self) -> Result<ConnectionRequest, VerbsError> {
@@ -242,7 +247,8 @@ impl RdmaListener {
         }
     }
 
-    /// Returns the protection domain for the device of `id`. A new domain is passed to `initialize` first.
+    /// Returns the protection domain that all accepted connections through the device of `id` share. The first call for a
+    /// device creates the domain, and passes it to `initialize`.
     pub(crate) fn domain(
         &self,
         id: &Arc<CmId>,
@@ -325,8 +331,9 @@ impl ConnectionRequest {
         self.id.peer_address()
     }
 
-    /// Returns an address whose first 64 bits distinguish the peer from other peers. The first half of a GID is the
-    /// same for the whole subnet, so the two halves of a GID are swapped.
+    /// Returns the address under which the listener counts this peer's connections. The listener compares only the first
+    /// 64 bits of an IPv6 address. In a GID these bits are equal for the whole subnet, so the two halves of a GID are
+    /// swapped.
     pub(crate) fn peer_identity(&self) -> Option<IpAddr> {
         match self.peer_address()?.ip() {
             IpAddr::V6(gid) if self.id.uses_gids() => {
@@ -342,8 +349,11 @@ impl ConnectionRequest {
         let _not_notified = self.id.reject(&encode_refusal(reason));
     }
 
-    /// Accepts the connection if the peer expects `cluster`, or any. `domain` returns the protection domain for the
-    /// device. The caller has to run the returned channel.
+    /// Accepts the connection, and waits until it is established. The peer is refused if its handshake is invalid, or if
+    /// it expects another cluster than `cluster`.
+    ///
+    /// `domain` returns the protection domain for the device of the connection. The returned channel receives nothing
+    /// until the caller runs [`RdmaChannel::run`].
     ///
     /// *Cancel safety*: dropping the future ends the connection.
     pub(crate) async fn accept(

@@ -34,8 +34,8 @@ pub(super) struct SendCredits {
 pub(super) struct TooManyCredits;
 
 impl SendCredits {
-    /// Creates the credits for a peer with `peer_messages` buffers, at an end with `own_messages` buffers, an even
-    /// number.
+    /// Creates the credits of a new connection, at which this end has one credit for each of the peer's `peer_messages`
+    /// receive buffers. `own_messages` is the number of this end's receive buffers, and must be even.
     pub(super) fn new(peer_messages: u16, own_messages: u16) -> Self {
         assert!(own_messages > 0 && own_messages.is_multiple_of(2), "the number of buffers is even");
         let available = u32::from(peer_messages);
@@ -47,20 +47,22 @@ impl SendCredits {
         self.available > 0
     }
 
-    /// Uses the credit for a message, and returns the number to send with it: the credits that this end owes. `None` if
-    /// no credit is available.
+    /// Uses one credit for a message that is about to be sent. Returns the number to send with the message, which gives
+    /// back all credits that this end owes. Returns `None` if no credit is available.
     pub(super) fn spend(&mut self) -> Option<u32> {
         self.available = self.available.checked_sub(1)?;
         Some(std::mem::take(&mut self.owed))
     }
 
-    /// Records that a message was read, so that its buffer is free again.
+    /// Records that a received message was read. Its buffer is free again, so this end owes the peer one more credit.
     pub(super) fn record_read(&mut self) {
         self.owed += 1;
         assert!(self.owed <= self.owed_max, "a message is read once");
     }
 
-    /// Returns the signal with the owed credits, once they are half of this end's buffers.
+    /// Takes the owed credits once they amount to half of this end's buffers, and returns their number. The caller sends
+    /// it in a signal, which is a message without bytes. Returns `None` while fewer are owed, because they can wait for
+    /// the next message.
     pub(super) fn take_signal(&mut self) -> Option<u32> {
         if self.owed * 2 < self.owed_max {
             return None;
@@ -68,12 +70,13 @@ impl SendCredits {
         Some(std::mem::take(&mut self.owed))
     }
 
-    /// Returns the signal that ends the stream.
+    /// Returns the number for the last signal of this end: the mark for the end of the stream, and all owed credits.
     pub(super) fn end(&mut self) -> u32 {
         END | std::mem::take(&mut self.owed)
     }
 
-    /// Takes the number that came with a message or in a signal. Returns whether it ends the stream.
+    /// Adds the credits that the peer has returned in `immediate`, the number that came with a message or a signal.
+    /// Returns whether the number also marks the end of the peer's stream.
     pub(super) fn receive(&mut self, immediate: u32) -> Result<bool, TooManyCredits> {
         let returned = immediate & !END;
         let in_use = self.available_max - self.available;

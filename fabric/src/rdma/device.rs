@@ -36,7 +36,7 @@ struct RegisteredRing {
 }
 
 impl RegisteredDevice {
-    /// Opens the device with a local address, without any memory.
+    /// Opens the RDMA device that has the local address `address`. No memory is registered with it yet.
     pub(crate) fn open(address: SocketAddr) -> Result<Self, VerbsError> {
         Ok(Self { domain: ProtectionDomain::at(address)?, staging: None, rings: RwLock::default() })
     }
@@ -45,7 +45,8 @@ impl RegisteredDevice {
         &self.domain
     }
 
-    /// Lets nodes read and write the staging memory.
+    /// Registers the client's staging memory with this device, so that nodes can read and write it. Large memory is
+    /// registered in several pieces, because some NICs limit the size of a region.
     pub(crate) fn add_staging(&mut self, staging: Arc<StagingMemory>) -> Result<(), VerbsError> {
         let memory = staging.mapping().memory();
         let pieces = RegionPieces { len_bytes: memory.len() };
@@ -64,14 +65,15 @@ impl RegisteredDevice {
         Ok(())
     }
 
-    /// Lets other nodes read the arena of this one.
+    /// Registers this node's arena, which lies at `addresses`, so that other nodes can read copies of blocks from it.
     pub(crate) fn add_arena(&mut self, addresses: Range<usize>) -> Result<(), VerbsError> {
         self.domain.set_arena(addresses, Access::PeerReads);
         self.domain.register_arena()
     }
 
-    /// Lets nodes write to the ring of a GPU. If the device cannot, its blocks for that GPU pass through staging memory.
-    /// Other devices are not affected.
+    /// Registers the ring of `gpu` with this device, so that nodes can write blocks directly into the GPU. A failure is
+    /// logged and recorded in the GPU's paths. Blocks for that GPU then pass through staging memory on this device, and
+    /// other devices are not affected.
     pub(crate) fn add_gpu(&self, gpu: &Gpu) {
         let ring = Arc::clone(gpu.remote_ring());
         let dmabuf = ring.region.dmabuf();
@@ -113,7 +115,8 @@ impl RegisteredDevice {
         if is_registered && gpu.paths().allows_gpudirect() { Some(ring) } else { None }
     }
 
-    /// Returns what a node needs to access bytes in the staging memory or the arena; `None` if they lie elsewhere.
+    /// Returns the address and the key with which a node's RDMA device accesses `bytes`. Returns `None` unless the bytes
+    /// lie in registered memory: the staging memory of a client, or the arena of a node.
     pub(super) fn remote_bytes(&self, bytes: &[u8]) -> Option<RemoteMemory> {
         let Some(staging) = &self.staging else { return self.domain.arena_remote(bytes) };
         let offset = staging.memory.offset_of(bytes)?;
@@ -121,7 +124,8 @@ impl RegisteredDevice {
         Some(region.remote(bytes.as_ptr().addr() as u64))
     }
 
-    /// Returns what a node needs to write to a slot of a ring.
+    /// Returns the address and the key with which a node's RDMA device writes to a slot of a GPU's ring. Returns `None`
+    /// if this device has not registered that ring.
     pub(super) fn remote_slot(&self, slot: &RingSlot) -> Option<RemoteMemory> {
         let rings = self.rings.read();
         let registered = rings.iter().find(|registered| slot.is_in(&registered.ring))?;

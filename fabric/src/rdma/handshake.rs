@@ -57,7 +57,7 @@ impl Handshake {
 
     /// Decodes the handshake of a peer, to which the connection manager may have appended zeros.
     ///
-    /// *Errors*: the answer for the peer.
+    /// *Errors*: the reason why the peer is refused, if the bytes are not a valid handshake of this version.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Goodbye> {
         let Some(bytes) = bytes.first_chunk::<HANDSHAKE_BYTES>() else {
             return Err(Goodbye::new(GoodbyeReason::ProtocolError, "the handshake is too short"));

@@ -84,8 +84,11 @@ struct NearestNics {
     positions: Vec<usize>,
 }
 
-/// Returns the routes from `nics` to the `targets` of a node, for some of the `host_gpus`. Without a GPU whose place is
-/// known, `spread` selects the NICs.
+/// Plans the routes from this host's `nics` to a node whose devices have the addresses `targets`. The result begins with
+/// the routes to use, followed by spare routes that replace them after a failure.
+///
+/// The routes to use start at the NICs nearest to `gpus`, the GPUs of this process. `host_gpus` are all GPUs of the host,
+/// among which the NICs are shared. Without a GPU whose location is known, the number `spread` selects the NICs.
 pub(super) fn plan_routes(
     nics: &[LocalNic],
     targets: &[SocketAddr],
@@ -131,15 +134,17 @@ pub(super) fn plan_routes(
     RdmaRoutes { ordered, wanted: in_use.len() }
 }
 
-/// Returns the first route of the fastest NIC that is in a subnet of the node.
+/// Returns the preferred route of the fastest NIC that shares a subnet with the node, and so needs no router. Returns
+/// `None` if no NIC does.
 fn fastest_route_in_subnet(pairings: &[Pairing<'_>]) -> Option<RdmaRoute> {
     let in_subnet = (0..pairings.len()).filter(|position| pairings[*position].is_in_subnet);
     let fastest = in_subnet.max_by_key(|position| pairings[*position].nic.rate_gbit_per_s)?;
     Some(route_of(pairings, fastest, 0))
 }
 
-/// Returns the positions of the NICs whose routes are connected: those of the `gpus`, or else some that `spread` selects.
-/// There must be a pairing, and the result is not empty.
+/// Chooses the NICs to connect from, and returns their positions in `pairings`. These are the NICs that fall to `gpus`
+/// when all `host_gpus` share them. If there are none, up to [`NICS_IN_USE_MAX`] NICs are chosen, beginning at the
+/// position `spread`. `pairings` must not be empty, and neither is the result.
 fn choose_nics_in_use(
     pairings: &[Pairing<'_>],
     gpus: &[Locality],
@@ -161,10 +166,11 @@ fn choose_nics_in_use(
     (0..wanted_count).map(|turn| (first + turn * nic_count / wanted_count) % nic_count).collect()
 }
 
-/// Returns the positions of the NICs that replace those `in_use` if they fail, the best first.
+/// Chooses up to [`SPARE_NICS_MAX`] NICs that replace those `in_use` after a failure, and returns their positions in
+/// `pairings`. NICs in a subnet of the node come first, and then those nearest to `gpus`.
 fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Locality]) -> Vec<usize> {
-    // The list begins after the first NIC in use, and the sort is stable. Each GPU thus has another one of the equally near
-    // NICs as its spare.
+    // The list begins after the first NIC in use, and the sort is stable. GPUs that use different NICs thus prefer
+    // different spares among equally near NICs.
     let nic_count = pairings.len();
     let from_first_in_use = (0..nic_count).map(|step| (in_use[0] + step) % nic_count);
     let mut spares: Vec<usize> = from_first_in_use.filter(|position| !in_use.contains(position)).collect();
@@ -179,10 +185,11 @@ fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Localit
     spares
 }
 
-/// Returns the routes to a node on this host. Each begins and ends at the same NIC, on the switch of one of the `gpus`.
+/// Plans the routes on which `gpus` load blocks by RDMA from a node on this host, which listens at `targets`. Each route
+/// begins and ends at the same NIC, which is on the PCI switch of one of the GPUs.
 ///
-/// A GPU has none if its share of those NICs is slower than a copy by CPUs. There are no spares, because shared memory
-/// replaces a route that fails.
+/// A GPU gets no route if its share of these NICs' bandwidth is less than a copy by CPUs reaches. The bandwidth is shared
+/// among the `host_gpus` that use a NIC. There are no spare routes, because shared memory replaces a route that fails.
 pub(super) fn plan_loopback_routes(
     nics: &[LocalNic],
     targets: &[SocketAddr],
@@ -225,15 +232,19 @@ pub(super) fn plan_loopback_routes(
     RdmaRoutes { wanted: ordered.len(), ordered }
 }
 
-/// Returns the positions of the NICs of a GPU that are on its switch.
+/// Returns the positions in `nics` of the NICs that [`nics_of_gpu`] assigns to `gpu`, and that are on the same PCI switch
+/// as that GPU.
 fn nics_on_switch(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
     let mut positions = nics_of_gpu(nics, gpu, host_gpus);
     positions.retain(|position| nics[*position].shares_switch_with(gpu));
     positions
 }
 
-/// Removes the devices that have at most half the rate of the host's rails. The rails are the devices of one rate that
-/// together have the most bandwidth, so neither a faster NIC for storage nor several NICs for management count as such.
+/// Removes the devices that have at most half the rate of the host's rails, which are its NICs for traffic between GPUs.
+/// Devices without a known rate stay.
+///
+/// The rails are taken to be the devices of one rate that together have the most bandwidth. Neither one faster NIC for
+/// storage nor several slow NICs for management are then mistaken for them.
 pub(super) fn retain_fast<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
     let mut bandwidth_by_rate: BTreeMap<u32, u32> = BTreeMap::new();
     for rate in devices.iter().filter_map(&rate_of) {
@@ -249,7 +260,9 @@ pub(super) fn retain_fast<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Optio
     });
 }
 
-/// Returns the NICs that may reach a node, each with its targets.
+/// Pairs each NIC of this host with the node's addresses, among `targets`, that it can best reach. A NIC takes the
+/// targets in its own subnet if there are any. Otherwise it takes targets that are in no NIC's subnet, and is left out if
+/// it can reach none.
 fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a>> {
     // A target in the subnet of one NIC is on that NIC's rail, which other NICs may be unable to reach.
     let mut routed_targets = targets.to_vec();
@@ -269,13 +282,15 @@ fn pair_nics<'a>(nics: &'a [LocalNic], targets: &[SocketAddr]) -> Vec<Pairing<'a
     pairings
 }
 
-/// Pairs the first address of a NIC that has targets in its subnet with these targets.
+/// Pairs a NIC with the `targets` that are in its subnet. If the NIC has several addresses, the first one with such
+/// targets is used. Returns `None` if no target is in a subnet of the NIC.
 fn pair_in_subnet<'a>(nic: &'a LocalNic, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
     let mut pairings = nic.addresses.iter().filter_map(|address| pair_address(nic, *address, targets));
     pairings.find(|pairing| pairing.is_in_subnet)
 }
 
-/// Pairs one address of a NIC with the targets that match it best; `None` if it can reach none. A GID reaches only its subnet.
+/// Pairs one `address` of a NIC with the `targets` in its subnet, or else with those that share the longest prefix with
+/// it. Returns `None` if the address can reach no target. An InfiniBand GID reaches only its own subnet.
 fn pair_address<'a>(nic: &'a LocalNic, address: NicAddress, targets: &[SocketAddr]) -> Option<Pairing<'a>> {
     let best_bits = targets.iter().filter_map(|target| matching_bits(address, target.ip())).max()?;
     let is_in_subnet = best_bits == u32::from(address.prefix_bits);
@@ -301,12 +316,13 @@ fn matching_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
     Some(common_bits.min(u32::from(address.prefix_bits)))
 }
 
-/// Returns the route from the NIC at a position to one of its targets. Attempt 0 leads to the NIC's preferred target, and
-/// each later attempt to the next target.
+/// Returns a route from the NIC at `position` in `pairings` to one of its targets. `attempt` 0 leads to the NIC's
+/// preferred target, and each later attempt to the next target.
 fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRoute {
     let Pairing { from, targets, .. } = &pairings[position];
 
-    // NICs with the same targets take them in order, which keeps the traffic of two equal hosts on its rails.
+    // NICs with the same targets are rivals, and the nth rival prefers the nth target. Between two equal hosts, each NIC
+    // thus connects to its counterpart.
     let rivals: Vec<usize> =
         (0..pairings.len()).filter(|other| pairings[*other].targets == *targets).collect();
     let mut first_choice = rivals.iter().filter(|other| **other < position).count();
@@ -321,9 +337,11 @@ fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRo
     RdmaRoute { from: Some(*from), to: target.to_string().into() }
 }
 
-/// Returns the positions of the NICs of a GPU; none if it is not among the `host_gpus`.
+/// Returns the positions in `nics` of up to [`NICS_IN_USE_MAX`] NICs that `gpu` should use. The result is empty if the
+/// GPU is not among `host_gpus`, which are all GPUs of the host.
 ///
-/// GPUs that are equally near to the same NICs take turns at them, in the order of the bus.
+/// A GPU uses the NICs that are nearest to it. GPUs with the same nearest NICs divide them among themselves in the order
+/// of the PCI bus, so that the processes of a host choose different NICs without communication.
 fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
     let nearest = NearestNics::to(gpu, nics);
     if nearest.positions.is_empty() {
@@ -340,6 +358,7 @@ fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<
 }
 
 impl NearestNics {
+    /// Finds all of `nics` that are nearest to `gpu` in the host's topology.
     fn to(gpu: Locality, nics: &[Locality]) -> Self {
         let proximity = nics.iter().map(|nic| nic.proximity(gpu)).max();
         let positions = (0..nics.len()).filter(|position| Some(nics[*position].proximity(gpu)) == proximity);

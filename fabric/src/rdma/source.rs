@@ -82,10 +82,11 @@ impl RdmaDevices {
         Self::Auto
     }
 
-    /// Returns the routes to a node whose devices have these comma-separated `addresses`.
+    /// Returns the routes from the selected devices of this host to a node, the best first. `addresses` is the
+    /// comma-separated list of the node's RDMA addresses. The result is empty if RDMA is off, or cannot reach the node.
     ///
-    /// `gpus` are the GPUs whose blocks the connections carry. Without one, `spread` selects the devices; callers on one
-    /// host should pass different numbers.
+    /// `gpus` are the GPUs whose blocks the connections carry, and the devices nearest to them are preferred. Without a
+    /// GPU, the number `spread` selects the devices, so callers on one host should pass different numbers.
     pub fn routes(&self, addresses: &str, gpus: &[Locality], spread: usize) -> RdmaRoutes {
         let addresses: Vec<&str> = split_rdma_addresses(addresses).collect();
         if *self == Self::Off || addresses.is_empty() {
@@ -110,22 +111,24 @@ impl RdmaDevices {
         RdmaRoutes { ordered: vec![RdmaRoute { from: None, to: addresses[0].into() }], wanted: 1 }
     }
 
-    /// As [`RdmaDevices::routes`], for a node on this host. The routes are those on which a device loads blocks into one
-    /// of the `gpus` faster than CPUs copy them from shared memory.
+    /// Returns the routes to a node on this host, whose RDMA addresses are the comma-separated `addresses`. A route is
+    /// included only if its device loads blocks into one of the `gpus` faster than CPUs copy them from shared memory.
     pub fn loopback_routes(&self, addresses: &str, gpus: &[Locality]) -> RdmaRoutes {
         let targets: Vec<SocketAddr> =
             split_rdma_addresses(addresses).filter_map(|address| address.parse().ok()).collect();
         let mut nics = self.nics();
         for nic in &mut nics {
-            // The rate also counts for a device that the operator has named.
+            // A device that the operator has named has no rate in `nics`, so that it is never left out as slow. The
+            // comparison with shared memory needs its real rate.
             let port = nic.addresses.first().and_then(|address| RdmaPort::with_address(address.ip));
             nic.rate_gbit_per_s = port.and_then(|port| port.rate_gbit_per_s);
         }
         plan_loopback_routes(&nics, &targets, gpus, Locality::of_all_gpus())
     }
 
-    /// Returns one address of each device, in place of an unspecified address: the GID of an InfiniBand port, or else an IP
-    /// address, preferably of the same family.
+    /// Returns the addresses at which a node listens if the operator has given the unspecified address `wildcard`. Each
+    /// selected device that is not slow contributes one address, with the port of `wildcard`: the GID of an InfiniBand
+    /// port, or else an IP address, preferably of the wildcard's family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
         // Each NIC is represented by its first address, so the preferred ones move to the front.
         let mut nics = self.nics();
@@ -149,7 +152,8 @@ impl RdmaDevices {
         addresses.iter().map(|address| SocketAddr::new(address.ip, wildcard.port())).collect()
     }
 
-    /// Returns the NICs of this host that are selected.
+    /// Returns the NICs of this host that this setting selects. If a list of names selects no usable NIC, the result is
+    /// that of `Auto`.
     fn nics(&self) -> Vec<LocalNic> {
         let ports = RdmaPort::all();
         match self {
@@ -194,7 +198,8 @@ impl FromStr for RdmaDevices {
 }
 
 impl DeviceNames {
-    /// Parses a list in the syntax of `NCCL_IB_HCA`: an optional `^`, an optional `=`, and names with commas.
+    /// Parses a list in the syntax of `NCCL_IB_HCA`: an optional `^`, which excludes the devices, an optional `=`, which
+    /// requires whole names, and comma-separated names. Returns `None` if a name is invalid.
     fn parse(text: &str, matching: NameMatching) -> Option<Self> {
         let is_exclusion = text.starts_with('^');
         let after_caret = text.strip_prefix('^').unwrap_or(text);
@@ -208,7 +213,8 @@ impl DeviceNames {
         Some(Self { names, is_exclusion, is_prefix })
     }
 
-    /// Returns the NICs of the selected ports. A device that is listed with its whole name is used even if it is slow.
+    /// Returns the usable NICs among the `ports` that these names select. Slow NICs are left out, unless they are listed
+    /// with their whole name.
     fn select_nics(&self, ports: &[RdmaPort]) -> Vec<LocalNic> {
         let selected = self.select(ports);
         let mut fast_ports = selected.clone();
@@ -264,6 +270,8 @@ impl DeviceNames {
         self.names.iter().any(|name| self.matches(name, port))
     }
 
+    /// Whether one entry of the list names `port`: by the name of its device, or a prefix of that if the list allows
+    /// prefixes, and by its port number if the entry has one.
     fn matches(&self, name: &PortName, port: &RdmaPort) -> bool {
         let has_device = if self.is_prefix {
             port.device_name.starts_with(&name.device)
@@ -298,7 +306,8 @@ pub fn split_rdma_addresses(addresses: &str) -> impl Iterator<Item = &str> {
     addresses.split(',').filter(|address| !address.is_empty()).take(RAILS_MAX)
 }
 
-/// Logs a problem of this host's configuration, unless it was logged before. Each node and each retry would repeat it.
+/// Logs a warning about this host's configuration, unless this process has logged the same text before. The warning would
+/// otherwise be repeated for each node and each retry.
 pub(super) fn warn_once(text: String) {
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut logged = LOGGED.lock();
@@ -308,7 +317,8 @@ pub(super) fn warn_once(text: String) {
     }
 }
 
-/// Returns the NIC of a port; `None`, with a warning, if it cannot have connections.
+/// Returns the NIC of a port. Logs a warning and returns `None` if the port cannot have connections, because it belongs
+/// to an EFA device or is an InfiniBand port whose link is down.
 fn usable_nic(port: &RdmaPort) -> Option<LocalNic> {
     let name = &port.device_name;
     if port.link_layer == LinkLayer::Efa {
@@ -350,7 +360,8 @@ fn nic_with_address(ip: IpAddr) -> LocalNic {
 
     // Without a rate, the NIC is not left out as slow.
     let mut nic = LocalNic { rate_gbit_per_s: None, ..nic_of(&port) };
-    // On InfiniBand, nodes advertise their GIDs.
+    // The NIC keeps only the chosen address and its GID. The GID is needed because nodes on InfiniBand advertise their
+    // GIDs.
     nic.addresses.retain(|address| address.ip == ip || address.is_gid);
     nic
 }

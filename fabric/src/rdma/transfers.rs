@@ -69,7 +69,8 @@ impl ExposedMemory {
         self.device.ring_of(gpu).is_some()
     }
 
-    /// Waits for the slots into which the node will write the blocks of a get, and leaves each slot in its buffer.
+    /// Waits for the slots of registered memory into which the node's RDMA device will write the blocks of a get, and
+    /// stores each slot in the block's buffer.
     ///
     /// The call reserves slots in only one memory, a GPU's ring or the staging memory, and only as many as fit there
     /// together. It takes them all at once, so that it holds no slot while it waits for others.
@@ -97,8 +98,9 @@ impl ExposedMemory {
         }
     }
 
-    /// Returns the buffers that need a slot in `ring`, or in the staging memory if that is `None`. The list ends before the
-    /// first slot that exceeds `pool_bytes` together with the earlier ones.
+    /// Returns the buffers of `items` whose blocks need a slot in `ring`, or in the staging memory if `ring` is `None`.
+    /// That memory has `pool_bytes`, and the list ends before the first block that would not fit there together with the
+    /// earlier ones.
     fn buffers_to_reserve<'a>(
         &self,
         items: &'a mut [GetItem],
@@ -126,7 +128,8 @@ impl ExposedMemory {
         buffers
     }
 
-    /// Waits for slots of these lengths in a ring. After [`RING_WAIT`] it also accepts slots in the staging memory.
+    /// Waits for one slot of each length in `lens` in a GPU's ring. After [`RING_WAIT`] it also accepts slots in the
+    /// staging memory, because a slow node may hold all of the ring. Returns `None` if neither memory is large enough.
     async fn wait_for_ring_or_staging(&self, ring: &Arc<Ring>, lens: &[usize]) -> Option<Vec<TransitMemory>> {
         let staging_after_wait = async {
             tokio::time::sleep(RING_WAIT).await;
@@ -149,9 +152,9 @@ impl ExposedMemory {
         Some(buffers.into_iter().map(TransitMemory::Staged).collect())
     }
 
-    /// Returns where the node is to write each block of a get. A block without a reserved slot takes one if one is
-    /// free. Otherwise its place is `None`, and the node sends it as messages. The result is empty if no block has a
-    /// place.
+    /// Returns the address and the key at which the node's RDMA device is to write each block of a get, for the `GetInto`
+    /// frame. A block without a reserved slot takes a free one. If it gets none, its entry is `None`, and the node sends
+    /// it as messages. The result is empty if no block has a slot, so that a plain `Get` is enough.
     pub(crate) fn places(&self, items: &mut [GetItem]) -> Vec<Option<RemoteMemory>> {
         let mut places = Vec::with_capacity(items.len());
         for item in items {
@@ -160,7 +163,9 @@ impl ExposedMemory {
         if places.iter().any(Option::is_some) { places } else { Vec::new() }
     }
 
-    /// Returns where the node is to write one block, and leaves that slot in the buffer; `None` if the block gets no slot.
+    /// Returns the address and the key at which the node's RDMA device is to write one block. They belong to the slot
+    /// that `buffer` has reserved, or else to a new slot, which is stored in the buffer. Returns `None` if the block
+    /// needs no slot, or if none is free.
     pub(super) fn place(&self, buffer: &mut BlockBuf) -> Option<RemoteMemory> {
         let memory = match buffer.transit().take() {
             Some(reserved) => reserved.into_memory(),
@@ -201,8 +206,9 @@ impl ExposedMemory {
         });
     }
 
-    /// Returns the staging memory to which a payload has to be copied; `None` if the node can read it where it is, or if it
-    /// is sent as messages.
+    /// Returns the staging memory to which the payload of a put has to be copied, so that the node's RDMA device can read
+    /// it. Returns `None` if the payload is in registered memory already, if it is short enough to be sent as messages,
+    /// or if this end has no staging memory.
     pub(crate) fn staging_for(&self, payload: &[u8]) -> Option<&Arc<StagingMemory>> {
         if payload.len() < RDMA_TRANSFER_BYTES_MIN || self.remote_payload(payload).is_some() {
             return None;
@@ -215,7 +221,8 @@ impl ExposedMemory {
         self.device.remote_bytes(payload)
     }
 
-    /// Returns the ring into which the node is to write a block; `None` if the block passes through the host.
+    /// Returns the GPU's ring if the node may write this buffer's block directly there (GPUDirect). Returns `None` if the
+    /// block has to pass through host memory.
     fn ring_for<'a>(&self, buffer: &'a BlockBuf) -> Option<&'a Arc<Ring>> {
         if buffer.avoids_gpudirect() {
             return None;
@@ -259,14 +266,16 @@ impl RdmaTransfers {
         })
     }
 
-    /// Waits until a payload was dropped after its write.
+    /// Waits until a write of [`Self::write_block`] has ended and its payload was dropped. If that has happened since the
+    /// last wait, the call returns at once.
     ///
     /// *Cancel safety*: no notification is lost.
     pub(crate) async fn wait_for_write(&self) {
         self.channel.payload_written.notified().await;
     }
 
-    /// Fills a slot from the client's memory.
+    /// Starts an RDMA read that fills `slot` from the client's memory at `from`. The read starts with this call, not with
+    /// the first poll. The future returns the slot when it is filled.
     ///
     /// *Errors*: `Full` if the device cannot register the slot; `Disconnected` if the connection has failed.
     ///

@@ -92,8 +92,8 @@ pub struct IncomingBlock {
 }
 
 impl IncomingBlock {
-    /// Passes the destination of the payload, behind its first `filled` bytes, to `write`, in one or more pieces.
-    /// `None` if the caller has revoked the destination.
+    /// Calls `write` with the slices of the caller's buffer that the payload still has to fill after its first `filled`
+    /// bytes, and returns its result. Returns `None` if the buffer is an engine's memory that may no longer be written.
     pub fn write<R>(
         &mut self,
         filled: usize,
@@ -168,7 +168,8 @@ impl<R: OutcomeSink> Default for Session<R> {
 }
 
 impl<R: OutcomeSink> Session<R> {
-    /// Returns why a request for `count` blocks is refused, if it is.
+    /// Returns the status with which a new request for `count` blocks fails without being sent. Returns `None` if the
+    /// request may be sent.
     fn refusal(&self, count: usize, now: Instant, deadline: Instant) -> Option<BlockStatus> {
         if let Some(status) = self.end_status {
             Some(status)
@@ -177,13 +178,14 @@ impl<R: OutcomeSink> Session<R> {
         } else if deadline <= now {
             Some(BlockStatus::DeadlineExceeded)
         } else if self.requests.len() + self.withheld.len() >= CONNECTION_REQUESTS_MAX {
+            // An abandoned get counts against the limit until the peer has confirmed its cancellation.
             Some(BlockStatus::Overloaded)
         } else {
             None
         }
     }
 
-    /// Opens a request and returns its id.
+    /// Records a new open request that awaits `reply` and delivers its outcomes to `sink`. Returns the id of the request.
     fn insert(&mut self, reply: ExpectedReply, sink: R) -> u64 {
         let request_id = self.next_id;
         self.next_id += 1;
@@ -191,7 +193,8 @@ impl<R: OutcomeSink> Session<R> {
         request_id
     }
 
-    /// Starts a get and returns its id and the frame to send.
+    /// Opens a get, and returns its id and the frame that the caller has to send. `expected` is the incarnation of the
+    /// node that must answer, or zero for any. `sink` receives one outcome for each of `items`.
     ///
     /// # Errors
     /// The completions of all blocks, if the request is refused or has no blocks.
@@ -221,6 +224,7 @@ impl<R: OutcomeSink> Session<R> {
         let mut entries = Vec::with_capacity(items.len());
         let mut blocks = Vec::with_capacity(items.len());
         for mut item in items {
+            // From now on, the node's RDMA device may write to the block's registered memory.
             if let Some(slot) = item.buffer.transit() {
                 slot.expose();
             }
@@ -234,7 +238,8 @@ impl<R: OutcomeSink> Session<R> {
         Ok((request_id, Get { deadline_ms, urgency, incarnation: expected, entries }))
     }
 
-    /// Whether the peer would refuse a get with these properties, because it has just refused a similar one.
+    /// Whether the peer would refuse a get with these properties as overloaded, because it has just refused a get that
+    /// needed no more. The session then fails the get without sending it.
     fn expects_refusal_of(&self, criteria: &AdmissionCriteria) -> bool {
         // The peer refused because of earlier requests. Once none of them is open, it has time again.
         if self.requests.is_empty() {
@@ -243,8 +248,9 @@ impl<R: OutcomeSink> Session<R> {
         self.last_refusal.is_some_and(|refused| refused.implies_refusal_of(criteria))
     }
 
-    /// Starts a put. Blocks that the peer cannot accept complete at once. The caller sends each of the others as long
-    /// as [`Session::awaits_put`] is true for it.
+    /// Opens a put, and returns its id. `sink` receives one outcome for each of `items`. Blocks that the peer cannot
+    /// accept, such as those longer than `block_bytes_max`, fail at once. The caller sends each other block, as long as
+    /// [`Session::awaits_put`] is true for it.
     ///
     /// # Errors
     /// The completions of all blocks, if the request is refused.
@@ -376,7 +382,12 @@ impl<R: OutcomeSink> Session<R> {
         self.requests.len()
     }
 
-    /// Takes the answer for one block of a get, and returns how to handle the `payload_len` bytes behind it.
+    /// Verifies the peer's answer for one block of a get, and returns what the transport does with the block's
+    /// `payload_len` bytes.
+    ///
+    /// If the answer is valid and has the block, the transport gets the caller's buffer to receive the payload. Otherwise
+    /// the block completes with an error here, and the payload is discarded. An answer to an abandoned get is discarded
+    /// too.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
@@ -402,7 +413,8 @@ impl<R: OutcomeSink> Session<R> {
             return Err(ProtocolViolation::Oversize { request_id, index });
         }
 
-        // A node writes a block before its answer, or not at all.
+        // The node's RDMA device writes a block before the answer, or not at all, so the registered memory needs no
+        // further protection.
         let transit = item.buffer.transit().take().map(TransitSlot::into_memory);
         let mut buffer = std::mem::take(&mut item.buffer);
         match verify_answer(block, payload_len, item.key, get.expected) {
@@ -436,8 +448,9 @@ impl<R: OutcomeSink> Session<R> {
         }
     }
 
-    /// Completes a block whose payload has arrived with the checksum `crc32`. If the request was abandoned meanwhile,
-    /// the buffer is dropped.
+    /// Completes a block whose payload has arrived. `crc32` is the checksum that the transport has computed from the
+    /// received bytes. If it differs from the stored checksum, the block fails with `Corrupt`. If the request was
+    /// abandoned meanwhile, the buffer is dropped.
     pub fn finish_block(&mut self, incoming: IncomingBlock, crc32: u32) {
         let verified = if incoming.has_checksum(crc32) { Ok(()) } else { Err(BlockStatus::Corrupt) };
         self.complete_block(incoming, verified);
@@ -476,7 +489,8 @@ impl<R: OutcomeSink> Session<R> {
         self.complete_block(incoming, Err(status));
     }
 
-    /// Takes answers for blocks of a put.
+    /// Takes the peer's answers for some blocks of a put, and delivers the outcome of each block. Answers to an abandoned
+    /// put are ignored.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
@@ -548,7 +562,8 @@ impl<R: OutcomeSink> Session<R> {
         Ok(())
     }
 
-    /// Returns the request of an answer. `None` if it was abandoned: a late answer is no violation.
+    /// Returns the open request that an answer refers to. Returns `None` if the request is no longer open, because an
+    /// answer may arrive after its request was abandoned. An id that was never used violates the protocol.
     fn find_request(&mut self, request_id: u64) -> Result<Option<&mut OpenRequest<R>>, ProtocolViolation> {
         let was_opened = (1..self.next_id).contains(&request_id);
         if was_opened {
@@ -564,13 +579,16 @@ impl<R: OutcomeSink> Session<R> {
         }
     }
 
-    /// Whether the peer's device may still write into slots of an abandoned request.
+    /// Whether the session keeps registered memory of an abandoned get, because the peer has not yet confirmed that its
+    /// RDMA device has stopped writing there.
     pub(crate) fn is_withheld(&self, request_id: u64) -> bool {
         self.withheld.contains_key(&request_id)
     }
 
-    /// Removes a request and returns its missing outcomes with `status`, or `None` if it was complete. Later answers to
-    /// it are discarded. Slots that the peer's device may still write into are withheld until [`Session::handle_cancel`].
+    /// Gives up a request, and returns an outcome with `status` for each part that is still unanswered. The sink does not
+    /// receive these outcomes, and later answers are discarded. Returns `None` if the request was complete already.
+    ///
+    /// Registered memory that the peer's RDMA device may still write to is not reused until [`Session::handle_cancel`].
     pub fn abandon(&mut self, request_id: u64, status: BlockStatus) -> Option<Vec<RequestOutcome>> {
         let request = self.requests.remove(&request_id)?;
         let mut outcomes = request.into_unanswered(status);
@@ -593,8 +611,8 @@ impl<R: OutcomeSink> Session<R> {
         }
     }
 
-    /// Takes the peer's confirmation that it has stopped working on a request, and frees the request's slots. Blocks that
-    /// are still missing complete with `DeadlineExceeded`.
+    /// Takes the peer's confirmation that it has stopped working on a request, and frees the registered memory that its
+    /// RDMA device could write to until now. Blocks that are still missing complete with `DeadlineExceeded`.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
@@ -620,7 +638,8 @@ impl<R: OutcomeSink> Session<R> {
         self.withheld.clear();
         for (_, mut request) in self.requests.drain() {
             for mut outcome in request.take_unanswered(status) {
-                // The queue pair keeps the slot, because the peer has confirmed nothing.
+                // The peer's device may still write to the slot, so dropping it keeps its memory until the queue pair is
+                // destroyed.
                 drop(take_transit(&mut outcome));
                 request.sink.deliver(outcome);
             }
@@ -628,7 +647,8 @@ impl<R: OutcomeSink> Session<R> {
     }
 }
 
-/// Returns why a block of a put cannot be sent to a peer that accepts `block_bytes_max`, if it cannot.
+/// Returns the status with which a block of a put fails without being sent, or `None` if the block is valid.
+/// `block_bytes_max` is the length of the longest block that the peer accepts.
 fn put_item_refusal(item: &PutItem, block_bytes_max: usize) -> Option<BlockStatus> {
     if item.payload.is_empty() {
         return Some(BlockStatus::BadRequest);
@@ -668,7 +688,8 @@ fn verify_answer(
     block.tier.ok_or(BlockStatus::Corrupt)
 }
 
-/// Frees the memory of slots at once. Merely dropping a slot would withhold its memory until the connection ends.
+/// Frees the memory of slots that the peer's RDMA device no longer writes to. Merely dropping a slot would withhold its
+/// memory until the connection ends.
 fn free_slots(slots: Vec<TransitSlot>) {
     for slot in slots {
         drop(slot.into_memory());
@@ -683,7 +704,8 @@ fn take_transit(outcome: &mut RequestOutcome) -> Option<TransitSlot> {
     }
 }
 
-/// Returns the time from `now` to `deadline` as frames state it, at least one millisecond.
+/// Returns the milliseconds from `now` to `deadline`, for the `deadline_ms` of a frame. The result is at least 1, and at
+/// most the longest deadline of a call.
 pub fn remaining_ms(now: Instant, deadline: Instant) -> u32 {
     let left_ms = deadline.saturating_duration_since(now).as_millis();
     let stated_ms = left_ms.clamp(1, u128::from(CALL_DEADLINE_MS_MAX));

@@ -46,9 +46,10 @@ pub(super) struct AdmissionCriteria {
 }
 
 impl AdmissionCriteria {
-    /// Whether a peer that refused this get would refuse `other` as well: `other` needs no less, and comes too soon for
-    /// the peer to have measured another rate. Under load most requests are refused, and sending those takes time from
-    /// the others.
+    /// Whether a peer that has refused this get as overloaded would refuse the get `other` as well. That holds if `other`
+    /// is not more urgent, not shorter, has no more time, and comes before the peer can have measured a new rate.
+    ///
+    /// The client does not send such gets, because under load they would take time from those that the peer accepts.
     pub(super) fn implies_refusal_of(&self, other: &Self) -> bool {
         let time_since_request = other.requested_at.saturating_duration_since(self.requested_at);
         let is_within_rate_window = time_since_request < Duration::from_millis(RATE_WINDOW_MS);

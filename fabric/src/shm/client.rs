@@ -26,7 +26,8 @@ struct MappedArena {
 }
 
 impl ArenaMappings {
-    /// Returns the mapping of the arena that a node has sent.
+    /// Maps the arena whose descriptor a node has sent, for reading. If another connection of this client has mapped that
+    /// arena already, its mapping is returned instead.
     pub(crate) fn map(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
         let inode = fstat(arena)?.st_ino;
         let mut arenas = self.arenas.lock();
@@ -55,8 +56,10 @@ impl ShmClient {
         Self { arena: RwLock::new(Some(arena)) }
     }
 
-    /// Returns a block that the node leased for a get with this deadline; `None` if the node's memory has no such
-    /// bytes.
+    /// Returns a handle for the bytes of a block that the node has leased in its arena, without copying them. The lease
+    /// expires `hold_ms` after `deadline`, the deadline of the get. Dropping the handle queues the lease in `returns`.
+    ///
+    /// Returns `None` if the block does not lie within the arena, or if the connection has ended.
     pub(crate) fn read_lease(
         &self,
         leased: &LeasedBlock,
@@ -70,7 +73,8 @@ impl ShmClient {
         LeasedBytes::new(arena.as_ref()?, offset, len, expires_at, leased.lease_id, returns)
     }
 
-    /// Ends the connection's use of the arena.
+    /// Drops this connection's reference to the arena, so that the memory of a stopped node can be freed. The arena stays
+    /// mapped while leases or other connections use it.
     pub(crate) fn close(&self) {
         *self.arena.write() = None;
     }

@@ -22,7 +22,8 @@ pub(crate) struct PeerMemory {
     pub(crate) numa_node: Option<u32>,
 }
 
-/// Sends a descriptor to the other end. A client on a host with several NUMA nodes adds the number of its own.
+/// Sends the descriptor of this end's shared memory to the other end. A client on a host with several NUMA nodes also
+/// sends `numa_node`, on which the node is to serve the connection.
 pub(crate) async fn send(
     stream: &UnixStream,
     memory: BorrowedFd<'_>,
@@ -58,7 +59,8 @@ pub(crate) async fn receive(stream: &UnixStream) -> io::Result<PeerMemory> {
     stream.async_io(Interest::READABLE, || try_receive(stream)).await
 }
 
-/// Reads the message of the other end without waiting.
+/// Receives the handshake of the other end without waiting: the magic bytes, an optional NUMA node, and the descriptor of
+/// its memory. Fails with `WouldBlock` if the handshake has not arrived.
 fn try_receive(stream: &UnixStream) -> io::Result<PeerMemory> {
     let mut magic = [0; MAGIC.len()];
     let mut numa_node = [0; size_of::<u32>()];

@@ -102,14 +102,16 @@ impl LeaseReturns {
         !self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// Queues a lease to be returned.
+    /// Queues a lease that the client no longer needs. The writer task is notified to return it to the node, unless
+    /// leases are being held back.
     pub(crate) fn push(&self, lease_id: u64) {
         let mut queue = self.queue.lock();
         queue.lease_ids.push(lease_id);
         self.notify(&mut queue);
     }
 
-    /// Holds leases back until [`LeaseReturns::release`].
+    /// Stops notifying the writer task of queued leases until [`LeaseReturns::release`], so that several leases share one
+    /// frame.
     pub(crate) fn hold(&self) {
         self.queue.lock().is_held = true;
     }
@@ -121,7 +123,8 @@ impl LeaseReturns {
         self.notify(&mut queue);
     }
 
-    /// Notifies the writer task of leases, at most once before it takes them, because its queue is for requests.
+    /// Notifies the writer task that leases are queued, unless they are held back. The task is notified only once until
+    /// it takes the leases, because more notifications would fill its queue of commands.
     fn notify(&self, queue: &mut ReturnQueue) {
         if queue.lease_ids.is_empty() || queue.is_held || queue.is_notified {
             return;
@@ -129,7 +132,7 @@ impl LeaseReturns {
         queue.is_notified = (self.notify_writer)();
     }
 
-    /// Removes all leases and returns the frames that return them to the node.
+    /// Takes all queued leases, and returns the encoded `ReturnLeases` frames for the writer task to send.
     pub(crate) fn take_frames(&self) -> Vec<u8> {
         let lease_ids = {
             let mut queue = self.queue.lock();

@@ -31,8 +31,8 @@ unsafe impl Send for Mapping {}
 // SAFETY: shared references read the memory, or write to it under the conditions of `bytes_mut`.
 unsafe impl Sync for Mapping {}
 
-/// Verifies that a process which receives the memory cannot shrink it. The owner adds the seal against writes together with
-/// the seal against shrinking.
+/// Verifies that shared memory is sealed against shrinking, because reading a mapping beyond the end of its file would
+/// end this process. A node seals its arena against writes at the same time, so the check covers that seal too.
 pub(crate) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
     if fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
         return Ok(());
@@ -41,7 +41,8 @@ pub(crate) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 impl Mapping {
-    /// Creates memory that another process may read: `len` zeros, whose pages are allocated when they are used.
+    /// Creates `len` bytes of shared memory, and returns a writable mapping and the descriptor to send to another
+    /// process. The memory is filled with zeros, and its pages are allocated when they are first used.
     pub(super) fn create(name: &str, len: usize) -> io::Result<(Self, OwnedFd)> {
         let memory = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         ftruncate(&memory, len as u64)?;
@@ -61,8 +62,9 @@ impl Mapping {
         Self::map(memory, len, ProtFlags::READ)
     }
 
-    /// Maps memory of a client for reading. `None` if the client could shrink it during a read, or if it is not plain
-    /// memory.
+    /// Maps the staging memory of a client for reading. Returns `None` if a mapping is not safe: the client could shrink
+    /// the memory during a read, it is not plain shared memory, or its size is out of bounds. The caller then reads it
+    /// with system calls.
     ///
     /// # Errors
     /// Any error of the system. A descriptor that is not memory is refused as well, because a read from it might never
@@ -77,7 +79,8 @@ impl Mapping {
         Self::map(memory, len, ProtFlags::READ).map(Some)
     }
 
-    /// Maps `len` bytes at an address that is a multiple of [`HUGE_PAGE_BYTES`].
+    /// Maps the first `len` bytes of `memory` as a shared mapping. Its address is a multiple of [`HUGE_PAGE_BYTES`], so
+    /// that the kernel can use huge pages.
     fn map(memory: BorrowedFd<'_>, len: usize, protection: ProtFlags) -> io::Result<Self> {
         // `mmap` takes no alignment. A range that is one huge page too long contains an aligned one.
         let aligned_len = len.next_multiple_of(HUGE_PAGE_BYTES);
@@ -124,9 +127,10 @@ impl Mapping {
         if self.contains(offset, bytes.len()) { Some(offset) } else { None }
     }
 
-    /// Returns bytes of the mapping; `None` if it has none there.
+    /// Returns the `len` bytes at `offset`, or `None` if they exceed the mapping.
     ///
-    /// The other process can change them. The caller must know until when it does not.
+    /// The other process can change these bytes. The caller needs a guarantee, such as a lease, that it does not while
+    /// they are in use.
     pub(super) fn bytes(&self, offset: usize, len: usize) -> Option<&[u8]> {
         if !self.contains(offset, len) {
             return None;
@@ -165,8 +169,8 @@ impl Drop for Mapping {
         // references have borrowed `self`, and only one of the two calls below runs this closure.
         let unmap = move || unsafe { unmap_in_pieces(start..end) };
 
-        // The last process that unmaps the arena of a stopped node also frees its pages, which takes long. The last
-        // reference may belong to the thread that completes loads.
+        // Large memory is unmapped by a thread of its own. The last process that unmaps the arena of a stopped node also
+        // frees its pages, which takes long, and this thread may be the one that completes loads.
         let is_large = self.len > STAGING_BYTES_MAX;
         if is_large {
             let spawned = thread::Builder::new().name("hearth-unmap".to_owned()).spawn(unmap);

@@ -92,7 +92,8 @@ impl ClientStaging {
         Self { memory, mapping, share: OnceLock::new(), quota, quota_bytes }
     }
 
-    /// Copies the bytes at `offset` into a slot, and returns their crc32 if it was computed during the copy.
+    /// Fills `target` with the bytes at `offset` in the client's staging memory. Returns their crc32 if they were copied
+    /// from the mapping, and `None` if they were read with system calls, which compute no checksum.
     ///
     /// # Errors
     /// Any error of the system, and `UnexpectedEof` if the client has no such bytes.
@@ -106,7 +107,8 @@ impl ClientStaging {
         Ok(Some(copy_crc32::copy(0, target, bytes)))
     }
 
-    /// Returns the mapping if it may be read. The first call decides that for all later ones.
+    /// Returns the mapping of the client's memory, or `None` if there is none or it exceeds the quota for all clients.
+    /// The first call tries to take the share of that quota, and its result holds for the whole connection.
     fn mapping_within_quota(&self) -> Option<&Mapping> {
         let mapping = self.mapping.as_ref()?;
         let share = self.share.get_or_init(|| QuotaShare::take(&self.quota, mapping.len(), self.quota_bytes));
@@ -143,7 +145,8 @@ struct QuotaShare {
 }
 
 impl QuotaShare {
-    /// Takes a share; `None` if all shares together would exceed `limit`.
+    /// Counts `bytes` against `quota` until the returned share is dropped. Returns `None` if all shares together would
+    /// exceed `limit`.
     fn take(quota: &Arc<ByteQuota>, bytes: usize, limit: usize) -> Option<Self> {
         let used_before = quota.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let share = Self { quota: Arc::clone(quota), bytes };
@@ -190,8 +193,11 @@ struct ClientLease<L> {
 }
 
 impl<L: AsRef<[u8]>> ClientLeases<L> {
-    /// Leases a block until `expires_at`. Returns `lease` if the block is not in the arena, or if a limit is reached; its
-    /// bytes then have to be sent.
+    /// Leases a block to the client until `expires_at`, and returns the lease id and the offset with which the client
+    /// reads it in the arena. The store's `lease` is kept that long, so that the block is not evicted.
+    ///
+    /// *Errors*: gives `lease` back if the block is not in the arena, or if a limit on leases is reached. The caller then
+    /// sends the bytes.
     pub(crate) fn grant(&mut self, lease: L, expires_at: Instant) -> Result<GrantedLease, L> {
         let bytes = lease.as_ref();
         let Some(offset) = self.offset_in_arena(bytes) else { return Err(lease) };

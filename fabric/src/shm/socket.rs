@@ -37,8 +37,11 @@ pub fn socket_path(dir: &Path, data_address: &str) -> PathBuf {
 pub struct SocketFile(PathBuf);
 
 impl SocketFile {
-    /// Creates the socket and listens on it. The caller must listen at `data_address` already. An existing file of that
-    /// name was then left by a node that was killed, and is replaced.
+    /// Creates the Unix socket in `dir` for the node whose block service has the address `data_address`, and listens on
+    /// it.
+    ///
+    /// The caller must listen at `data_address` already. No other running node can then own an existing socket file of
+    /// that name, so the file is replaced.
     ///
     /// # Errors
     /// Any error of the system: the folder cannot be created or written, or the path is too long for a socket.

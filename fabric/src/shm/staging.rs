@@ -31,7 +31,9 @@ impl StagingMemory {
         Ok(Arc::new(Self { pinned: OnceLock::new(), mapping, memfd, pool: RangePool::new(len) }))
     }
 
-    /// Pins the memory for all GPUs, unless that was tried before. It is one piece, so that a kernel can write to any range.
+    /// Pins the staging memory, so that all GPUs can access it directly. Only the first call tries. A failure is logged
+    /// and kept for [`Self::pinning_error`]. The memory is pinned in one piece, so that a kernel can write to any range
+    /// of it.
     pub(crate) fn pin(&self, context: &Arc<Context>) {
         self.pinned.get_or_init(|| {
             // SAFETY: `PinnedPages::new` needs writable memory that stays mapped and is not pinned yet. The mapping is

@@ -43,12 +43,13 @@ struct PciRoot {
 }
 
 impl Locality {
-    /// Returns the location of the first of some bytes.
+    /// Returns the location of the memory page in which `bytes` begin.
     pub fn of_bytes(bytes: &[u8]) -> Self {
         Self::of_address(bytes.as_ptr())
     }
 
-    /// Returns the location of some memory, or the expected one if the memory was never touched.
+    /// Returns the location of the memory at `address`. If the memory was never touched, this is the location of the
+    /// current thread, where the system would allocate it.
     pub(crate) fn of_address(address: *const u8) -> Self {
         Self { numa_node: NumaNode::of_address(address), ..Self::default() }
     }
@@ -86,7 +87,8 @@ impl Locality {
         Self::at_path(&device, numa_node)
     }
 
-    /// Returns the location of a device, given by its path in sysfs.
+    /// Returns the location of a device on `numa_node`. `device` is its canonical path in sysfs, which names the PCI root
+    /// complex and each bridge above the device.
     fn at_path(device: &Path, numa_node: Option<NumaNode>) -> Self {
         let functions = device.iter().filter_map(|part| parse_pci_function(part.to_str()?));
         let mut pci_path = [None; PCI_DEPTH_MAX];
@@ -106,7 +108,8 @@ impl Locality {
         self.proximity(other) >= Proximity::PcieBridges(2)
     }
 
-    /// Returns what the two locations are known to have in common.
+    /// Returns how close two locations are, by the smallest part of the host that is known to contain both. Callers
+    /// compare the results to choose the NIC that is nearest to a GPU or to memory.
     pub fn proximity(self, other: Self) -> Proximity {
         // NUMA nodes are compared first, because a virtual machine may show the devices of all its NUMA nodes below one
         // root complex.
@@ -124,7 +127,8 @@ impl Locality {
         if are_nodes_known { Proximity::NumaNode } else { Proximity::Machine }
     }
 
-    /// Returns the number of steps with which the PCI paths of both locations begin alike.
+    /// Returns the number of PCI bridges that the paths from the root complex to both devices have in common. For equal
+    /// locations, the device itself counts too.
     fn common_bridge_count(self, other: Self) -> usize {
         let steps = self.pci_path.into_iter().zip(other.pci_path);
         steps.take_while(|(own, other)| own.is_some() && own == other).count()
@@ -168,6 +172,7 @@ fn parse_pci_function(address: &str) -> Option<u16> {
     let bus = u8::from_str_radix(bus, 16).ok()?;
     let slot = u8::from_str_radix(slot, 16).ok()?;
     let function = u8::from_str_radix(function, 16).ok()?;
+    // The layout is that of PCI: 8 bits for the bus, 5 for the slot, and 3 for the function.
     Some(u16::from(bus) << 8 | u16::from(slot) << 3 | u16::from(function))
 }
 

@@ -15,7 +15,8 @@ impl NumaNode {
         u32::try_from(number).ok().map(Self)
     }
 
-    /// Returns the system's number of the node that runs this thread; `None` if the host has only one node.
+    /// Returns the system's number of the NUMA node on which this thread runs. Returns `None` if the host has only one
+    /// NUMA node.
     pub(crate) fn current_number() -> Option<u32> {
         if !has_multiple_nodes() {
             return None;
@@ -28,8 +29,8 @@ impl NumaNode {
         self.0
     }
 
-    /// Returns the node of some memory. If the memory was never touched, this is the node of the current thread, where
-    /// the system would allocate it. `None` if the host has only one node.
+    /// Returns the NUMA node of the memory at `address`. If the memory was never touched, this is the NUMA node of the
+    /// current thread, where the system would allocate it. Returns `None` if the host has only one NUMA node.
     pub(crate) fn of_address(address: *const u8) -> Option<Self> {
         if !has_multiple_nodes() {
             return None;
@@ -38,7 +39,7 @@ impl NumaNode {
     }
 }
 
-/// Whether the host has more than one node.
+/// Whether the host has more than one NUMA node. The answer is read from sysfs once.
 fn has_multiple_nodes() -> bool {
     static HAS_MULTIPLE: OnceLock<bool> = OnceLock::new();
     *HAS_MULTIPLE.get_or_init(|| {

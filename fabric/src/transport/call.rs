@@ -16,7 +16,8 @@ use super::{GetCompletion, PutCompletion, RequestOutcome};
 
 /// The client end of a connection, as its calls use it.
 pub(crate) trait RequestTracker: Send + Sync {
-    /// Removes a request, notifies the peer if that saves it work, and returns the outcomes that were missing.
+    /// Gives up a request, and asks the peer to stop working on it unless it was complete. Returns an outcome with
+    /// `status` for each part that was still unanswered.
     fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome>;
 }
 
@@ -48,13 +49,15 @@ impl Call {
         Self { answers, unanswered: VecDeque::new(), open: Some(OpenCall { request_id, tracker, timer }) }
     }
 
-    /// Creates the handle of a request that was refused before it was sent.
+    /// Creates the handle of a request that was refused before it was sent. The handle yields `outcomes`, and then ends.
     pub(crate) fn completed(outcomes: Vec<RequestOutcome>) -> Self {
+        // The sender is dropped at once, so this channel yields nothing.
         let (_, answers) = mpsc::channel(1);
         Self { answers, unanswered: outcomes.into(), open: None }
     }
 
-    /// Returns the next outcome, or `None` after the last.
+    /// Waits for the next outcome of the request, and returns `None` after the last. At the deadline, the request is
+    /// abandoned, and each unanswered part yields `DeadlineExceeded`.
     ///
     /// *Cancel safety*: an outcome is removed only when it is returned.
     pub(crate) async fn next(&mut self) -> Option<RequestOutcome> {

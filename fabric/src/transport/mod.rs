@@ -148,7 +148,8 @@ pub enum RequestOutcome {
 ///
 /// All methods need a tokio runtime.
 pub trait Transport: Send + Sync {
-    /// Requests blocks.
+    /// Starts to get blocks from the node, and returns at once. The stream yields one completion for each of `items`,
+    /// with its buffer.
     ///
     /// `expected` is the node's incarnation under which the caller learned where the blocks are, or zero for any. If
     /// the node has another incarnation, every block completes with `Stale`.
@@ -162,7 +163,7 @@ pub trait Transport: Send + Sync {
         deadline: Instant,
     ) -> GetStream;
 
-    /// Sends blocks.
+    /// Starts to store blocks on the node, and returns at once. The stream yields one completion for each of `items`.
     ///
     /// A durable block waits for the node's disk until `deadline`, also if the node has no memory for it yet.
     ///

@@ -31,12 +31,13 @@ struct ReceivedBlock {
 }
 
 impl DeliveryBatch {
-    /// Whether the blocks should be delivered although more are announced.
+    /// Whether the batch has enough bytes to be delivered now, although the frames of more blocks have arrived.
     pub(super) fn is_full(&self) -> bool {
         self.payload_bytes >= DELIVERY_BATCH_BYTES
     }
 
-    /// Holds back the return of the next lease, which has `len` bytes. Call this before the lease is dropped.
+    /// Delays the return of a lease of `len` bytes to the node, so that several leases share one frame. Call this before
+    /// the lease is dropped.
     pub(super) fn hold_lease(&mut self, state: &SharedState, len: usize) {
         if self.leased_bytes == 0 {
             state.returns.hold();
@@ -50,7 +51,8 @@ impl DeliveryBatch {
         self.blocks.push(ReceivedBlock { incoming, crc32 });
     }
 
-    /// Delivers the blocks, and returns the leases if they have reached [`LEASE_RETURN_BYTES`].
+    /// Completes the blocks of the batch, which passes them to their callers. Also returns the delayed leases to the node
+    /// if they have reached [`LEASE_RETURN_BYTES`].
     pub(super) fn deliver(&mut self, state: &SharedState) {
         if !self.blocks.is_empty() {
             let mut session = state.session();
@@ -65,7 +67,8 @@ impl DeliveryBatch {
         }
     }
 
-    /// Delivers the blocks and returns all leases, before the task waits for input.
+    /// Completes the blocks of the batch, and returns all delayed leases to the node. The reader task calls this before
+    /// it may have to wait for input.
     pub(super) fn flush(&mut self, state: &SharedState) {
         self.deliver(state);
         if self.leased_bytes > 0 {
@@ -73,13 +76,18 @@ impl DeliveryBatch {
         }
     }
 
+    /// Lets the writer task send the leases that [`Self::hold_lease`] has delayed.
     fn return_leases(&mut self, state: &SharedState) {
         self.leased_bytes = 0;
         state.returns.release();
     }
 }
 
-/// Passes a block to its GPU, and completes it with the checksum that the kernel computes.
+/// Queues the copy of an arrived block into the GPU memory `target`, and returns without waiting. A thread of the GPU
+/// later completes the block with the checksum that the kernel has computed. If the get has ended already, the block is
+/// dropped.
+///
+/// `path` is how the block has arrived. It is recorded for the statistics and the health of the GPU's paths.
 pub(super) fn deliver_to_gpu(
     state: &Arc<SharedState>,
     mut incoming: IncomingBlock,

@@ -57,7 +57,8 @@ impl DurableWindow {
         self.waiting.push_back(job);
     }
 
-    /// Returns from when a block may be sent; `None` if none waits, or if the window is full.
+    /// Returns the earliest time at which the next block may be sent: the end of the last pause, or else `now`. Returns
+    /// `None` if no block waits, or if the window is full.
     pub(super) fn ready_at(&self, now: Instant) -> Option<Instant> {
         let is_window_full = self.in_flight.len() >= self.in_flight_max;
         if self.waiting.is_empty() || is_window_full {
@@ -85,13 +86,16 @@ impl DurableWindow {
         None
     }
 
-    /// Whether a block is in flight.
+    /// Whether a block of a durable put was sent and is not answered yet.
     pub(super) fn awaits_answers(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
-    /// Records the node's answer for a block of any put. Returns true if the block will be sent again, so that the
-    /// caller must not receive this answer.
+    /// Records the node's answer for one block of a put, and adapts the size of the window. Answers for blocks that were
+    /// not sent through the window are ignored.
+    ///
+    /// Returns true if the node had no memory and the block was queued to be sent again. The answer is then not final,
+    /// and must not be passed to the caller of the put.
     pub(super) fn record_answer(
         &mut self,
         request_id: u64,
@@ -114,7 +118,8 @@ impl DurableWindow {
         true
     }
 
-    /// Releases the payloads of a put. Its blocks in flight count until the node answers, because they occupy its memory.
+    /// Drops all payloads of a cancelled put, so that none is sent or sent again. Its blocks in flight count against the
+    /// window until the node answers, because they occupy the node's memory.
     pub(super) fn cancel(&mut self, request_id: u64) {
         self.waiting.retain(|job| job.request_id != request_id);
         for (id, block) in &mut self.in_flight {
@@ -124,7 +129,8 @@ impl DurableWindow {
         }
     }
 
-    /// Ends the pauses after a final answer, and widens the window by one block for each window of such answers.
+    /// Adapts the window to an answer other than `Overloaded`. The pause ends, and the window grows by one block after as
+    /// many such answers as it has blocks. When no durable put is left, the window returns to its initial size.
     fn grow(&mut self) {
         self.pause = PAUSE_MIN;
         self.paused_until = None;
@@ -140,7 +146,9 @@ impl DurableWindow {
         }
     }
 
-    /// Narrows the window after a refusal to the blocks that are still in flight, and begins a pause if there are none.
+    /// Adapts the window to the answer `Overloaded`: the window shrinks to the blocks that are still in flight. If there
+    /// are none, no answer will show when the node has memory again, so the next attempt follows a pause, which doubles
+    /// each time.
     fn shrink(&mut self, now: Instant) {
         self.in_flight_max = self.in_flight.len().max(1);
         self.accepted_count = 0;

@@ -44,7 +44,8 @@ struct SharedMemory {
 }
 
 impl TransferMemory {
-    /// Creates memory with `staging_bytes` of staging memory, but at least 128 MiB and at most 4 GiB.
+    /// Creates the transfer memory of a client. Its staging memory has `staging_bytes`, but at least 128 MiB and at most
+    /// 4 GiB, and is allocated when it is first used.
     pub fn new(staging_bytes: usize) -> Self {
         let staging_bytes = staging_bytes.clamp(STAGING_BYTES, STAGING_BYTES_MAX);
         Self::with_sizes(staging_bytes.next_multiple_of(SECTOR_BYTES), None)
@@ -88,7 +89,8 @@ impl TransferMemory {
         self.staging().ok()?.try_allocate(len)
     }
 
-    /// Waits for staging buffers of all these lengths. `None` if the staging memory is too small, or cannot be created.
+    /// Waits until the staging memory has space for one buffer of each length in `lens`, and allocates all of them at
+    /// once. Returns `None` if the staging memory is too small for them, or cannot be created.
     ///
     /// *Cancel safety*: nothing is allocated before the future completes.
     pub async fn wait_for_staging_bufs(&self, lens: &[usize]) -> Option<Vec<StagingBuf>> {
@@ -150,7 +152,8 @@ impl TransferMemory {
         self.shared.gpus.lock().iter().map(Gpu::locality).collect()
     }
 
-    /// Releases the RDMA devices that were removed from the host. Some drivers wait for that before a device can return.
+    /// Closes the RDMA devices that were removed from the host. Some drivers add a device again only after all processes
+    /// have closed it.
     pub fn release_removed_devices(&self) {
         // This call does not wait for a registration in progress, which has released the removed devices itself.
         if let Some(mut devices) = self.shared.devices.try_lock() {
@@ -158,11 +161,13 @@ impl TransferMemory {
         }
     }
 
-    /// Returns the device that has a local address, and registers the memory with it if necessary.
+    /// Returns the RDMA device that has the local address `address`. The first call for a device registers the staging
+    /// memory or the node's arena with it, and the rings of all attached GPUs, which blocks the thread.
     pub(crate) fn device_at(&self, address: SocketAddr) -> Result<Arc<RegisteredDevice>, VerbsError> {
         let mut devices = self.shared.devices.lock();
         release_removed(&mut devices);
 
+        // A device may have several addresses, so it has to be opened before it can be compared with the known devices.
         let mut device = RegisteredDevice::open(address)?;
         let registered = devices.iter().find(|other| other.domain().has_device_of(device.domain()));
         if let Some(registered) = registered {
@@ -206,7 +211,8 @@ impl TransferMemory {
         self.shared.gpus.lock().first().map(Gpu::locality)
     }
 
-    /// Maps the arena of a node on this host.
+    /// Maps the arena of a node on this host for reading, or returns the mapping that another connection has created
+    /// already.
     pub(crate) fn map_arena(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
         self.shared.arenas.map(arena)
     }

@@ -140,7 +140,8 @@ impl RequestTracker for ConnectionInner {
 }
 
 impl Connection {
-    /// Establishes a connection and performs the handshake.
+    /// Awaits `connecting`, which creates the byte stream of a transport, and performs the handshake on that stream. Both
+    /// steps together must end by `deadline`.
     pub(crate) async fn open<I: ReadHalf, O: WriteHalf>(
         connecting: impl Future<Output = Result<RawConnection<I, O>, ConnectError>>,
         options: &ConnectionOptions,
@@ -183,7 +184,8 @@ impl Connection {
         Ok(Self { inner: Arc::new(inner), trace: None })
     }
 
-    /// Returns a clone whose gets and puts name `trace`, if it is valid.
+    /// Returns a handle of this connection that sends `trace` before each get and put, so that the node can record its
+    /// part of the trace. An invalid trace is ignored.
     #[must_use]
     pub fn with_trace(&self, trace: Option<TraceParent>) -> Self {
         let trace = trace.filter(|trace| trace.is_valid());
@@ -211,8 +213,9 @@ impl Connection {
         self.inner.transport_kind
     }
 
-    /// Whether the node has deferred a block of a durable put since `since`, for lack of memory. Callers do not receive
-    /// that answer, because the connection sends the block again, but it shows that the node is alive.
+    /// Whether the node has answered a block of a durable put with `Overloaded` at or after `since`, for lack of memory.
+    /// The connection hides that answer and sends the block again. A caller whose put has timed out uses this to
+    /// distinguish a slow disk from a node that does not answer.
     pub fn has_deferred_put(&self, since: Instant) -> bool {
         self.inner.state.durable_window().deferred_at.is_some_and(|at| at >= since)
     }
@@ -233,9 +236,12 @@ impl Connection {
         &self.inner.state.memory
     }
 
-    /// Waits until registered memory is free for the blocks of a get over RDMA, and reserves it. Call this directly before
-    /// [`Transport::get`] of this connection, with blocks within [`crate::BlockBuf::rdma_request_bytes_max`]. Without it, the
-    /// node sends a block as messages if no memory is free. On other transports it returns at once.
+    /// Waits until registered memory is free for the blocks of a get over RDMA, and reserves that memory in the buffers
+    /// of `items`. On other transports, the call returns at once.
+    ///
+    /// Call this directly before [`Transport::get`] of this connection, with blocks within
+    /// [`crate::BlockBuf::rdma_request_bytes_max`]. Without a reservation, the node sends a block as messages if no
+    /// registered memory is free.
     ///
     /// *Cancel safety*: nothing is reserved before the future completes.
     pub async fn reserve(&self, items: &mut [GetItem]) {
@@ -251,7 +257,8 @@ impl Connection {
         self.inner.tasks.wait().await;
     }
 
-    /// Passes a request that the session has opened to the writer task, and returns the caller's handle.
+    /// Passes `command`, which sends a request that the session has opened, to the writer task. Returns the handle that
+    /// yields the request's outcomes from `answers`, and abandons the request at `deadline`.
     ///
     /// The caller must not hold the session's lock, because a full queue ends the session.
     fn send_request(
@@ -331,6 +338,7 @@ impl Transport for Connection {
     ) -> GetStream {
         let (sink, answers) = outcome_channel(items.len());
         let now = Instant::now();
+        // Over RDMA, the get names a place in registered memory for each block that the node's device is to write.
         let places = match &self.inner.state.exposed_memory {
             Some(exposed_memory) => exposed_memory.places(&mut items),
             None => Vec::new(),

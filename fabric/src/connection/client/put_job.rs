@@ -43,7 +43,8 @@ impl OutgoingBlock {
         PutBlockId { request_id: self.request_id, index: self.index }
     }
 
-    /// Returns the fields that all frames of a put have in common.
+    /// Returns the fields that describe this block in every kind of put frame. `crc32` is the checksum of the payload.
+    /// The deadline is stated as the time that remains at `now`.
     pub(super) fn put_head(&self, crc32: u32, now: Instant) -> PutBlock {
         PutBlock {
             index: self.index,
@@ -87,7 +88,7 @@ impl PutJob {
     }
 }
 
-/// The job that sends a block again. The node has received the trace already.
+/// Creates a job that sends one refused block again. It has no trace, because the node has received the trace already.
 impl From<OutgoingBlock> for PutJob {
     fn from(block: OutgoingBlock) -> Self {
         let items = VecDeque::from([(block.index, block.item)]);

@@ -86,12 +86,15 @@ impl SharedState {
         self.durable_window.lock()
     }
 
+    /// Locks the payloads that the node reads from this process's memory. Each is kept there until the node has answered
+    /// its block.
     pub(super) fn offered(&self) -> MutexGuard<'_, HashMap<PutBlockId, Bytes>> {
         self.offered.lock()
     }
 
-    /// Releases the payloads of answered blocks. Passes the answers to the window of durable puts, and removes those for
-    /// blocks that it sends again.
+    /// Prepares the node's answers to a put for the session. The payloads of the answered blocks are released, because
+    /// the node no longer reads them. Answers for blocks that the window of durable puts will send again are removed from
+    /// `done`, because they are not final.
     pub(super) fn take_put_answers(&self, request_id: u64, done: &mut PutDone) {
         for entry in &done.entries {
             self.offered().remove(&PutBlockId { request_id, index: entry.index });
@@ -101,7 +104,7 @@ impl SharedState {
         if !window.awaits_answers() {
             return;
         }
-        // The final answers move to the front, in their order.
+        // The final answers move to the front, in their order, and the rest is cut off.
         let now = Instant::now();
         let mut final_count = 0;
         for position in 0..done.entries.len() {
@@ -116,7 +119,8 @@ impl SharedState {
         self.durable_answered.notify_one();
     }
 
-    /// Ends the connection. All open requests complete with `status`.
+    /// Ends the connection: all leases become invalid, all open requests complete with `status`, and both tasks are
+    /// notified to stop. The call does not wait for the tasks, and may be repeated.
     pub(super) fn end(&self, status: BlockStatus) {
         // The leases end before the tasks close the socket, because the node then reuses their memory (INV-FENCE).
         self.returns.close();
@@ -131,8 +135,8 @@ impl SharedState {
         }
     }
 
-    /// Queues a command for the writer task. The queue is full only if the peer has read nothing while hundreds of
-    /// requests were sent. The connection is then unusable.
+    /// Queues a command for the writer task without waiting, and ends the connection if the queue is full. That happens
+    /// only if the node has read nothing while hundreds of requests were sent.
     pub(super) fn send(&self, command: ClientCommand) {
         let is_queued = self.commands.try_send(command).is_ok();
         if !is_queued {

@@ -43,7 +43,8 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// Reads answers until the connection ends.
+/// Runs the reader task of a client, which handles the node's answers until the connection ends. However the task stops,
+/// it ends the connection, so that all open requests complete.
 pub(super) async fn run_reader(state: Arc<SharedState>, mut reader: FrameReader<impl ReadHalf>) {
     let mut close_on_drop = CloseOnDrop { state: &state, status: BlockStatus::Disconnected };
     let error = tokio::select! {
@@ -81,6 +82,8 @@ struct ReceiptReports<'a> {
 }
 
 impl ReceiptReports<'_> {
+    /// Counts `len` payload bytes as read, and queues a report for the node once [`RECEIVED_BYTES_STEP`] bytes are
+    /// unreported.
     fn record(&mut self, len: usize) {
         self.unreported_bytes += len as u64;
         if self.unreported_bytes >= RECEIVED_BYTES_STEP {
@@ -90,7 +93,8 @@ impl ReceiptReports<'_> {
     }
 }
 
-/// Handles the next answer.
+/// Reads the node's next frame with its payload, and passes the answer to the session, which completes the request. A
+/// block from shared memory may stay in `delivery`, to be completed together with the following blocks.
 async fn read_answer(
     state: &Arc<SharedState>,
     reader: &mut FrameReader<impl ReadHalf>,
@@ -160,7 +164,11 @@ async fn read_answer(
     Ok(())
 }
 
-/// Receives the payload that follows the answer for a block.
+/// Reads a block's payload from the stream, and completes the block. A block for a GPU is only queued for its copy there,
+/// and completes later. `on_progress` receives the number of bytes of each read.
+///
+/// If the deadline passes or the engine revokes its memory, the block is dropped, and the caller skips the rest of the
+/// payload.
 async fn receive_payload(
     state: &Arc<SharedState>,
     reader: &mut FrameReader<impl ReadHalf>,
@@ -202,7 +210,8 @@ async fn receive_payload(
     Ok(())
 }
 
-/// Receives a block that the node's RDMA device has written.
+/// Handles a block that the node's RDMA device has written into the registered memory that its get reserved. A block for
+/// a GPU is queued for the copy into the engine's pages. Any other block is copied into its buffer and completed.
 fn receive_placed_block(
     state: &Arc<SharedState>,
     mut incoming: IncomingBlock,
@@ -232,7 +241,10 @@ fn receive_placed_block(
     Ok(())
 }
 
-/// Receives a block from the node's memory. The lease is returned, unless the caller reads the block in place.
+/// Handles a block that a node on this host has leased in its shared memory. A block for a GPU is queued for its copy
+/// there. Any other block is read into its buffer, and added to `delivery` to be completed.
+///
+/// The lease is returned after the copy, unless the buffer reads the block in place and keeps the lease.
 fn receive_leased_block(
     state: &Arc<SharedState>,
     request_id: u64,
@@ -241,6 +253,7 @@ fn receive_leased_block(
 ) -> Result<(), ConnectionError> {
     let Some(shm) = &state.shm else { return Err(ConnectionError::Unexpected) };
     let action = state.session().handle_get_block(request_id, &leased.block, leased.block.block_len)?;
+    // If the get was abandoned or the answer fails verification, the lease is returned unused.
     let PayloadAction::Receive(mut incoming) = action else {
         state.returns.push(leased.lease_id);
         return Ok(());
@@ -255,21 +268,24 @@ fn receive_leased_block(
     }
 
     delivery.hold_lease(state, incoming.payload_len());
-    // A lease lasts longer than the deadline of its get. After the lease, no caller awaits the block.
+    // The block is dropped if its lease has ended or the engine has revoked its memory. A lease lasts longer than the
+    // deadline of its get, so no caller awaits the block after the lease.
     if let Some(crc32) = bytes.deliver(incoming.buffer()) {
         delivery.push(incoming, crc32);
     }
     Ok(())
 }
 
-/// Writes requests until the connection ends.
+/// Runs the writer task of a client, which sends the frames for `commands` until the connection ends. `stall` limits how
+/// long a write may make no progress.
 pub(super) async fn run_writer(
     state: Arc<SharedState>,
     socket: impl WriteHalf,
     mut commands: mpsc::Receiver<ClientCommand>,
     stall: Duration,
 ) {
-    // This also releases the payloads that this task offers while another one ends the connection.
+    // The guard ends the connection even if another task has ended it already. That releases the payloads which this task
+    // has offered to the node in the meantime.
     let _close_on_drop = CloseOnDrop { state: &state, status: BlockStatus::Disconnected };
     let writer = RequestWriter {
         state: &state,
@@ -303,13 +319,16 @@ struct RequestWriter<'a> {
 }
 
 impl RequestWriter<'_> {
-    /// Fills the batch and writes it, until the queue of commands is closed or a write fails.
+    /// Collects commands and blocks of puts in the batch and writes the batch, until the queue of commands is closed or a
+    /// write fails.
     async fn run(
         mut self,
         socket: &impl WriteHalf,
         commands: &mut mpsc::Receiver<ClientCommand>,
     ) -> Result<(), ConnectionError> {
         loop {
+            // Without a block that can be sent at once, the task waits for a command, for staging memory, or for the
+            // window of durable puts.
             let has_block_to_send = !self.puts.is_empty() && self.unstaged_block.is_none();
             if !has_block_to_send {
                 tokio::select! {
@@ -343,6 +362,8 @@ impl RequestWriter<'_> {
         }
     }
 
+    /// Appends the frames of a command to the batch. A put is only queued, because its blocks take turns with those of
+    /// other puts.
     fn handle_command(&mut self, command: ClientCommand) {
         match command {
             ClientCommand::Frame(frame) => self.batch.push_encoded(&frame),
@@ -359,7 +380,9 @@ impl RequestWriter<'_> {
         }
     }
 
-    /// Drops the unsent blocks of a request, and asks the node to stop working on it.
+    /// Drops the queued blocks of a request, and appends the frame that asks the node to stop working on it. If the
+    /// node's RDMA device may still write blocks of the request, the node must confirm the cancellation within the stall
+    /// timeout.
     fn cancel(&mut self, request_id: u64) {
         self.puts.retain(|job| job.request_id != request_id);
         self.state.durable_window().cancel(request_id);
@@ -404,8 +427,10 @@ impl RequestWriter<'_> {
         None
     }
 
-    /// Appends a block to the batch, after copying its payload to staging memory if the node can read it there. If an
-    /// RDMA connection has no such memory free, the block becomes `unstaged_block` instead.
+    /// Appends the frame for one block of a put to the batch. On a connection with shared memory or RDMA, the payload is
+    /// first copied to staging memory if necessary, so that the node can read it there.
+    ///
+    /// If an RDMA connection has no free staging memory, nothing is appended, and the block waits in `unstaged_block`.
     fn push_block(&mut self, mut block: OutgoingBlock, now: Instant) {
         debug_assert!(self.unstaged_block.is_none(), "no block overtakes one that waits for staging memory");
         let len = block.item.payload.len();
@@ -420,7 +445,8 @@ impl RequestWriter<'_> {
         // The frame for shared memory cannot name the namespace of a copy.
         let may_share = self.state.shm.is_some() && block.item.copy_of.is_none();
         let shared_staging = if may_share { self.state.memory.staging().ok() } else { None };
-        // If no memory is free, the socket is hardly slower.
+        // A payload outside the staging memory is copied there. If no staging memory is free, the payload is sent through
+        // the socket, which is hardly slower.
         if let Some(staging) = &shared_staging
             && staging.offset_of(&block.item.payload).is_none()
             && let Some(staged) = staging.try_allocate(len)
@@ -441,7 +467,10 @@ impl RequestWriter<'_> {
         self.push_frame_of(block, shared_staging.as_deref(), now);
     }
 
-    /// Appends the frame of a block, and its payload unless the node reads that from this process's memory.
+    /// Appends the frame of a block to the batch. If the node can read the payload in this process's memory, the frame
+    /// states its position, and the payload is kept until the node answers. Otherwise the payload follows the frame.
+    ///
+    /// `shared_staging` is the staging memory if the node may read this block from it through shared memory.
     fn push_frame_of(&mut self, block: OutgoingBlock, shared_staging: Option<&StagingMemory>, now: Instant) {
         let crc32 = match block.item.crc32 {
             Some(crc32) => crc32,
@@ -467,8 +496,9 @@ impl RequestWriter<'_> {
         self.batch.push(id.request_id, &body, Some(block.item.payload));
     }
 
-    /// Returns the frame that states where the node can read a payload: in `shared_staging`, or with its RDMA device.
-    /// `None` if the node cannot reach the payload.
+    /// Returns the put frame that states where the node can read the payload of `item` by itself: at an offset in
+    /// `shared_staging`, or at an address that is registered for RDMA. Returns `None` if the payload is in neither
+    /// memory, and has to be sent.
     fn out_of_band_frame(
         &self,
         put: PutBlock,
@@ -499,7 +529,9 @@ impl RequestWriter<'_> {
     }
 }
 
-/// Ends the connection unless the node confirms a cancellation in time. That frees its slots for the gets from other nodes.
+/// Waits for `timeout`, and then ends the connection if the node has not confirmed the cancellation of a get. The get's
+/// registered memory cannot be reused without that confirmation. Ending the connection frees it for gets from other
+/// nodes.
 async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout: Duration) {
     let has_ended = tokio::time::timeout(timeout, state.ended.cancelled()).await.is_ok();
     if has_ended {
@@ -513,7 +545,8 @@ async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout:
     }
 }
 
-/// Waits for the staging memory of a block that is sent by RDMA. Without a block it never returns.
+/// Waits until staging memory is free for the payload of `block`, and allocates it. Returns `None` if the staging memory
+/// cannot hold the payload. Without a block the future never completes, so that it can be a branch of a `select!`.
 async fn wait_for_staging(state: &SharedState, block: Option<&OutgoingBlock>) -> Option<StagingBuf> {
     let Some(block) = block else { return pending().await };
     let len = block.item.payload.len();
@@ -534,7 +567,7 @@ async fn wait_for_durable_block(state: &SharedState) {
     }
 }
 
-/// Replaces the payload of a block by a copy in staging memory.
+/// Copies the payload of `item` into `staged`, and makes that copy its payload. The checksum is computed during the copy.
 fn stage(item: &mut PutItem, mut staged: StagingBuf) {
     let crc32 = copy_crc32::copy(0, staged.as_mut(), &item.payload);
     item.payload = Bytes::from_owner(staged);

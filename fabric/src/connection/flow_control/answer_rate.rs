@@ -31,7 +31,8 @@ struct MeasuredRate {
 }
 
 impl AnswerRate {
-    /// Records that a block was answered, with its bytes or as missing.
+    /// Counts a block that was answered, with its bytes or as missing. When the current window has lasted
+    /// `RATE_WINDOW_MS`, the call updates the estimated time per block and begins the next window.
     pub(in crate::connection) fn record_answer(&mut self, now: Instant) {
         let window_start = *self.window_start.get_or_insert(now);
         self.window_blocks += 1;
@@ -56,14 +57,15 @@ impl AnswerRate {
         self.window_blocks = 0;
     }
 
-    /// Ends the window because no block is waiting: the time until the next answer does not depend on the rate.
+    /// Discards the current window of the measurement because no block is waiting. Otherwise the idle time until the next
+    /// request would lower the measured rate.
     pub(in crate::connection) fn pause(&mut self) {
         self.window_start = None;
         self.window_blocks = 0;
     }
 
-    /// Whether a request behind `blocks_ahead` other blocks would have too little time left. Without a recent rate it is
-    /// false.
+    /// Whether a new request should be refused, because the `blocks_ahead` blocks before it would take more than
+    /// [`WAIT_SHARE_PERMILLE`] of its `time_left`. Returns false if no rate was measured recently.
     pub(in crate::connection) fn exceeds_deadline(
         &self,
         blocks_ahead: usize,

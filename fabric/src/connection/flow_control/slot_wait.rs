@@ -26,9 +26,12 @@ impl SlotWait {
         Self { wait, pause_end: None }
     }
 
-    /// Returns the output of `slot`, or `refusal` if it does not complete in time.
+    /// Awaits `slot`, which acquires what a request needs, for at most the configured wait. During the pause after an
+    /// unsuccessful wait, `slot` is polled only once, so that many requests in a row do not each delay the connection. A
+    /// success ends the pause.
     ///
-    /// *Errors*: those of `slot`; `refusal`; `DeadlineExceeded`.
+    /// *Errors*: the error of `slot`; `refusal` if `slot` does not complete in time; `DeadlineExceeded` if `deadline`
+    /// passes first.
     pub(in crate::connection) async fn wait_for<T>(
         &mut self,
         slot: impl Future<Output = Result<T, BlockStatus>>,
@@ -62,7 +65,8 @@ impl SlotWait {
         result
     }
 
-    /// Like [`Self::wait_for`], for a block that the client sends again after the refusal `Overloaded`.
+    /// Awaits `slot` as [`Self::wait_for`] does, for a block of a durable put. The refusal is `Overloaded`, after which
+    /// the client sends the block again.
     ///
     /// A pause follows every wait, also a successful one. Otherwise a slow disk that frees one slot at a time would delay
     /// the frames behind many blocks by the sum of their waits.
@@ -88,7 +92,8 @@ impl SlotWait {
         result
     }
 
-    /// Returns until when to wait for a slot; `None` to check only.
+    /// Returns until when a request with this `deadline` may wait for a slot. Returns `None` during a pause, in which a
+    /// request only checks whether a slot is free.
     fn wait_deadline(&self, now: Instant, deadline: Instant) -> Option<Instant> {
         match self.pause_end {
             Some(pause_end) if now < pause_end => None,

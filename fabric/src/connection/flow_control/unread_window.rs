@@ -51,8 +51,8 @@ impl UnreadWindow {
         }
     }
 
-    /// Whether the client is known to have unread bytes. The last bytes do not count, because the client reports in
-    /// steps.
+    /// Whether the client is known to have bytes left to read. Less than [`RECEIVED_BYTES_STEP`] unreported bytes do not
+    /// show that, because the client reports only in steps of this size.
     pub(in crate::connection) fn is_behind(&self) -> bool {
         self.unread_bytes_max.is_some() && self.unread_bytes >= RECEIVED_BYTES_STEP
     }
@@ -65,8 +65,8 @@ impl UnreadWindow {
         usize::try_from(self.unread_blocks).unwrap_or(usize::MAX)
     }
 
-    /// Records that the kernel has accepted all sent bytes. A client may report a block only after it has received all
-    /// of it, so its time to do so begins here, however long the write took.
+    /// Records that the socket has accepted all queued payloads, and restarts the stall timeout if there were any. A
+    /// client may report a block only after it has received all of it, so a long write must not count against the client.
     pub(in crate::connection) fn record_written(&mut self, now: Instant) {
         if self.is_writing {
             self.is_writing = false;
@@ -74,7 +74,8 @@ impl UnreadWindow {
         }
     }
 
-    /// Records a client's report of received bytes. Reporting too many bytes does not open the window further.
+    /// Subtracts the `bytes` that the client reports as read from the unread bytes, and restarts the stall timeout. A
+    /// client that reports more than was sent gains nothing for later blocks.
     pub(in crate::connection) fn record_read(&mut self, bytes: u64, now: Instant) {
         let bytes_left = self.unread_bytes.saturating_sub(bytes);
         // A report names no blocks, so their number shrinks in the same proportion as the bytes, rounded up.
@@ -93,7 +94,7 @@ impl UnreadWindow {
         self.unread_bytes_max = None;
     }
 
-    /// Returns when a client that reads nothing exceeds the timeout `stall`.
+    /// Returns the time at which the client counts as stalled unless it makes progress: `stall` after the last progress.
     pub(in crate::connection) fn stall_deadline(&self, stall: Duration) -> Instant {
         self.progress_at + stall
     }

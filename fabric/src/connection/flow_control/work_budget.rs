@@ -32,7 +32,8 @@ impl WorkBudget {
         Self { blocks: AtomicUsize::new(0), bytes: AtomicUsize::new(0), large_bytes_max }
     }
 
-    /// Whether a block of up to `bytes` fits. A single block always does.
+    /// Whether the server may start another block of up to `bytes` for this connection. There are limits for many small
+    /// blocks and for a few large ones, and the block must meet one of the two. The first block always fits.
     pub(in crate::connection) fn fits(&self, bytes: usize) -> bool {
         let blocks = self.blocks.load(Ordering::Relaxed);
         if blocks == 0 {
@@ -46,7 +47,8 @@ impl WorkBudget {
         fits_usual_limits || fits_large_limits
     }
 
-    /// Counts a block of up to `bytes` until the result is dropped.
+    /// Counts a block of up to `bytes` against the budget until the returned charge is dropped. The caller checks
+    /// [`Self::fits`] first.
     pub(in crate::connection) fn charge(self: &Arc<Self>, bytes: usize) -> BudgetCharge {
         self.blocks.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -58,7 +58,8 @@ impl GetJob {
         self.deadline.saturating_duration_since(now)
     }
 
-    /// Returns why the next block is not looked up, if it is refused.
+    /// Returns the status with which the next block is answered without a lookup, because the whole get is refused or its
+    /// deadline has passed. Returns `None` if the block is to be looked up.
     pub(super) fn refusal(&self, now: Instant) -> Option<BlockStatus> {
         if let Some(status) = self.refusal {
             return Some(status);
@@ -102,7 +103,7 @@ pub(super) struct GetQueue {
 }
 
 impl GetQueue {
-    /// Removes the first of the most urgent gets.
+    /// Removes and returns the get whose turn is next: the first one in the most urgent queue that is not empty.
     pub(super) fn pop(&mut self) -> Option<GetJob> {
         let most_urgent = self.queues.iter_mut().find(|queue| !queue.is_empty())?;
         let job = most_urgent.pop_front()?;
@@ -140,8 +141,9 @@ impl GetQueue {
         self.block_count == 0
     }
 
-    /// Returns the number of blocks of other gets that are looked up before the last one of a new job. Equally urgent
-    /// gets take turns, block by block, so that a long one delays the job by no more blocks than the job has.
+    /// Returns the number of queued blocks that would be looked up before the last block of the new get `job`. All blocks
+    /// of more urgent gets count. Equally urgent gets take turns, block by block, so each of them counts with at most as
+    /// many blocks as `job` has.
     fn blocks_ahead(&self, job: &GetJob) -> usize {
         let job_queue_index = queue_index(job.urgency);
 
@@ -182,7 +184,8 @@ impl UnansweredGets {
         self.blocks_by_request.is_empty()
     }
 
-    /// Adds the blocks of a job. False if its request id is in use.
+    /// Counts all blocks of a new get as unanswered. Returns false if another open get has its request id, which violates
+    /// the protocol.
     pub(super) fn insert(&mut self, job: &GetJob) -> bool {
         self.block_count += job.blocks_left();
         let replaced = self.blocks_by_request.insert(job.request_id, job.blocks_left());
@@ -193,7 +196,8 @@ impl UnansweredGets {
         self.blocks_by_request.contains_key(&request_id)
     }
 
-    /// Records that a block of a request is answered. False if the request is unknown or was cancelled.
+    /// Counts one block of a get as answered, and forgets the get after its last block. Returns false if the get is
+    /// unknown or was cancelled, so that the answer must not be sent.
     pub(super) fn record_answer(&mut self, request_id: u64) -> bool {
         let Some(blocks_left) = self.blocks_by_request.get_mut(&request_id) else { return false };
         *blocks_left -= 1;
@@ -215,7 +219,8 @@ impl UnansweredGets {
         *self = Self::default();
     }
 
-    /// Returns the number of blocks that are answered before the last one of a new job.
+    /// Returns the number of blocks that would be answered before the last block of the new get `job`: the unanswered
+    /// blocks that have left `queue` already, and those in `queue` whose turn comes earlier.
     pub(super) fn blocks_ahead(&self, job: &GetJob, queue: &GetQueue) -> usize {
         // If a client uses a request id twice, its blocks are counted twice.
         let looked_up_blocks = self.block_count.saturating_sub(queue.block_count);

@@ -43,13 +43,14 @@ pub(crate) trait Acceptor<S: BlockService>: Send + Sync + 'static {
     /// Whether [`Self::open`] is expensive for the CPU, so that peers have to take turns.
     const HAS_COSTLY_HANDSHAKE: bool = false;
 
-    /// Who connects, as far as that is known before the handshake.
+    /// Returns the owner against whose limits a new connection counts, as far as the owner is known before the handshake.
     fn owner(stream: &Self::Stream) -> ConnectionOwner;
 
     /// Waits for the next client.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 
-    /// Performs the steps before the first frame.
+    /// Performs the transport's own setup of an accepted connection, such as a TLS handshake, and returns the byte stream
+    /// on which the first frame will arrive.
     fn open(
         &self,
         stream: Self::Stream,
@@ -141,7 +142,8 @@ struct Admission {
 }
 
 impl Admission {
-    /// Waits until the connection has to end, and returns the reason.
+    /// Waits until the connection is evicted for another one, or its certificate is no longer accepted. Returns the
+    /// goodbye for the client.
     async fn revoked(&self) -> Goodbye {
         let certificate_rejected = async {
             match &self.certificate {
@@ -159,7 +161,8 @@ impl Admission {
     }
 }
 
-/// Performs the handshake with a client and serves it until the connection ends.
+/// Sets up an accepted connection, checks that its client may access blocks, and serves the client until the connection
+/// ends. The connection occupies `slot`, and ends early if it is evicted from that slot.
 async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     acceptor: Arc<A>,
     stream: A::Stream,
@@ -170,6 +173,7 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
 ) {
     let opening = async {
         let opening = open(&*acceptor, stream, &*service, timeouts.handshake);
+        // Costly handshakes take turns, so that a flood from one peer does not delay the other peers.
         if A::HAS_COSTLY_HANDSHAKE { slot.in_turns(opening).await } else { opening.await }
     };
     let opened = tokio::select! {
@@ -201,6 +205,7 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     let connection =
         ServerConnection { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts };
     let serving = connection.serve(admission);
+    // The transport may have chosen a runtime on the NUMA node of the client or of its RDMA device.
     match runtime {
         Some(runtime) => {
             // Dropping the join set aborts the task with this one.
@@ -212,7 +217,8 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     }
 }
 
-/// Returns a caller with its namespace, or the reason why it is refused.
+/// Returns a client's identity with the namespace whose blocks it may access, or the reason why the client is refused.
+/// `caller` is an error already if the client's certificate names no role.
 fn authorize(
     caller: Result<Caller, String>,
     service: &impl BlockService,
@@ -222,7 +228,8 @@ fn authorize(
     Ok((caller, namespace))
 }
 
-/// Performs the transport's steps before the first frame. `None` if they fail or exceed `timeout`.
+/// Performs the transport's setup of an accepted connection, such as a TLS handshake. If that fails or exceeds `timeout`,
+/// the call logs the error and returns `None`.
 async fn open<S: BlockService, A: Acceptor<S>>(
     acceptor: &A,
     stream: A::Stream,
@@ -238,7 +245,7 @@ async fn open<S: BlockService, A: Acceptor<S>>(
     None
 }
 
-/// Refuses a client because the node has too many connections.
+/// Sets up a connection for which the node has no slot, only to send the client the reason `Overloaded`, and closes it.
 async fn refuse<S: BlockService, A: Acceptor<S>>(
     acceptor: Arc<A>,
     stream: A::Stream,

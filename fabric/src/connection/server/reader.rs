@@ -143,8 +143,8 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
     }
 }
 
-/// Keeps the leases of a client until they have expired or the client has closed its end. Until then it may still be
-/// reading leased blocks, because it does not know yet that the connection has ended (INV-FENCE).
+/// Keeps the leases of a client whose connection the node has ended, until they have expired or the client has closed its
+/// end. The client may still be reading leased blocks, because it may not have noticed the end yet (INV-FENCE).
 async fn keep_leases_until_closed<L: AsRef<[u8]>>(
     mut leases: ClientLeases<L>,
     reader: &mut FrameReader<impl ReadHalf>,
@@ -250,7 +250,8 @@ struct RequestReader<S: BlockService, I> {
 }
 
 impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
-    /// Handles requests until the node shuts down or the connection fails.
+    /// Reads and handles requests until the node shuts down, the connection fails, or the client loses its namespace.
+    /// Returns how the connection is to end.
     async fn run(&mut self, shutdown: &CancellationToken) -> StopReason {
         loop {
             let frame = tokio::select! {
@@ -265,8 +266,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                 Err(error) => return stop_after(&error),
             };
 
-            // The caller may have lost its access, or another namespace may have the name now. It learns which when it
-            // connects again.
+            // The client may have lost its access, or its tenant's name may now belong to another namespace. The
+            // connection ends without a goodbye, because the client receives the reason when it connects again.
             if self.service.namespace(&self.caller) != Ok(self.namespace) {
                 return StopReason::Abandon;
             }
@@ -277,8 +278,9 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         }
     }
 
-    /// Ends the connection: lets the writer task send a goodbye if there is one, and waits until the client can no
-    /// longer read leased blocks.
+    /// Ends the connection in the way that `stop_reason` requires. After a shutdown or a refusal, the writer task sends a
+    /// goodbye first. The call returns only when the client can no longer read leased blocks, so that the node does not
+    /// reuse their memory too early.
     async fn close(
         self,
         stop_reason: StopReason,
@@ -314,7 +316,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         }
     }
 
-    /// Reads the next frame, and the trace before it if there is one.
+    /// Reads the next frame of a request. If a `Trace` frame precedes it, the call also starts to record that trace.
     async fn read_request(&mut self) -> Result<(Header, Body), ConnectionError> {
         let (header, body) = self.reader.read_frame(Some(self.timeouts.idle)).await?;
         let Body::Trace(trace) = body else { return Ok((header, body)) };
@@ -322,7 +324,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.reader.read_frame(Some(self.timeouts.idle)).await
     }
 
-    /// Handles one frame of the client, and reads the `payload_len` bytes behind it.
+    /// Executes one frame of the client, or passes it to the writer task, which sends all answers. The frame of a put may
+    /// be followed by `payload_len` bytes, which this call reads.
     async fn handle_frame(
         &mut self,
         request_id: u64,
@@ -443,7 +446,9 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::Reply(reply)).await
     }
 
-    /// Creates the job for a get. All its blocks are `Stale` if the client expects another incarnation (INV-FENCE).
+    /// Creates the job with which the writer task looks up the blocks of a get. `places` has the destination of each
+    /// block for the RDMA device, or is empty. If the client expects another incarnation of this node, the job answers
+    /// all blocks with `Stale` (INV-FENCE).
     fn get_job(&self, request_id: u64, get: Get, places: Vec<Option<RemoteMemory>>) -> GetJob {
         let incarnation = self.service.peer_info().incarnation;
         let accepts_any_incarnation = get.incarnation.0 == 0;
@@ -454,7 +459,11 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         GetJob::new(request_id, get.entries, places, get.urgency, deadline, refusal)
     }
 
-    /// Receives the payload of a put into a slot, or discards it if no slot is free in time.
+    /// Handles one block of a put: reserves a slot in the store, and fills it from the stream, from shared memory or by
+    /// RDMA. The call does not wait until the block is stored. It passes that step to the writer task, which then sends
+    /// the answer.
+    ///
+    /// If no slot is free in time, or the payload arrives too late, the payload is discarded and the block is refused.
     async fn receive_put(&mut self, request_id: u64, put: IncomingPut) -> Result<(), ConnectionError> {
         let IncomingPut { block, len, source, copy_of } = put;
         let len = len as usize;
@@ -521,7 +530,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
 
-    /// Copies a payload from the client's staging memory, and returns its crc32 if that was computed during the copy.
+    /// Fills `slot` from `offset` in the client's staging memory. Returns the crc32 of the bytes if it was computed
+    /// during the copy.
     fn read_from_staging(&self, offset: u64, slot: &mut [u8]) -> Result<Option<u32>, ConnectionError> {
         let Some(client_staging) = &self.client_staging else { return Err(ConnectionError::Unexpected) };
         // A read fails if the client stated a range that it does not have, which is a violation of the protocol and not
@@ -529,7 +539,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         client_staging.read(offset, slot).map_err(|_| ConnectionError::Unexpected)
     }
 
-    /// Passes a put without a payload to the service. It needs no slot, but counts as a put in progress.
+    /// Handles a block of a put that has no payload, because the client expects the node to store it already. The block
+    /// needs no slot, but waits for a permit as other puts do. The writer task then runs the put and sends the answer.
     async fn put_stored(&mut self, request_id: u64, stored: PutStored) -> Result<(), ConnectionError> {
         let PutStored { block, len } = stored;
         let deadline = deadline_from_now(block.deadline_ms);
@@ -558,8 +569,11 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
 
-    /// Reserves memory of `len` bytes, within the time that puts may delay the frames behind them. After that time
-    /// the status is `Full`, or `Overloaded` for a durable put, whose client then sends the block again.
+    /// Acquires what a put needs before its payload of `len` bytes is read: a permit, a share of the memory for arriving
+    /// payloads, and a slot in the store.
+    ///
+    /// The wait is limited, because it delays the frames behind the put. After that time the status is `Full`, or
+    /// `Overloaded` for a durable put, whose client then sends the block again.
     async fn reserve_slot(
         &mut self,
         namespace: NamespaceId,
@@ -578,7 +592,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let needs_share = !matches!(source, PayloadSource::SharedMemory(_));
         let ack = request.ack;
 
-        // A durable put does not need the longer wait of a large payload, because its client sends the block again.
+        // A large payload waits for its share first, with a longer timeout. A durable put does not need that, because its
+        // client sends the block again.
         let mut early_share = None;
         if needs_share && ack == AckLevel::Host && len >= LARGE_PAYLOAD_BYTES_MIN {
             let admitting = self.connection.admit(len, self.timeouts.slow_receipt).map(Ok);
@@ -612,7 +627,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         Ok(reservation)
     }
 
-    /// Passes a remove to the service, key by key, as soon as a permit is free.
+    /// Waits for a permit, and passes a remove to the writer task, which removes the keys one by one and sends their
+    /// statuses. If no permit is free in time, all keys are refused.
     async fn remove(&mut self, request_id: u64, keys: KeysRequest) -> Result<(), ConnectionError> {
         let deadline = deadline_from_now(keys.deadline_ms);
         let acquiring = acquire_permit(&self.work_permits);
@@ -653,13 +669,15 @@ async fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit
     Arc::clone(permits).acquire_owned().await.map_err(|_| BlockStatus::ShuttingDown)
 }
 
-/// Returns the deadline of a request that was received now.
+/// Converts the remaining time in a frame that has just arrived to a deadline. The time is limited to
+/// [`CALL_DEADLINE_MS_MAX`].
 fn deadline_from_now(deadline_ms: u32) -> Instant {
     let timeout_ms = u64::from(deadline_ms).min(CALL_DEADLINE_MS_MAX);
     Instant::now() + Duration::from_millis(timeout_ms)
 }
 
-/// Returns the request for a block of a client, before the transport has computed a checksum.
+/// Converts the fields of a put frame to the request for the service. The caller sets `computed_crc32` once it has copied
+/// the payload, and `copy_of` for a copy from another node.
 fn put_request(block: &PutBlock) -> PutRequest {
     PutRequest {
         key: block.key,

@@ -34,7 +34,8 @@ impl<S: BlockService> TracedRequests<S> {
         Self { service, namespace, open: Mutex::default() }
     }
 
-    /// Starts to count the blocks of a request, unless too many requests are counted already.
+    /// Starts the summary of a request for which the client has sent a trace. The trace is ignored if
+    /// [`TRACED_REQUESTS_MAX`] summaries are open.
     pub(super) fn begin(&self, request_id: u64, trace: RequestTrace) {
         let summary = RequestSummary {
             trace,
@@ -51,14 +52,15 @@ impl<S: BlockService> TracedRequests<S> {
         }
     }
 
-    /// Counts the payload of a block that a client puts.
+    /// Adds the `len` payload bytes of a put to the summary of its request, if the request has a trace.
     pub(super) fn record_payload(&self, request_id: u64, len: usize) {
         if let Some(summary) = self.open.lock().get_mut(&request_id) {
             summary.bytes = summary.bytes.saturating_add(len as u64);
         }
     }
 
-    /// Counts the answer for one block, and ends the request after its last block.
+    /// Adds the answer for one block to the summary of its request, if the request has a trace. `hit` describes a block
+    /// that a get has found. After the last block, the summary is passed to the service.
     pub(super) fn record_answer(&self, request_id: u64, status: BlockStatus, hit: Option<TracedHit>) {
         let mut open = self.open.lock();
         let Some(summary) = open.get_mut(&request_id) else { return };
@@ -87,7 +89,8 @@ impl<S: BlockService> TracedRequests<S> {
         }
     }
 
-    /// Passes the summary of a request to the service.
+    /// Removes the summary of a complete or cancelled request, and passes it to the service. A request without a trace is
+    /// ignored.
     pub(super) fn end(&self, request_id: u64) {
         let summary = self.open.lock().remove(&request_id);
         if let Some(summary) = summary {

@@ -87,7 +87,9 @@ impl RequestedBlock {
         Reply::Block(BlockReply { requested: self, block, payload: None })
     }
 
-    /// Returns the reply for a block that the service has found: its bytes, if they fit into the client's buffer.
+    /// Returns the reply for a block that the service has found. The reply has the block's bytes, and keeps `charge`
+    /// against the connection's budget until they are sent. If the block is longer than the client's buffer, the reply is
+    /// `BufferTooSmall` instead.
     fn answer<L: AsRef<[u8]>>(self, hit: GetHit<L>, mut charge: BudgetCharge) -> Reply<L> {
         let len = hit.lease.as_ref().len();
         if len == 0 || len > BLOCK_BYTES_MAX {
@@ -254,7 +256,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Whether every request was answered, and every answer was written. Call this after [`Self::fill_batch`].
+    /// Whether every request was answered, and every answer was written. Call this after [`Self::fill_batch`], because an
+    /// empty batch only then implies that `short_replies` is empty too.
     fn is_idle(&self) -> bool {
         self.batch.is_empty()
             && self.found_blocks.is_empty()
@@ -262,14 +265,15 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             && self.queue.is_empty()
     }
 
-    /// Returns the block that waits for the client to report earlier ones as read, if there is one. Call this after
-    /// [`Self::fill_batch`], which leaves a block out of an empty batch only because the window is closed.
+    /// Returns the next found block if it cannot be sent until the client reports earlier bytes as read. Call this after
+    /// [`Self::fill_batch`], which leaves a block out of an empty batch only for that reason.
     fn block_behind_window(&self) -> Option<&BlockReply<S::Lease>> {
         if self.batch.is_empty() { self.found_blocks.front() } else { None }
     }
 
-    /// Returns when the next lease expires, the block behind the window exceeds its deadline, or the client that keeps
-    /// the window closed counts as stalled, whichever comes first.
+    /// Returns when the writer task has to wake up without an event: when the next lease expires, when a block that waits
+    /// for the client to read reaches its deadline, or when that client counts as stalled. Returns `None` if none of
+    /// these is pending.
     fn next_timeout(&self) -> Option<Instant> {
         let lease_expiry = self.out_of_band.leases.as_ref().and_then(ClientLeases::next_expiry);
         let Some(block) = self.block_behind_window() else { return lease_expiry };
@@ -302,7 +306,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Queues a reply for one of the next batches.
+    /// Queues a reply for one of the next batches. Blocks with a payload have their own queue, so that short replies can
+    /// overtake them while the client is slow to read.
     fn queue_reply(&mut self, reply: Reply<S::Lease>) {
         match reply {
             Reply::Block(block) if block.payload.is_some() => self.found_blocks.push_back(block),
@@ -349,7 +354,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.answer_rate.exceeds_deadline(blocks_ahead, job.time_left(now), now)
     }
 
-    /// Stops the lookups of a request. [`Self::push_block`] later drops the blocks that were looked up already.
+    /// Stops the lookups of a request that the client has cancelled, and confirms that on an RDMA connection.
+    /// [`Self::push_block`] later drops the blocks that were looked up already.
     fn cancel(&mut self, request_id: u64) {
         self.traces.end(request_id);
         let was_open_get = self.unanswered.remove(request_id);
@@ -364,7 +370,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Drops all requests and replies, except for the frames in the batch, so that `goodbye` is sent next.
+    /// Begins to end the connection: drops all requests and all replies that are not in the batch yet, so that `goodbye`
+    /// is sent next.
     fn refuse(&mut self, goodbye: Goodbye) {
         self.queue.clear();
         self.unanswered.clear();
@@ -397,6 +404,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             }
 
             let charge = self.budget.charge(payload_bytes_max);
+            // Each lookup is polled once here, so that a hit in memory is answered without waiting for another turn of
+            // the task.
             let mut lookup = self.lookup(requested, charge);
             match lookup.as_mut().poll(cx) {
                 Poll::Ready(reply) => self.queue_reply(reply),
@@ -405,7 +414,9 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Returns the largest possible length of a block. A client that reads in place accepts any length.
+    /// Returns the bytes to charge to the budget for a block before its lookup. That is usually the capacity of the
+    /// client's buffer. If the buffer accepts any length, the service is asked, so that not every block counts as the
+    /// longest possible one.
     fn payload_len_max(&self, entry: &GetEntry) -> usize {
         let capacity = entry.capacity as usize;
         if capacity < BLOCK_BYTES_MAX {
@@ -414,7 +425,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.service.payload_len(self.namespace, entry.key).unwrap_or(BLOCK_BYTES_MAX)
     }
 
-    /// Returns the future that gets a block from the service, and ends with its reply by the deadline.
+    /// Returns a future that gets one block from the service, and yields the reply for the client. At the deadline of the
+    /// get, that reply is `DeadlineExceeded`. `charge` is the block's share of the connection's budget.
     fn lookup(&self, requested: RequestedBlock, charge: BudgetCharge) -> ReplyFuture<S::Lease> {
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
@@ -430,7 +442,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         })
     }
 
-    /// Moves as many replies to the batch as fit into one write, and drops the replies to cancelled requests.
+    /// Moves as many replies to the batch as fit into one write, and drops the replies to cancelled requests. Replies
+    /// without a payload go first. Found blocks follow as long as the client has not too many unread bytes.
     fn fill_batch(&mut self) {
         let now = Instant::now();
         // The incarnation is read after the lookups, so that the client detects a new incarnation that began during the
@@ -462,12 +475,14 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             self.push_block(block, incarnation, now);
         }
 
+        // The time in which the connection has nothing to do must not lower its measured rate.
         if self.unanswered.is_empty() && !self.window.is_behind() {
             self.answer_rate.pause();
         }
     }
 
-    /// Appends the answer for one block of a get to the batch, unless the get was cancelled.
+    /// Appends the answer for one block of a get to the batch, unless the get was cancelled. The answer states
+    /// `incarnation` as that of the node. A block that was found after its deadline is answered with `DeadlineExceeded`.
     fn push_block(&mut self, reply: BlockReply<S::Lease>, incarnation: Incarnation, now: Instant) {
         let BlockReply { requested, mut block, mut payload } = reply;
         let is_awaited = self.unanswered.record_answer(requested.request_id);
@@ -529,8 +544,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.batch.push(request_id, &Body::GetBlock(block), Some(payload));
     }
 
-    /// Appends one frame with the answer `first`, and with the answers for the same put that directly follow it in the
-    /// queue.
+    /// Appends one `PutDone` frame to the batch. It has the answer `first`, and takes the answers for the same put from
+    /// the front of `short_replies`, so that they need no frames of their own.
     fn push_put_done(&mut self, request_id: u64, first: PutEntry) {
         let mut entries = vec![first];
         while entries.len() < CHAIN_BLOCKS_MAX
@@ -551,8 +566,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
     }
 }
 
-/// Returns the status with which an error of the service is sent. A service that fails with `Ok` is faulty, and a frame
-/// cannot express this.
+/// Returns the status to send for an error of the service. That is the error itself, except that `Ok` from a faulty
+/// service becomes `IoError`, because the client would take it for a success.
 pub(super) fn failure_status(error: BlockStatus) -> BlockStatus {
     if error == BlockStatus::Ok { BlockStatus::IoError } else { error }
 }

@@ -37,6 +37,7 @@ pub async fn serve_rdma<S: BlockService>(
     let channels = TaskTracker::new();
     let acceptor = RdmaAcceptor { listener, guard: AcceptGuard::new("RDMA"), channels: channels.clone() };
     serve(acceptor, service, shutdown, timeouts).await;
+    // The tasks of the channels outlive their connections, until the devices have released all memory.
     channels.close();
     channels.wait().await;
 }
@@ -49,7 +50,8 @@ struct RdmaAcceptor {
 }
 
 impl RdmaAcceptor {
-    /// Returns the protection domain for the device of `id`. The service's arena is registered in it.
+    /// Returns the protection domain that all connections through the device of `id` share. A new domain records the
+    /// service's arena, whose pieces are registered when transfers first use them.
     fn domain(
         &self,
         id: &Arc<CmId>,
@@ -174,7 +176,8 @@ async fn open_channel(
     Ok(RawConnection { input, output, shm: None, exposed_memory, locality, tasks })
 }
 
-/// Returns the local address of the best route to `address` for a client with GPUs at these locations.
+/// Returns the address of the local RDMA device from which a client best reaches the node at `address`. `gpus` are the
+/// locations of the client's GPUs. Returns `None` if the system's routes are to decide.
 fn best_source(address: SocketAddr, gpus: &[Locality]) -> Option<IpAddr> {
     let routes = RdmaDevices::Auto.routes(&address.to_string(), gpus, 0);
     routes.ordered.first()?.from

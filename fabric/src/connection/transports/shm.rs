@@ -73,6 +73,7 @@ impl<S: BlockService> Acceptor<S> for ShmAcceptor {
         service: &S,
     ) -> io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf, S::Lease>> {
         let arena = service.arena().ok_or(io::ErrorKind::Unsupported)?;
+        // Each end sends the descriptor of its memory. The arena must be sealed, so that the client cannot shrink it.
         check_sealed(arena.memfd)?;
         handshake::send(&stream, arena.memfd, None).await?;
         let client = handshake::receive(&stream).await?;

@@ -149,7 +149,8 @@ impl Connection {
 /// The TLS state. Each half locks it for some microseconds at a time.
 type SharedTlsConnection = Arc<Mutex<TlsConnection>>;
 
-/// Splits a stream after its TLS handshake. `node` is the node's certificate if this is the client's end.
+/// Splits a stream after its TLS handshake into two halves, which share the TLS state. At the client's end, `node` is the
+/// node's certificate, which the writing half verifies again before each write.
 fn split_stream(
     stream: TcpStream,
     connection: TlsConnection,
@@ -183,7 +184,8 @@ struct EncryptedBuffer {
 }
 
 impl TlsReadHalf {
-    /// Decrypts the available bytes, as many as fit into `target`.
+    /// Decrypts bytes into `target` without waiting, and returns their number, which is zero at the end of the stream.
+    /// The call refills `encrypted` from the socket as needed, and fails with `WouldBlock` if the socket has no data.
     fn read(
         &self,
         connection: &mut TlsConnection,

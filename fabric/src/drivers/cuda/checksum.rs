@@ -21,7 +21,8 @@ const X: u32 = ONE >> 1;
 /// The generator is primitive, so that x has this order. A negative exponent is therefore a large positive one.
 const ORDER: i64 = u32::MAX as i64;
 
-/// Returns the tables that the kernel reads.
+/// Computes the lookup tables with which the GPU kernel calculates a crc32. The kernel reads a block in rows of
+/// [`ROW_BYTES`], and each thread handles the same 16 bytes of every row.
 ///
 /// *Shapes*: little-endian words. First comes a table of 256 words for each of a thread's 16 bytes, and then one word for
 /// each thread.
@@ -51,9 +52,12 @@ pub(super) fn initial_sum(len: usize) -> u32 {
     !multiply(shift_factor(len as i64), u32::MAX)
 }
 
-/// Writes a factor for each chunk of a block of `len` bytes. The factor moves the chunk's CRC to the end of the block.
+/// Fills `factors` with one factor for each chunk of `chunk_bytes` in a block of `len` bytes. The kernel multiplies the
+/// CRC of each chunk by its factor, which accounts for the bytes after the chunk. The XOR of these products is the CRC of
+/// the block.
 pub(super) fn write_chunk_factors(factors: &mut [u32], chunk_bytes: usize, len: usize) {
-    // The last chunk is padded with zeros, so its CRC moves back.
+    // The kernel pads the last chunk with zeros. The factor of that chunk has a negative exponent, which removes the
+    // padding.
     let padded_len = factors.len() * chunk_bytes;
     let mut factor = shift_factor(len as i64 - padded_len as i64);
 
@@ -65,7 +69,8 @@ pub(super) fn write_chunk_factors(factors: &mut [u32], chunk_bytes: usize, len: 
     }
 }
 
-/// Returns x^(8 * `bytes`), the factor that advances a CRC by that many zero bytes. It is computed by repeated squaring.
+/// Returns x^(8 * `bytes`), the factor that extends a CRC by that many zero bytes. A negative number removes zero bytes.
+/// The power is computed by repeated squaring.
 fn shift_factor(bytes: i64) -> u32 {
     let mut exponent = (8 * bytes).rem_euclid(ORDER);
     let mut square = X;
@@ -80,7 +85,8 @@ fn shift_factor(bytes: i64) -> u32 {
     power
 }
 
-/// Multiplies two polynomials modulo the generator.
+/// Multiplies two polynomials over GF(2) modulo the generator of crc32. The highest bit of each is the coefficient of
+/// x^0.
 fn multiply(factor: u32, mut value: u32) -> u32 {
     let mut product = 0;
     for degree in 0..u32::BITS {

@@ -48,11 +48,12 @@ impl Context {
         Ok(Arc::new(Self { raw, device, process_id: std::process::id() }))
     }
 
-    /// Makes the context current in this thread for some calls.
+    /// Makes the context current in this thread until the returned guard is dropped. Most functions of the driver need a
+    /// current context.
     ///
-    /// An engine may be capturing a graph at the same time. The driver would then refuse calls that wait, pin or
-    /// allocate, in any thread, and would invalidate the capture. The relaxed capture mode states that the calls of
-    /// this thread are unrelated.
+    /// The call also sets the thread's capture mode to relaxed, because an engine may be capturing a CUDA graph at the
+    /// same time. In the default mode, the driver would refuse calls that wait, pin or allocate, in any thread, and would
+    /// invalidate the capture.
     pub(crate) fn enter(&self) -> Result<CurrentContext<'_>, GpuError> {
         self.check_process()?;
         // SAFETY: `cuCtxPushCurrent` needs a context of the driver, which `self` has retained. The driver refuses a
@@ -82,8 +83,9 @@ impl Context {
         }
     }
 
-    /// Whether kernels see the completed writes of an RDMA device only after [`Context::flush_peer_writes`]. A GPU that
-    /// offers no such flush relies on the checksums.
+    /// Whether [`Context::flush_peer_writes`] must be called before a kernel reads what an RDMA device has written to
+    /// this GPU. The result is false if the GPU orders such writes by itself. It is also false if the GPU offers no
+    /// flush, in which case the checksums detect stale bytes.
     ///
     /// *Source*: the CUDA Driver API reference, `cuFlushGPUDirectRDMAWrites`.
     pub(crate) fn needs_flush_of_peer_writes(&self) -> bool {
@@ -168,6 +170,7 @@ impl PartialEq for Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
+        // The driver does not work in a forked child.
         if self.check_process().is_err() {
             return;
         }

@@ -127,7 +127,9 @@ impl Kernel {
         Ok(kernel)
     }
 
-    /// Copies a block between the address `block` and its pieces. The context must be current.
+    /// Submits the kernel to `stream`, and returns without waiting. The kernel copies a block between contiguous memory
+    /// at the address `block` and the pieces that `launch` lists, in the given direction, and computes the crc32 for
+    /// [`Launch::crc32`]. The context must be current.
     ///
     /// # Safety
     /// The stream is ordered after [`Launch::upload`]. The kernel, the launch, the block and the pieces stay valid until
@@ -211,10 +213,11 @@ impl LaunchMemory {
         }))
     }
 
-    /// Prepares the launch for a block of `len` bytes, at least one, which `pieces` cover: writes its header and its
-    /// pieces to the host's memory.
+    /// Allocates and writes the description of one kernel launch in host memory: a header for the checksum, and the
+    /// `pieces` of a block of `len` bytes. The block has at least one byte, and the pieces must cover it.
     ///
-    /// `take` allocates a number of bytes from a pool, with or without waiting. The result is `None` if that fails.
+    /// `take` allocates the memory for the description from the given pool, so the caller decides whether to wait for it.
+    /// The result is `None` if `take` fails.
     pub(crate) fn prepare(
         self: &Arc<Self>,
         pieces: &[Piece],
@@ -260,7 +263,8 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Copies the header and the pieces to the GPU. The context must be current.
+    /// Submits the copy of the header and the list of pieces to the GPU, where the kernel reads them. The call does not
+    /// wait for the copy. The context must be current.
     ///
     /// # Safety
     /// The launch exists until the stream has completed the copy.
@@ -276,7 +280,9 @@ impl Launch {
         unsafe { self.host_header().cast::<u32>().read_volatile() }
     }
 
-    /// Returns the bytes that each group of threads handles, which are whole rows.
+    /// Returns the size of the chunk of the block that each group of GPU threads handles. The block is divided evenly
+    /// among at most [`GROUPS_MAX`] groups. A chunk consists of whole rows, and has at least [`CHUNK_BYTES_MIN`] unless
+    /// the block is shorter.
     fn chunk_bytes(&self) -> usize {
         let even_share_bytes = self.len.div_ceil(GROUPS_MAX);
         let wanted_bytes = even_share_bytes.max(CHUNK_BYTES_MIN);

@@ -28,7 +28,7 @@ fn check(call: &'static str, answer: sys::CUresult) -> Result<(), GpuError> {
     if answer == sys::CUresult::CUDA_SUCCESS { Ok(()) } else { Err(failure(call, answer)) }
 }
 
-/// Returns the error for a result other than success.
+/// Converts the error code of the driver function `call`. Codes after which the context is unusable become `ContextGone`.
 fn failure(call: &'static str, answer: sys::CUresult) -> GpuError {
     use sys::CUresult as Code;
     let code = format!("{answer:?}");

@@ -63,7 +63,8 @@ unsafe impl Send for PinnedPages {}
 unsafe impl Sync for PinnedPages {}
 
 impl PinnedPages {
-    /// Pins memory for every GPU that this process uses.
+    /// Pins existing host memory, so that every GPU of this process can access it directly. The pages are unpinned when
+    /// the result is dropped.
     ///
     /// # Safety
     /// The memory is writable and not pinned yet, and stays mapped until the result is dropped.
@@ -104,7 +105,8 @@ impl Drop for PinnedPages {
     }
 }
 
-/// Converts the result of a driver function that pins memory.
+/// Converts the result of a driver function that pins memory. A general failure becomes `NoPins`, whose message names the
+/// limits to raise.
 fn check_pinning(call: &'static str, answer: sys::CUresult) -> Result<(), GpuError> {
     check(call, answer).map_err(|error| match error {
         GpuError::Call { code, .. } => GpuError::NoPins { code },

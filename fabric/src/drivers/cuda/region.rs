@@ -33,7 +33,8 @@ impl DeviceRegion {
         Ok(Self { context: Arc::clone(context), address, len, owner: None })
     }
 
-    /// Refers to memory that an engine in this process has allocated on the GPU.
+    /// Wraps `len` bytes at `address` that an engine in this process has allocated, after verifying that they are memory
+    /// of this GPU. The region never frees the memory, but drops `owner` when it is dropped itself.
     ///
     /// # Safety
     /// The memory stays allocated until `owner` is dropped. Afterwards the driver may use its addresses for other
@@ -49,7 +50,8 @@ impl DeviceRegion {
             return Err(GpuError::NotDeviceMemory);
         }
 
-        // PyTorch can place several allocations behind each other and use them as one.
+        // PyTorch can place several allocations behind each other and use them as one, so the loop follows adjacent
+        // allocations until they cover `len` bytes.
         let mut allocated_bytes = Allocation::of(address)?.len_from(address);
         while allocated_bytes < len {
             let next_address = address + allocated_bytes as u64;
@@ -91,7 +93,8 @@ impl DeviceRegion {
         self.address + offset as u64
     }
 
-    /// Returns a file descriptor by which other devices access the region, which must consist of whole pages.
+    /// Exports the region as a dma-buf: a file descriptor with which an RDMA device registers GPU memory. The region must
+    /// consist of whole pages.
     pub(crate) fn dmabuf(&self) -> Result<OwnedFd, GpuError> {
         let _entered = self.context.enter()?;
         // Drivers without this property lack the function as well, and calling it would end the process.

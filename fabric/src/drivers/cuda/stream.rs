@@ -28,7 +28,8 @@ unsafe impl Send for Stream {}
 unsafe impl Sync for Stream {}
 
 impl Stream {
-    /// Creates a stream with the highest priority. Its kernels are short, and would otherwise each wait for one of the engine.
+    /// Creates a stream with the highest priority, so that this library's short kernels do not each wait for a kernel of
+    /// the engine. The context must be current.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, GpuError> {
         let mut raw = ptr::null_mut();
         // The stream does not wait for the engine's work in the default stream.
@@ -40,9 +41,11 @@ impl Stream {
         Ok(Self { context: Arc::clone(context), raw, is_own: true })
     }
 
-    /// Refers to a stream of the engine.
+    /// Wraps a stream that the engine owns. `number` is the driver's handle of the stream. Dropping the result does not
+    /// destroy the stream.
     ///
-    /// *Errors*: `Capturing`, because work in a captured stream, or after it, would become a part of the engine's graph.
+    /// *Errors*: `Capturing` if the engine is capturing a CUDA graph in the stream, because work in that stream, or after
+    /// it, would become a part of the graph.
     ///
     /// # Safety
     /// The number belongs to a predefined stream of the driver, or to a stream of this context that outlives the result.
@@ -62,7 +65,7 @@ impl Stream {
         self.raw.expose_provenance() as u64
     }
 
-    /// Copies `len` bytes from the host to the GPU.
+    /// Submits a copy of `len` bytes from the host to the GPU. The copy may still be in flight when the call returns.
     ///
     /// # Safety
     /// Both ranges stay valid until the stream has completed the copy.
@@ -71,7 +74,7 @@ impl Stream {
         check("cuMemcpyHtoDAsync", unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), len, self.raw) })
     }
 
-    /// Copies `len` bytes from the GPU to the host.
+    /// Submits a copy of `len` bytes from the GPU to the host. The copy may still be in flight when the call returns.
     ///
     /// # Safety
     /// As for [`Stream::upload`], and nothing else accesses the host's range until then.
@@ -80,7 +83,8 @@ impl Stream {
         check("cuMemcpyDtoHAsync", unsafe { sys::cuMemcpyDtoHAsync_v2(to.cast(), from, len, self.raw) })
     }
 
-    /// Makes later work wait for everything that was submitted to `other` until now. The host waits for neither.
+    /// Makes the GPU run later work of this stream only after everything that was submitted to `other` until now. The
+    /// calling thread does not wait.
     pub(crate) fn wait_for(&self, other: &Self) -> Result<(), GpuError> {
         let event = other.record_event()?;
         // SAFETY: `cuStreamWaitEvent` needs an existing event and stream. The driver keeps a destroyed event while a
@@ -88,8 +92,9 @@ impl Stream {
         check("cuStreamWaitEvent", unsafe { sys::cuStreamWaitEvent(self.raw, event.raw, 0) })
     }
 
-    /// Returns an event for everything that was submitted until now.
+    /// Returns an event that completes when the GPU has finished everything that was submitted to this stream until now.
     pub(crate) fn record_event(&self) -> Result<CudaEvent, GpuError> {
+        // With `BLOCKING_SYNC`, a thread that waits for the event sleeps instead of spinning.
         let flags = sys::CUevent_flags::CU_EVENT_BLOCKING_SYNC as u32
             | sys::CUevent_flags::CU_EVENT_DISABLE_TIMING as u32;
         let mut raw = ptr::null_mut();
@@ -102,7 +107,8 @@ impl Stream {
         Ok(event)
     }
 
-    /// Waits for all work. This fails only if the context has failed, and the device then uses no memory any more.
+    /// Blocks the thread until the GPU has finished all work of this stream. The call fails only if the context has
+    /// failed, and the GPU then no longer uses any memory.
     pub(crate) fn synchronize(&self) -> Result<(), GpuError> {
         // SAFETY: `cuStreamSynchronize` needs an existing stream.
         check("cuStreamSynchronize", unsafe { sys::cuStreamSynchronize(self.raw) })
@@ -135,14 +141,15 @@ pub(crate) struct CudaEvent {
 unsafe impl Send for CudaEvent {}
 
 impl CudaEvent {
-    /// Waits until the event has completed. This fails only if the context has failed, and the device then uses no
-    /// memory any more.
+    /// Blocks the thread until the event has completed. The call fails only if the context has failed, and the GPU then
+    /// no longer uses any memory.
     pub(crate) fn wait(&self) -> Result<(), GpuError> {
         let _entered = self.context.enter()?;
         loop {
             // SAFETY: `cuEventSynchronize` needs an existing event.
             match unsafe { sys::cuEventSynchronize(self.raw) } {
-                // With this result the device may still be copying.
+                // The driver refuses to wait during a graph capture. The GPU may still be copying, so the call must not
+                // return yet.
                 sys::CUresult::CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED => thread::sleep(CAPTURE_RETRY_PAUSE),
                 answer => return check("cuEventSynchronize", answer),
             }

@@ -32,7 +32,9 @@ pub(super) struct GidAddress {
 }
 
 impl CmAddress {
-    /// Converts an address of either end of a connection whose local end has the address `local`.
+    /// Converts `address`, which belongs to either end of a connection, to the form that the connection manager takes.
+    /// `local` is the address of the local end. If that is the GID of an InfiniBand port, `address` is a GID too, and
+    /// otherwise an IP address.
     pub(super) fn new(address: SocketAddr, local: Option<SocketAddr>) -> Self {
         // Only a connection from a GID has a partition key.
         let Some(partition_key) = local.and_then(|local| partition_key_of(local.ip())) else {
@@ -61,7 +63,8 @@ impl CmAddress {
     }
 }
 
-/// Converts an address that the connection manager has written; `None` if it has written none.
+/// Converts an address that the connection manager has written to `storage`. A GID becomes an IPv6 address. Returns
+/// `None` if the storage has no address yet.
 pub(super) fn socket_address(storage: libc::sockaddr_storage) -> Option<SocketAddr> {
     if storage.ss_family == AF_IB {
         // SAFETY: `read` needs an aligned and initialised value. The storage is aligned for an address of any family, and
@@ -81,7 +84,8 @@ pub(super) fn socket_address(storage: libc::sockaddr_storage) -> Option<SocketAd
     unsafe { SockAddr::new(address_storage, len) }.as_socket()
 }
 
-/// Returns the partition of the port with a GID; `None` if the address is no GID of this host.
+/// Returns the partition key of the local InfiniBand port whose GID is `address`. Returns `None` if the address is not a
+/// GID of this host.
 fn partition_key_of(address: IpAddr) -> Option<u16> {
     let IpAddr::V6(wanted) = address else { return None };
     match RdmaPort::with_address(address)?.link_layer {

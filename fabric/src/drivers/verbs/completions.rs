@@ -80,8 +80,8 @@ impl CompletionQueue {
         self.queue.0.as_ptr()
     }
 
-    /// Requests a notification for the next completion. Earlier completions may cause none, so that the caller has to
-    /// poll again after this.
+    /// Asks the device to notify [`Self::wait`] of the next completion. Completions that are in the queue already may
+    /// cause no notification, so the caller has to poll after this call.
     pub(super) fn request_notification(&self) -> Result<(), VerbsError> {
         // SAFETY: `ibv_req_notify_cq` needs an existing queue, which `self` owns.
         check_code("ibv_req_notify_cq", unsafe { sys::ibv_req_notify_cq(self.raw(), 0) })
@@ -112,7 +112,8 @@ impl CompletionQueue {
         }
     }
 
-    /// Waits for the requested notification.
+    /// Waits for the notification that [`Self::request_notification`] has requested. The caller then polls for the
+    /// completions.
     ///
     /// *Cancel safety*: a notification may be lost without harm, because the caller polls after each wait.
     pub(super) async fn wait(&self) -> Result<(), VerbsError> {

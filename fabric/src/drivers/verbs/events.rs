@@ -150,7 +150,8 @@ impl CmEventChannel {
         Ok(event)
     }
 
-    /// Copies an event of the library. The result owns the new id of a connection request.
+    /// Converts an event of the library to a value that stays valid after the event was acknowledged. For a connection
+    /// request, the result owns the id that the library has created for the new connection.
     fn convert_event(self: &Arc<Self>, event: &sys::rdma_cm_event) -> CmEvent {
         match event.event {
             kind::RDMA_CM_EVENT_ADDR_RESOLVED => CmEvent::AddressResolved,
@@ -178,7 +179,8 @@ impl CmEventChannel {
     }
 }
 
-/// Returns the private data of an event. It may be padded with zeros.
+/// Returns a copy of an event's private data: the bytes that the peer has attached to its connection request, acceptance
+/// or rejection. They may be padded with zeros.
 fn private_data(event: &sys::rdma_cm_event) -> Vec<u8> {
     // SAFETY: reading a union needs the member that was written. It is `conn` for the port space of connections, which
     // all ids use.
@@ -268,7 +270,8 @@ impl CmId {
         check_errno("rdma_listen", unsafe { sys::rdma_listen(self.raw.as_ptr(), backlog) })
     }
 
-    /// Starts to resolve `address` to a device. An event reports the result.
+    /// Starts to find the local RDMA device that reaches the peer at `address`. `source` selects that device by its
+    /// address, if it is given. An event reports the result.
     pub(crate) fn resolve_address(
         &self,
         source: Option<SocketAddr>,
@@ -286,7 +289,8 @@ impl CmId {
         check_errno("rdma_resolve_addr", answer)
     }
 
-    /// Starts to resolve the route to the address. An event reports the result.
+    /// Starts to resolve the route to the peer, after [`CmId::resolve_address`] has succeeded. An event reports the
+    /// result.
     pub(crate) fn resolve_route(&self, timeout_ms: i32) -> Result<(), VerbsError> {
         // SAFETY: `rdma_resolve_route` needs an existing id, which `self` owns.
         check_errno("rdma_resolve_route", unsafe { sys::rdma_resolve_route(self.raw.as_ptr(), timeout_ms) })
@@ -303,8 +307,8 @@ impl CmId {
         self.set_option(OPTION_TYPE_OF_SERVICE, &traffic_class)
     }
 
-    /// Takes the InfiniBand route of another id to the same address, with another service level. This replaces
-    /// [`CmId::resolve_route`], and an event reports the result.
+    /// Gives this id the InfiniBand route of the id `resolved`, but with `service_level`. Both ids must lead to the same
+    /// address. The call replaces [`CmId::resolve_route`], and an event reports the result.
     ///
     /// *Source*: `ucma_set_ib_path` in drivers/infiniband/core/ucma.c of the kernel.
     pub(crate) fn copy_route(&self, resolved: &Self, service_level: u8) -> Result<(), VerbsError> {
@@ -367,7 +371,8 @@ impl CmId {
         storage.ss_family == AF_IB
     }
 
-    /// Returns the number of zeros before the private data of this id's connection request.
+    /// Returns the number of zero bytes before the private data in this id's connection request. Only requests between
+    /// GIDs have them: see [`GID_REQUEST_HEADER_BYTES`].
     fn request_header_bytes(&self) -> usize {
         if self.uses_gids() { GID_REQUEST_HEADER_BYTES } else { 0 }
     }
@@ -421,7 +426,8 @@ fn path_record(route: &sys::ibv_sa_path_rec, service_level: u8) -> sys::ibv_path
     }
 }
 
-/// Returns the parameters of a connection for either end. They point to `private_data`.
+/// Returns the parameters for `rdma_connect` or `rdma_accept`. They point to `private_data`, so the caller must keep that
+/// until the call has returned.
 fn connection_parameters(private_data: &[u8]) -> sys::rdma_conn_param {
     // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and a pointer.
     let mut param: sys::rdma_conn_param = unsafe { zeroed() };

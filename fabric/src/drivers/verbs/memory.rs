@@ -39,7 +39,8 @@ impl RegionPieces {
         self.len_bytes.div_ceil(Self::DISTANCE_BYTES)
     }
 
-    /// Returns the offsets of a piece in the memory.
+    /// Returns the range of offsets that the piece with this index covers. It extends into the next piece by the length
+    /// of the longest block.
     pub(crate) fn range(self, index: usize) -> Range<usize> {
         let start = index * Self::DISTANCE_BYTES;
         let next_start = start + Self::DISTANCE_BYTES;
@@ -88,7 +89,8 @@ impl ProtectionDomain {
         Ok(Arc::new(Self { raw, arena: OnceLock::new(), id: Arc::clone(id) }))
     }
 
-    /// Creates a domain for the device with a local address, whose port is ignored. It needs a tokio runtime.
+    /// Creates a domain for the RDMA device that has the local address `address`, whose port number is ignored. The call
+    /// needs a tokio runtime.
     pub(crate) fn at(mut address: SocketAddr) -> Result<Arc<Self>, VerbsError> {
         let id = CmId::new(&CmEventChannel::open()?)?;
         address.set_port(0);
@@ -124,7 +126,9 @@ impl ProtectionDomain {
         String::from_utf8_lossy(&name).into_owned()
     }
 
-    /// Records the memory that most transfers use. It must stay mapped as long as the domain is used.
+    /// Records the addresses of the node's arena, so that transfers of its blocks need no registration of their own. The
+    /// call registers nothing: [`Self::register_arena`] does that, or else the first transfer in each piece. Only the
+    /// first call has an effect. The arena must stay mapped as long as the domain is used.
     ///
     /// A wrong address does no harm: registration pins the pages that are mapped at the time, and a device writes only
     /// to the parts that a transfer names.
@@ -135,7 +139,8 @@ impl ProtectionDomain {
         self.arena.get_or_init(|| RegisteredArena { addresses, access, pieces });
     }
 
-    /// Registers all of the arena, with a thread for each processor.
+    /// Registers all pieces of the arena with the device now, so that no transfer has to wait for that. The call blocks,
+    /// and uses up to one thread for each processor.
     pub(crate) fn register_arena(&self) -> Result<(), VerbsError> {
         let Some(arena) = self.arena.get() else { return Ok(()) };
         let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
@@ -156,7 +161,8 @@ impl ProtectionDomain {
             .map_err(|kind| VerbsError::Registration { len: arena.addresses.len(), source: kind.into() })
     }
 
-    /// Registers one of `share_count` shares of the arena: every `share_count`th piece, from the index `share` on.
+    /// Registers the pieces of the arena that fall to one of `share_count` threads: the piece with the index `share`, and
+    /// every `share_count`th piece after it.
     fn register_share(
         &self,
         arena: &RegisteredArena,
@@ -187,7 +193,8 @@ impl ProtectionDomain {
         piece.as_ref().map_err(|kind| *kind)
     }
 
-    /// Returns the region for a block in the arena; `None` if the block lies elsewhere, or its piece cannot be registered.
+    /// Returns the registered region that contains a block of the arena, and registers that piece of the arena at its
+    /// first use. Returns `None` if the block lies outside the arena, or if the registration has failed.
     fn arena_region(&self, memory: NonNull<[u8]>) -> Option<&sys::ibv_mr> {
         let arena = self.arena.get()?;
         let start = memory.addr().get();
@@ -199,7 +206,8 @@ impl ProtectionDomain {
         Some(registration.region())
     }
 
-    /// Returns the device's key for a block in the arena.
+    /// Returns the key with which the local device accesses a block in the arena. Returns `None` if the block lies
+    /// outside the arena, or if its piece cannot be registered.
     pub(super) fn arena_key(&self, block: NonNull<[u8]>) -> Option<u32> {
         self.arena_region(block).map(|region| region.lkey)
     }
@@ -291,7 +299,8 @@ impl Registration {
         })
     }
 
-    /// Calls `register` with the library's flags for `access`.
+    /// Registers memory by calling `register` with the library's flags for `access`. `register` returns null if it fails.
+    /// The first attempt also asks for relaxed ordering, and a second attempt does without.
     fn with_flags(access: Access, register: impl Fn(u32) -> *mut sys::ibv_mr) -> io::Result<Self> {
         let peer_writes = flags::IBV_ACCESS_LOCAL_WRITE | flags::IBV_ACCESS_REMOTE_WRITE;
         let allowed = match access {
@@ -324,6 +333,8 @@ impl Registration {
 }
 
 impl Drop for Registration {
+    /// Deregisters the memory. If that keeps failing for memory that a device may write to, the process aborts, because
+    /// the device could otherwise corrupt whatever reuses the memory.
     fn drop(&mut self) {
         for attempt in 0..DEREGISTER_ATTEMPTS_MAX {
             // SAFETY: `ibv_dereg_mr` needs a registered region. An attempt that fails leaves it registered, and none
@@ -375,8 +386,8 @@ impl MemoryRegion {
         Ok(Self { registration, _domain: Arc::clone(domain) })
     }
 
-    /// Lets peers write to memory of a GPU: through its dma-buf, or else by its address, which needs the kernel module
-    /// nvidia-peermem.
+    /// Registers `len` bytes of GPU memory at `address`, so that peers can write there. The call tries `dmabuf` first, if
+    /// it is given. Otherwise it registers the address, which needs the kernel module nvidia-peermem.
     ///
     /// *Errors*: the system's error for the attempt by address.
     ///

@@ -31,7 +31,8 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Allocates `count` messages of `message_bytes` each.
+    /// Allocates `count` empty messages with a capacity of `message_bytes` each. They share one allocation, which is
+    /// registered with the device of `domain` once.
     pub(crate) fn allocate(
         domain: &Arc<ProtectionDomain>,
         count: usize,
@@ -54,8 +55,9 @@ impl Message {
         unsafe { std::slice::from_raw_parts(self.start().as_ptr(), self.len) }
     }
 
-    /// Replaces the content by the bytes of `slices` after the first `skip_bytes`. It copies at most `limit_bytes`, and at
-    /// most its capacity. Returns the number of copied bytes.
+    /// Replaces the content of the message by the bytes of `slices`, without their first `skip_bytes`, which earlier
+    /// messages have taken. Copies at most `limit_bytes`, and at most the message's capacity. Returns the number of
+    /// copied bytes.
     pub(crate) fn fill(
         &mut self,
         slices: &[IoSlice<'_>],

@@ -64,7 +64,8 @@ pub enum VerbsError {
 }
 
 impl VerbsError {
-    /// Whether this process cannot use RDMA at all, as opposed to an RDMA device that failed.
+    /// Whether the error shows that this process cannot use RDMA at all, because the devices, the libraries or the
+    /// kernel's support are missing. It is false if an operation of an existing device has failed.
     pub fn is_absence(&self) -> bool {
         !matches!(self, Self::Call { .. } | Self::Registration { .. })
     }
@@ -84,7 +85,7 @@ impl VerbsError {
     }
 }
 
-/// Verifies that there is an RDMA device. Most hosts have none, and need not load a library to detect that.
+/// Verifies in sysfs that this host has an RDMA device. Most hosts have none, and this check needs no RDMA library.
 ///
 /// *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of the kernel.
 pub(crate) fn find_device() -> Result<(), VerbsError> {
@@ -97,8 +98,11 @@ pub(crate) fn find_device() -> Result<(), VerbsError> {
     }
 }
 
-/// Makes the library close each removed device as soon as it has no ids, because some drivers wait for that. The
-/// library looks for removed devices only when it lists the devices, and then also opens all others.
+/// Makes the RDMA library close the devices that were removed from the host, as soon as they have no ids. Some drivers
+/// add a device again only after that.
+///
+/// The call lists the devices and discards the list, because the library looks for removed devices only then. As a side
+/// effect, the library opens all other devices.
 ///
 /// *Source*: `rdma_get_devices` in librdmacm/cma.c of rdma-core.
 pub(crate) fn close_removed_devices() {
@@ -126,7 +130,8 @@ fn check_errno(call: &'static str, answer: libc::c_int) -> Result<(), VerbsError
     if answer == 0 { Ok(()) } else { Err(VerbsError::from_errno(call)) }
 }
 
-/// Converts the result of a function that returns the error itself.
+/// Converts the result of a function that returns zero on success, and otherwise the error number instead of setting
+/// `errno`.
 fn check_code(call: &'static str, answer: libc::c_int) -> Result<(), VerbsError> {
     if answer == 0 { Ok(()) } else { Err(VerbsError::of(call, io::Error::from_raw_os_error(answer))) }
 }

@@ -63,7 +63,8 @@ pub(crate) enum LinkLayer {
 }
 
 impl RdmaPort {
-    /// Returns the ports of this host in the order of the PCI bus. Hosts of one model thus list their rails in one order.
+    /// Returns the ports of this host's RDMA devices, from a cache that is at most [`PORTS_AGE_MAX`] old. The ports are
+    /// in the order of the PCI bus, so that hosts of the same model list corresponding ports at the same positions.
     pub(crate) fn all() -> Arc<[Self]> {
         static CACHE: Mutex<Option<CachedPorts>> = Mutex::new(None);
         let mut cache = CACHE.lock();
@@ -168,7 +169,9 @@ fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
     LinkLayer::Ethernet
 }
 
-/// Returns the key of the partition that the connections of an InfiniBand port use.
+/// Returns the key of the partition that the connections of an InfiniBand port use. It is the key whose index
+/// `NCCL_IB_PKEY` names, or else the first key with full membership, or else the first key. `port` is the port's folder
+/// in sysfs.
 fn choose_partition_key(port: &Path) -> Option<u16> {
     if let Ok(text) = std::env::var(PARTITION_VARIABLE)
         && let Ok(chosen_index) = text.parse()
@@ -206,8 +209,9 @@ fn read_rate(port: &Path) -> Option<u32> {
     whole_number.parse().ok()
 }
 
-/// Returns the addresses of the network interfaces of a port: those of its PCI function, as with IPoIB, and those that its
-/// RoCE addresses belong to, which may be VLANs or bonds.
+/// Returns the IP addresses of the `interfaces` that belong to a port, except link-local ones. `device` and `port` are
+/// folders in sysfs. An interface belongs to the port if it is on the same PCI function, as with IPoIB, or if the port's
+/// GID table names it, as with RoCE over a VLAN or a bond.
 fn ip_addresses_of(device: &Path, port: &Path, interfaces: &[Interface]) -> Vec<InterfaceAddress> {
     let mut interface_names = Vec::new();
     for folder in entries(&device.join("device/net")) {

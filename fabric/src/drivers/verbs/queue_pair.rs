@@ -45,7 +45,8 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Releases the memory and reports the result.
+    /// Ends a transfer that the device has finished: deregisters the memory if it was registered for this transfer alone,
+    /// and then passes `result` to the callback.
     pub(crate) fn end(self, result: Result<(), WorkError>) {
         drop(self.region);
         (self.on_done)(result);
@@ -113,7 +114,8 @@ pub(crate) struct QueuePair {
 pub(crate) struct WithheldMemory(Weak<Mutex<Vec<Box<dyn Any + Send>>>>);
 
 impl WithheldMemory {
-    /// Drops `memory` with the queue pair, or at once if that no longer exists.
+    /// Keeps `memory` from being reused until the queue pair is destroyed. If the queue pair no longer exists, the memory
+    /// is dropped at once.
     pub(crate) fn push(&self, memory: impl Any + Send) {
         if let Some(withheld) = self.0.upgrade() {
             withheld.lock().push(Box::new(memory));
@@ -129,7 +131,8 @@ impl Drop for QueuePair {
 }
 
 impl QueuePair {
-    /// Creates the queue pair of `id`.
+    /// Creates a reliable-connection queue pair for `id`, with one completion queue for both directions. It is not
+    /// connected yet. `domain` must belong to the device of `id`.
     pub(crate) fn new(
         id: Arc<CmId>,
         domain: Arc<ProtectionDomain>,
@@ -143,6 +146,7 @@ impl QueuePair {
         wanted.qp_type = sys::ibv_qp_type::IBV_QPT_RC;
         wanted.cap.max_send_wr = depths.send as u32;
         wanted.cap.max_recv_wr = depths.receive as u32;
+        // Each work request refers to at most one range of memory.
         wanted.cap.max_send_sge = 1;
         wanted.cap.max_recv_sge = 1;
         // SAFETY: `rdma_create_qp` needs a domain and completion queues of the id's device. All of them outlive the
@@ -185,7 +189,9 @@ impl QueuePair {
         self.posted.lock().by_id.values().any(|work| !matches!(work, WorkRequest::Receive(_)))
     }
 
-    /// Keeps `work` until its completion. `post` passes the request to the driver, under the id that it is given.
+    /// Posts a work request, and keeps `work` with its memory until the device reports the completion. The closure `post`
+    /// passes the request to the driver, with the request id that it receives. If the driver refuses the request, `work`
+    /// is dropped.
     fn post(
         &self,
         work: WorkRequest,
@@ -224,13 +230,15 @@ impl QueuePair {
         })
     }
 
-    /// Starts to send a message with a number, which the verbs call immediate data. A completion returns the buffer.
+    /// Starts to send `message` together with the 32-bit number `immediate`, which the peer finds in its completion. A
+    /// completion at this end returns the message for reuse.
     pub(crate) fn send(&self, message: Message, immediate: u32) -> Result<(), VerbsError> {
         let local = local_memory(message.start(), message.as_slice().len(), message.local_key());
         self.post_send(WorkRequest::Send(message), Some(local), SendOperation::Send { immediate })
     }
 
-    /// Starts to send a number without a message.
+    /// Starts to send an empty message that carries only the number `immediate`. It still uses one of the peer's receive
+    /// buffers.
     pub(crate) fn signal(&self, immediate: u32) -> Result<(), VerbsError> {
         self.post_send(WorkRequest::Signal, None, SendOperation::Send { immediate })
     }
@@ -284,8 +292,8 @@ impl QueuePair {
         Ok(PostOutcome(posted))
     }
 
-    /// Returns the device's key for the memory of one transfer: either the arena's key, or the key of a region
-    /// registered for this transfer.
+    /// Makes the memory of one transfer accessible to the device, and returns the key for it. Memory in the arena has a
+    /// key already. Any other memory is registered now, and stays registered until the returned region is dropped.
     ///
     /// # Safety
     /// As for [`MemoryRegion::register`], until the transfer has completed.
@@ -302,7 +310,8 @@ impl QueuePair {
         Ok(LocalAccess { key: region.local_key(), region: Some(region) })
     }
 
-    /// Posts a request to the send queue. `local` is the memory that `work` owns, if it has any.
+    /// Starts a send, a write or a read, without waiting for it. `work` is kept until the completion. `local` describes
+    /// the memory of `work` for the device, and is `None` for a message without bytes.
     fn post_send(
         &self,
         work: WorkRequest,
@@ -311,6 +320,7 @@ impl QueuePair {
     ) -> Result<(), VerbsError> {
         // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and pointers.
         let mut request: sys::ibv_send_wr = unsafe { zeroed() };
+        // Every request must produce a completion, because only the completion releases its memory.
         request.send_flags = flags::IBV_SEND_SIGNALED.0;
         if let Some(local) = &mut local {
             request.sg_list = local;
