@@ -88,7 +88,9 @@ impl Announcer {
         }
     }
 
-    /// Queues a block, and waits until the directory nodes have it or the timeout has passed.
+    /// Queues the announcement of a new block, and waits until it was sent to the directory nodes or the timeout has
+    /// passed. Returns at once if the queue is full, or if the next announcement is more than a quarter of the timeout
+    /// away.
     pub(crate) async fn announce(&self, block: BlockId, timeout: Duration) {
         // A single node needs no announcement, which would cost two thread switches.
         if self.control.read().node_count() <= 1 {
@@ -105,7 +107,8 @@ impl Announcer {
         }
     }
 
-    /// Sends the queued announcements. Never returns.
+    /// Sends the queued announcements in batches, and wakes the puts that wait for them. The pause between two batches
+    /// grows with the cluster, so that all nodes together do not overload a directory node. Never returns.
     pub(crate) async fn send_queued(&self) {
         let mut queue = self.queue.lock().await;
         let mut batch = Vec::new();
@@ -148,8 +151,11 @@ impl Announcer {
         Ok(())
     }
 
-    /// Announces a batch to the directory nodes that are up, and waits for their answers. `paused_until` has the nodes that
-    /// have not answered recently and are skipped.
+    /// Announces a batch to the directory nodes that are up, and waits for their answers. Does nothing while this node is
+    /// not registered.
+    ///
+    /// `paused_until` has the nodes that are skipped because they have not answered recently. A node that does not
+    /// confirm this batch is added to it.
     async fn send(&self, batch: &[Announcement], paused_until: &mut FxHashMap<NodeId, Instant>) {
         let Some(incarnation) = self.registration.incarnation() else { return };
         let own_id = self.control.node_id();
@@ -185,6 +191,7 @@ impl Announcer {
         }
     }
 
+    /// Reads from the control state which directory nodes are up, and whether the cluster has any storage nodes.
     fn audience(&self) -> AnnounceAudience {
         let control = self.control.read();
         let directory_nodes = control.members();
@@ -195,7 +202,7 @@ impl Announcer {
         }
     }
 
-    /// Returns whether the node has confirmed the announcement in time.
+    /// Sends an announcement to one directory node, and returns whether that node has confirmed it within `timeout`.
     async fn send_to(&self, node: NodeId, request: &v1::AnnounceBlocksRequest, timeout: Duration) -> bool {
         let Ok(mut client) = self.peers.announce_client(node) else { return false };
         let answer = tokio::time::timeout(timeout, client.announce_blocks(request.clone())).await;
@@ -204,7 +211,9 @@ impl Announcer {
 }
 
 impl AnnouncePacer {
-    /// Counts an announcement, and returns the earliest time of the next one.
+    /// Records that an announcement is sent now, and returns the earliest time of the next one. Announcements are
+    /// `interval` apart on average, but after a quiet time [`ANNOUNCE_BURST`] of them may follow each other without a
+    /// pause.
     fn schedule_next(&self, interval: Duration) -> Instant {
         let now = Instant::now();
         let mut next_at = self.0.lock();
@@ -235,7 +244,7 @@ fn encode_blocks(batch: &[Announcement]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes one block of what [`encode_blocks`] wrote.
+/// Decodes the namespace and the key of one block, as [`encode_blocks`] has written them.
 fn decode_block(bytes: &[u8; BLOCK_BYTES]) -> BlockId {
     let (namespace, key) = bytes.split_at(4);
     BlockId {

@@ -144,7 +144,8 @@ impl ClaimCalls {
         }
     }
 
-    /// Waits until a block is stored, its claim ends, or the deadline passes. `is_stored_here` asks this node's store.
+    /// Waits until a block is stored, its claim ends, or the deadline passes. `is_stored_here` returns whether this
+    /// node's own store has the block.
     pub(crate) async fn watch(
         &self,
         id: BlockId,
@@ -166,7 +167,8 @@ impl ClaimCalls {
         }
     }
 
-    /// Commits a command to the group of a block.
+    /// Commits a command to the directory group that is responsible for the block with `key`, and returns the outcome. A
+    /// refusal is an outcome too, not an error.
     async fn commit_for_block(
         &self,
         key: &BlockKey,

@@ -36,7 +36,9 @@ impl Lookups {
         }
     }
 
-    /// Searches a copy that is as new as `freshness` requires, and the blocks that other nodes have announced.
+    /// Finds the replicas of blocks in a copy of the directory that is as new as `freshness` requires, and among the
+    /// blocks that other nodes have announced. With `Freshness::Any` the call never fails: blocks are missing if no
+    /// directory node answers in time.
     pub(crate) async fn with_freshness(
         &self,
         namespace: NamespaceId,
@@ -52,7 +54,8 @@ impl Lookups {
         self.roles.current().find_replicas(query, deadline).await
     }
 
-    /// Searches a copy of any age, without announced blocks. Without an answer in time, all blocks are unknown.
+    /// Finds the replicas of blocks in a copy of the directory of any age, and ignores announcements. If no directory
+    /// node answers in time, the result has no replicas.
     pub(crate) async fn listed_or_miss(
         &self,
         namespace: NamespaceId,
@@ -64,7 +67,8 @@ impl Lookups {
         self.find_or_miss(query, deadline).await
     }
 
-    /// The replicas of each block, one entry per node.
+    /// Returns for each of `ids`, in their order, the nodes that have a valid replica and its tiers. The blocks may
+    /// belong to different namespaces. The result comes from a copy of the directory of any age.
     pub(crate) async fn block_copies(
         &self,
         ids: &[BlockId],
@@ -127,8 +131,8 @@ impl Lookups {
         offline
     }
 
-    /// Fetches the hints that callers have requested on a storage node: whether a block is durable on another node, and how
-    /// many bytes each node uses. Never returns.
+    /// Asks the directory the questions that the hint cache of a storage node could not answer, and stores the answers in
+    /// that cache: whether a block is durable on another node, and how many bytes each node uses. Never returns.
     pub(crate) async fn fetch_hints(&self) {
         let storage_node = self.roles.storage_node();
         let hints = storage_node.hints();

@@ -54,13 +54,15 @@ impl PinSync {
         Self { control }
     }
 
-    /// Sends all pins, then every change. Never returns.
+    /// Sends all pins to the store, and then every change of them. Once the store has the first pins, this also reduces
+    /// the store to its configured size. Never returns.
     pub(crate) async fn run(&self, target: &Arc<dyn PinTarget>) {
         let pins_known = Notify::new();
         tokio::join!(self.sync_pins(target, &pins_known), apply_capacity(target, &pins_known));
     }
 
-    /// Queues the pins of new blocks, because the store has ignored those pins while it lacked the blocks.
+    /// Queues the pins of newly stored blocks, so that [`Self::run`] sends them to the store again. The store has ignored
+    /// those pins while it lacked the blocks.
     pub(crate) fn blocks_stored(&self, blocks: &[BlockId]) {
         let control = self.control.read();
         let pins = control.tenancy().pins();
@@ -112,7 +114,8 @@ async fn apply_updates(updates: Vec<PinUpdate>, target: &Arc<dyn PinTarget>) {
     }
 }
 
-/// Reduces the store to its configured size once it knows the pins, and retries until that succeeds.
+/// Waits until the store has received the pins, and then reduces the store to its configured size. Retries until that
+/// succeeds. The pins come first, because the reduction must not evict pinned blocks.
 async fn apply_capacity(target: &Arc<dyn PinTarget>, pins_known: &Notify) {
     pins_known.notified().await;
     tokio::time::sleep(CAPACITY_DELAY).await;
@@ -126,7 +129,8 @@ async fn apply_capacity(target: &Arc<dyn PinTarget>, pins_known: &Notify) {
     }
 }
 
-/// The current pins of these blocks. They are read now, so the order in which changes were queued does not matter.
+/// Returns for each block the remaining duration of its pin (`None` if it is not pinned) and the quota of its namespace.
+/// The values come from the current control state, so the order in which changes were queued does not matter.
 fn pin_updates(control: &Control, blocks: &[BlockId]) -> Vec<PinUpdate> {
     let now_ms = control.time_ms();
     let pins = control.tenancy().pins();

@@ -20,7 +20,7 @@ pub struct PurgePlan {
 }
 
 impl PurgePlan {
-    /// The position of the latest purge that selects a block.
+    /// Returns the index in `purges` of the latest purge that erases this block; `None` if no purge erases it.
     pub fn position_of(&self, id: &BlockId) -> Option<usize> {
         self.purges.iter().rposition(|purge| self.selects(purge, id))
     }
@@ -33,7 +33,8 @@ impl PurgePlan {
         id.key.tag().starts_with(&purge.tag)
     }
 
-    /// Whether the namespace of a block has existed, and no longer does. Its id is never used again.
+    /// Whether the namespace of a block has existed and was deleted. Namespace ids are assigned in ascending order and
+    /// never reused, so a higher id than the last assigned one belongs to a namespace that is newer than this plan.
     pub fn is_namespace_deleted(&self, id: &BlockId) -> bool {
         let was_created = (1..=self.last_namespace_id).contains(&id.namespace.0);
         was_created && !self.namespace_ids.contains(&id.namespace.0)
@@ -58,7 +59,8 @@ impl Purges {
         }
     }
 
-    /// The purges after this id; `None` if there are none.
+    /// Returns the purges whose id is greater than `after_id`, together with the list of namespaces that they need to
+    /// select blocks. Returns `None` if there is no such purge.
     pub(crate) fn plan(&self, after_id: u64) -> Option<PurgePlan> {
         let control = self.control.read();
         let first_position = control.purges().partition_point(|purge| purge.id <= after_id);
@@ -78,7 +80,8 @@ impl Purges {
         self.removed_purge_id.store(purge_id, Ordering::Relaxed);
     }
 
-    /// Whether this node may send a block to another node, without bringing back a purged block.
+    /// Whether this node may send a block to another node, without bringing back a purged block. It may not if a purge of
+    /// the block is pending here, or if the node knows no control leader and may therefore have missed a purge.
     pub(crate) fn may_copy(&self, id: &BlockId) -> bool {
         // With a leader, the control state is some seconds old at most. Receivers refuse the blocks of a newer purge.
         self.leaders.has_leader(GroupId::CONTROL) && !self.awaits_removal(id)

@@ -55,12 +55,14 @@ impl TenancyCalls {
         }
     }
 
+    /// Returns the id of the namespace with this name, according to this node's copy of the control state.
     pub(crate) fn find_namespace(&self, name: &str) -> Option<NamespaceId> {
         let control = self.control.read();
         control.tenancy().namespaces().find_by_name(name).map(|spec| NamespaceId(spec.namespace_id))
     }
 
-    /// The retention that a namespace gives to blocks for which the client names none.
+    /// Returns the retention of a namespace's blocks that are put without one. An unknown namespace, or one with an
+    /// invalid priority, has `Retention::default()`.
     pub(crate) fn default_retention(&self, namespace: NamespaceId) -> Retention {
         let control = self.control.read();
         let Some(spec) = control.tenancy().namespaces().find(namespace) else { return Retention::default() };
@@ -149,9 +151,13 @@ impl TenancyCalls {
         }
     }
 
-    /// Size of the blocks of a pin. Blocks of one pin have the same layout and therefore the same size, so a block that
-    /// is not stored is charged like the largest stored one. Each store enforces the quota on the real sizes too, and
-    /// counts at least a sector for a block.
+    /// Computes the bytes that a pin of `keys` counts against the namespace's quota, and how many of its blocks are not
+    /// stored. Sizes come from this node's store (`local_len`), or else from the directory. Fails with `NothingHeld` if
+    /// none of the blocks is stored.
+    ///
+    /// Blocks of one pin have the same layout and therefore the same size, so a block that is not stored is charged like
+    /// the largest stored one. Each store enforces the quota on the real sizes too, and counts at least a sector for a
+    /// block.
     async fn pin_charge(
         &self,
         namespace: NamespaceId,

@@ -15,7 +15,9 @@ use crate::state::command;
 /// Timeout of bootstrapping, which needs an election with one voter and one commit. It allows several attempts.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS).saturating_mul(4);
 
-/// Implements [`Cluster::bootstrap`](super::Cluster::bootstrap).
+/// Creates a new cluster on its first node: makes the node the only voter of the control group, commits the cluster's
+/// identity there, and then makes the node the only voter of each directory group. A repeated call completes the steps
+/// that a crash has interrupted.
 pub(super) async fn bootstrap(
     node: &NodeParts,
     roles: &Roles,
@@ -92,6 +94,7 @@ fn bootstrap_command(node: &NodeParts, node_uuid: [u8; 16]) -> v1::Command {
     command::new(Body::BootstrapCluster(bootstrap))
 }
 
+/// Wraps a failure to start or initialize a Raft group.
 fn raft_error(cause: impl ToString) -> BootstrapError {
     BootstrapError::Raft(cause.to_string())
 }

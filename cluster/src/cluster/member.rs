@@ -39,7 +39,8 @@ pub(crate) struct RunningMember {
 }
 
 impl RunningMember {
-    /// Opens the metadata folder, starts the groups that it contains, and begins the work that needs no registration.
+    /// Opens the metadata folder, and starts the Raft groups whose logs it contains. Spawns [`Self::stay_connected`],
+    /// which runs until [`Self::shutdown`]. The node is not registered until [`Self::run`] is called.
     pub(super) async fn start(config: ClusterConfig, tuning: Tuning) -> Result<Arc<Self>, StartError> {
         let node = NodeParts::open(config, tuning).await?;
         let (member, follower) = Self::assemble(Arc::new(node));
@@ -92,7 +93,9 @@ impl RunningMember {
         (member, follower)
     }
 
-    /// Does the work that needs no registration, until the node is shut down.
+    /// Runs the background tasks that work without a registration, until the node is shut down. They keep contact with
+    /// the other members and the seeds, update this node's role, relay the control state, send announcements and fetch
+    /// hints.
     async fn stay_connected(self: Arc<Self>, follower: Follower) {
         let work = async {
             tokio::join!(
@@ -108,14 +111,17 @@ impl RunningMember {
         self.node.stopping.run_until_cancelled(work).await;
     }
 
-    /// Whether this is a storage node whose directory node has a leader.
+    /// Whether this is a storage node that follows a directory node and knows the control leader. Such a node leaves the
+    /// regular calls of the seeds to the directory nodes.
     fn follows_directory_node(&self) -> bool {
         self.node.control.is_storage_node()
             && !self.roles.storage_node().is_cut_off()
             && self.node.leaders.has_leader(GroupId::CONTROL)
     }
 
-    /// Implements [`Cluster::run_member`](super::Cluster::run_member).
+    /// Does the work of a member until `shutdown` is cancelled or an error ends the membership. If the Raft groups stop,
+    /// for example on a full disk, this tries to restart them and then resumes the work.
+    /// [`Cluster::run_member`](super::Cluster::run_member) describes the errors.
     pub(super) async fn run(
         &self,
         source: &Arc<dyn BlockSource>,
@@ -125,8 +131,8 @@ impl RunningMember {
             let result = self.work_until_error(source, shutdown).await;
             self.registration.clear();
 
-            // A node with an old folder joins again under its name. A copy must not, because it would take over the votes of
-            // the original at the next outage.
+            // A node with an outdated data folder joins again under its name. A process that runs on a copy of a running
+            // node's folder must not, because it would take over the votes of the original at the next outage.
             if let Err(MemberError::OldFolder { .. }) = result
                 && let Some(copied) = self.introductions.find_original().await
             {

@@ -55,6 +55,7 @@ impl Cluster {
         Self::start_tuned(config, tuning).await
     }
 
+    /// Like [`Self::start`], but with the given timeouts and limits, which tests and simulations lower.
     pub(crate) async fn start_tuned(config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
         RunningMember::start(config, tuning).await.map(Self)
     }
@@ -121,13 +122,15 @@ impl Cluster {
         self.0.shutdown().await;
     }
 
-    /// Advances the start counter of a directory node, soon after a restart and then regularly. Each time, earlier copies
-    /// of its data folder become outdated. `save` writes the count to the folder durably, and returns whether it has.
+    /// Raises the start counter in the data folder of a directory node, soon after a restart and then regularly. The node
+    /// registers each new count, by which the cluster recognises and refuses earlier copies of the folder. Never returns.
+    ///
+    /// `save` writes the count to the folder durably, and returns whether the write has succeeded.
     pub async fn advance_start_count(&self, save: impl FnMut(u64) -> bool) -> std::convert::Infallible {
         self.0.registration.advance_start_count(save).await
     }
 
-    /// Whether only a restart of the process can make the metadata plane work again.
+    /// Whether a Raft group on this node has panicked. Only a restart of the process recovers from that.
     pub fn needs_restart(&self) -> bool {
         let groups = self.0.node.groups.all();
         groups.iter().any(|group| group.stopped() == Some(StopReason::Panicked))
@@ -192,8 +195,8 @@ impl Cluster {
         self.suspension().or_else(|| self.0.readiness.not_ready_reason())
     }
 
-    /// Whether this node exchanges no metadata with the others now: it is not registered, has lost its leaders,
-    /// or is in a suspended cluster.
+    /// Whether this node is cut off from the cluster's metadata: it is not registered or not listed as up, some group has
+    /// no known leader, or the cluster is [suspended](Self::suspension).
     pub fn is_detached(&self) -> bool {
         let node = &self.0.node;
         let is_listed_up = node.control.read().serving_incarnation(self.node_id()).is_some();
@@ -209,7 +212,8 @@ impl Cluster {
         self.0.other_clusters.suspension()
     }
 
-    /// Records that the blocks of all purges up to this one have left the node's store.
+    /// Records that the node's store has removed the blocks of all purges up to and including `purge_id`.
+    /// [`Self::awaits_removal`] and [`Self::may_copy`] no longer consider these purges.
     pub fn record_removal(&self, purge_id: u64) {
         self.0.purges.record_removal(purge_id);
     }
@@ -225,7 +229,8 @@ impl Cluster {
         self.0.purges.may_copy(id)
     }
 
-    /// Reports to the other nodes that this node has no file descriptors for new connections. The report expires after
+    /// Records that this node has no file descriptors for new connections. Its next heartbeats carry the report to the
+    /// leader, which passes it on to all nodes. The report expires after
     /// [`SEED_CALL_VALID`](hearth_proto::limits::SEED_CALL_VALID).
     pub fn report_exhaustion(&self) {
         self.0.registration.report_exhaustion();
@@ -282,8 +287,9 @@ impl Cluster {
         self.0.lookups.with_freshness(namespace, keys, freshness, deadline).await
     }
 
-    /// Like [`Self::lookup_fresh`] with [`Freshness::Any`], without announced blocks. On a directory node the future is
-    /// ready at once.
+    /// Finds the replicas of blocks in a copy of the directory of any age. Unlike [`Self::lookup_fresh`], this ignores
+    /// blocks that are only announced. If no directory node answers in time, the result has no replicas. On a directory
+    /// node the future is ready at once.
     pub async fn lookup_or_miss(
         &self,
         namespace: NamespaceId,
@@ -311,8 +317,8 @@ impl Cluster {
         self.0.lookups.offline_replicas(namespace, key, deadline).await
     }
 
-    /// Waits until this node's copies contain everything that was acknowledged before this call. A storage node has only
-    /// the control state.
+    /// Waits until this node's copies of the control state and of the directory contain everything that was acknowledged
+    /// before this call. A storage node has only the control state.
     ///
     /// # Errors
     /// [`ReadError`], at the latest at the deadline. The copies may be stale then.
@@ -354,7 +360,8 @@ impl Cluster {
         self.0.roles.current().remote_durability(id)
     }
 
-    /// The nodes that serve blocks, prepared for the assignment of replicas.
+    /// Returns a snapshot of the serving nodes and their used bytes, from which the caller computes which nodes should
+    /// have the replicas of a block.
     pub fn assignment(&self) -> ReplicaAssignment {
         let used_bytes = self.0.roles.current().used_bytes();
         assignment_of(&self.0.node.control, &used_bytes)
@@ -478,8 +485,8 @@ impl Cluster {
         self.0.tenancy.default_retention(namespace)
     }
 
-    /// Notifies the cluster of blocks that this node's store has received. Their pins are then sent to
-    /// the target of [`Self::sync_pins`].
+    /// Reports blocks that this node's store has just received. Those that are pinned have their pins sent to the target
+    /// of [`Self::sync_pins`] in the background, because a store ignores pins of blocks that it lacks.
     pub fn blocks_stored(&self, blocks: &[BlockId]) {
         self.0.pin_sync.blocks_stored(blocks);
     }
@@ -505,7 +512,8 @@ impl Cluster {
         self.0.tenancy.delete_namespace(name, deadline).await
     }
 
-    /// Orders all nodes to erase the blocks with a tag.
+    /// Commits the order to erase the blocks with a tag. Each node erases its blocks later, and [`Self::purges`] shows
+    /// which nodes have not finished.
     ///
     /// # Errors
     /// [`CommandError`]. A repeated call also erases the blocks that were put in between.
@@ -530,7 +538,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The purges after this id, according to this node's copy of the control state; `None` if there are none.
+    /// The purges whose id is greater than `after_id`, according to this node's copy of the control state; `None` if
+    /// there are none.
     pub fn purge_plan(&self, after_id: u64) -> Option<PurgePlan> {
         self.0.purges.plan(after_id)
     }
@@ -576,8 +585,9 @@ impl Cluster {
         self.0.node.proposer.change_control(Body::RemoveEngine(remove), deadline).await
     }
 
-    /// The revision of the list of registered engines, and that list, according to this node's copy of the control state.
-    /// `None` if the revision is still `known_revision`.
+    /// Returns the revision of the list of registered engines, and that list, according to this node's copy of the
+    /// control state. Returns `None` if the revision is still `known_revision`, so that a caller that polls does not copy
+    /// an unchanged list.
     pub fn engines(&self, known_revision: u64) -> Option<(u64, Vec<v1::Engine>)> {
         let control = self.0.node.control.read();
         let revision = control.engine_revision();
@@ -703,8 +713,8 @@ impl Cluster {
         self.0.node.proposer.operate(Body::ResizeDirectory(resize), deadline).await
     }
 
-    /// Drains a node: other nodes copy the blocks that only this node has. A drained node loses its vote once another
-    /// node can replace it. Returns whether anything changed.
+    /// Marks a node as draining, and returns whether anything changed. Other nodes then copy the blocks that only this
+    /// node has; the call does not wait for that. The node loses its vote once another node can replace it.
     ///
     /// # Errors
     /// [`OperateError`]. After an error of kind `Retry` the caller repeats the same call.

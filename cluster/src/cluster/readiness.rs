@@ -72,7 +72,9 @@ impl Readiness {
         reason
     }
 
-    /// Why the groups lack a voter, or this node lacks its part of them.
+    /// Returns what keeps this node from becoming ready for the first time, as text for the operator: its registration
+    /// has not arrived in the control state, a group lacks voters, or the node should have the directory and has not
+    /// received it. Returns `None` if nothing is missing.
     fn incomplete_reason(&self) -> Option<String> {
         // The role is read before the control state is locked, because that lock must not be taken twice.
         let role = self.roles.current();
@@ -108,7 +110,8 @@ impl Readiness {
     }
 }
 
-/// Whether a node is a member of the control group, or can be a directory node while the cluster has too few.
+/// Whether a node has to wait for its copy of the directory before it is ready. That is so if it is a member of the
+/// control group, or will become one because the cluster has too few directory nodes.
 fn needs_directory(control: &ControlView<'_>, node: &v1::NodeRecord) -> bool {
     if control.has_member(NodeId(node.node_id)) {
         return true;
@@ -119,7 +122,9 @@ fn needs_directory(control: &ControlView<'_>, node: &v1::NodeRecord) -> bool {
     !node.storage_only && directory_node_count < control.wanted_directory_nodes() as usize
 }
 
-/// Why a group does not have all its voters yet, from the view of the node with `own_record`.
+/// Returns why a group with these `members` does not have all its voters yet, as the end of a sentence that begins with
+/// the group's name. Returns `None` if the node with `own_record` need not wait for the group. `nodes` are all nodes of
+/// the cluster, and `expected_nodes` is the value of `--expect`.
 ///
 /// A node that has just joined waits until all voters are up. A node that has restarted waits only for voters that the
 /// leader is about to add: another voter may be down for long.
@@ -162,7 +167,8 @@ fn find_missing_voters(
     None
 }
 
-/// Whether `node` is the lost node that this one replaces at the same address. The lost node may still be listed as up.
+/// Whether `node` is a lost node that the node with `own_record` replaces: it has another id, but the same address. The
+/// lost node may still be listed as up.
 fn is_predecessor(node: &v1::NodeRecord, own_record: &v1::NodeRecord) -> bool {
     node.node_id != own_record.node_id && node.control_address == own_record.control_address
 }

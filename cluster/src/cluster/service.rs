@@ -47,7 +47,9 @@ pub(super) fn routes(member: &Arc<RunningMember>) -> Routes {
 }
 
 impl ClusterService {
-    /// Lets the control leader admit a new node.
+    /// Proposes the admission of a new node to the control group, and returns the node's id or the cluster's refusal. An
+    /// error status means that the node may try again, for example because there is no leader or this cluster is
+    /// suspended.
     async fn admit(&self, request: v1::JoinClusterRequest) -> Result<JoinReply, Status> {
         let node = &self.0.node;
         if let Some(reason) = self.0.other_clusters.suspension() {
@@ -89,6 +91,7 @@ impl ClusterService {
 
 #[tonic::async_trait]
 impl ClusterRpc for ClusterService {
+    /// Answers a new node that asks to join: returns the identity of this cluster, and the result of the admission.
     async fn join_cluster(
         &self,
         request: Request<v1::JoinClusterRequest>,
@@ -137,6 +140,7 @@ impl ClusterRpc for ClusterService {
 
     type FollowControlStream = BoxStream<'static, Result<v1::ControlUpdate, Status>>;
 
+    /// Opens the stream on which this directory node relays the control state and the leaders to a storage node.
     async fn follow_control(
         &self,
         request: Request<v1::FollowControlRequest>,
@@ -148,6 +152,7 @@ impl ClusterRpc for ClusterService {
         node.relay().open_stream(request.get_ref()).map(Response::new)
     }
 
+    /// Answers a storage node's query from this node's copy of the directory.
     async fn query_directory(
         &self,
         request: Request<v1::QueryDirectoryRequest>,
@@ -185,6 +190,8 @@ impl ClusterRpc for ClusterService {
 
 #[tonic::async_trait]
 impl Discovery for ClusterService {
+    /// Answers the introduction of another node. If the caller has this node as a seed, this also records whether the
+    /// caller belongs to another cluster.
     async fn introduce_node(
         &self,
         request: Request<v1::IntroduceNodeRequest>,

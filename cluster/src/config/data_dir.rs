@@ -231,7 +231,8 @@ impl DataDir {
         self.root.join(name)
     }
 
-    /// Records the membership durably. It never changes afterwards.
+    /// Records durably which cluster the node has founded or joined, and forgets the addresses of its previous cluster.
+    /// Panics if the identity has a membership already.
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written. The file then keeps its previous content.
@@ -243,7 +244,8 @@ impl DataDir {
         self.save()
     }
 
-    /// Counts a start of the metadata plane durably, and returns the new count.
+    /// Adds one to the start counter, saves it, and returns the new count. The cluster recognises an older copy of the
+    /// folder by its lower count.
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written.
@@ -261,8 +263,8 @@ impl DataDir {
         self.save()
     }
 
-    /// Sets the metadata aside and gives the node a new identity. At its next start it joins its cluster as a new node,
-    /// through `members` or its seeds, and keeps its blocks.
+    /// Renames the metadata folder to `meta.old`, and gives the node a new identity with the same name. At its next start
+    /// the node joins its cluster as a new node, through the addresses in `members` or its seeds, and keeps its blocks.
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the folder cannot be written. The call may be repeated.
@@ -310,7 +312,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records durably that the metadata plane has run.
+    /// Records durably that the node has opened its metadata and may therefore have voted. From then on,
+    /// [`Self::check_metadata`] refuses a start without the metadata.
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written.
@@ -342,7 +345,8 @@ impl DataDir {
 }
 
 impl NodeIdentity {
-    /// A node that belongs to no cluster yet.
+    /// Creates the identity of a node that belongs to no cluster yet, with a new random UUID. `last_members` are
+    /// addresses in the node's previous cluster, if it had one.
     fn new(name: String, last_members: Vec<String>) -> Self {
         let node_uuid = uuid::Uuid::new_v4().simple().to_string();
         Self {
@@ -364,7 +368,8 @@ impl NodeIdentity {
             .expect("the UUID was checked when the identity was read or created")
     }
 
-    /// Checks that the identity has the configured name and cluster, as far as they are given.
+    /// Checks that the folder belongs to the configured node `name` and `cluster`, so that a node does not start with the
+    /// folder of another one. A value that is `None` is not checked. `root` is used only in the error.
     fn check_owner(
         &self,
         root: &Path,

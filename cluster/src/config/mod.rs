@@ -136,7 +136,8 @@ impl ClusterConfig {
         ClusterLabel { id: self.cluster_id, name: self.cluster_name.clone() }
     }
 
-    /// Extends a time of failure detection by the factor by which the election timeout exceeds its default.
+    /// Scales the default of a timeout or interval by the ratio of the configured election timeout to its default, so
+    /// that one setting slows down all failure detection alike.
     fn scale_ms(&self, default_ms: u64) -> u64 {
         default_ms * self.election_timeout_ms / RAFT_ELECTION_MS_MAX
     }

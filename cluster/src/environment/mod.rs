@@ -37,8 +37,8 @@ pub(crate) fn blocking_sleep(duration: Duration) {
     std::thread::sleep(duration);
 }
 
-/// Sends from blocking work, and waits for free capacity. In a simulation the channel must have free capacity, because
-/// waiting would block the only thread.
+/// Sends a value from a blocking thread, and waits while the channel is full. In a simulation a full channel counts as
+/// closed, because waiting would block the only thread.
 ///
 /// # Errors
 /// [`ChannelClosed`] if the receiver was dropped.

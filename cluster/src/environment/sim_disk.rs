@@ -59,7 +59,7 @@ impl SimDisk {
         unsynced_count - kept_count
     }
 
-    /// A copy of what is synced, on another disk.
+    /// Returns a new, independent disk with the synced content of this one.
     pub fn copy(&self) -> Self {
         let synced = self.lock().synced.clone();
         Self(Arc::new(Mutex::new(SimDiskState::with_content(synced))))
@@ -86,7 +86,8 @@ impl SimDisk {
         disk.synced_count + disk.unsynced.len() as u64
     }
 
-    /// Syncs the first `written` batches.
+    /// Makes the first `written` batches durable. `written` is the result of [`Self::written`] when the sync began, so
+    /// batches that were written during the sync stay unsynced.
     pub(crate) fn sync_to(&self, written: u64) {
         let mut disk = self.lock();
         let missing_count = written.saturating_sub(disk.synced_count);
@@ -95,6 +96,7 @@ impl SimDisk {
         disk.sync_oldest(count as usize);
     }
 
+    /// Returns the encoded vote with this key, synced or not.
     pub(crate) fn vote(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.lock().current.vote.get(key).cloned()
     }

@@ -70,7 +70,8 @@ pub(crate) fn clock_ahead_ms() -> u64 {
     HOOKS.get().map_or(0, |hooks| (hooks.clock_ahead_ms)())
 }
 
-/// Reports the effect of an entry on the calling node.
+/// Passes a log entry that the calling node has applied, and its outcome, to the checkers of the simulation. Does nothing
+/// outside a simulation.
 pub(crate) fn applied(
     group: GroupId,
     index: u64,

@@ -46,7 +46,8 @@ struct LastHeartbeat {
 }
 
 impl FailureDetector {
-    /// Records a heartbeat that arrived while this node leads in `term`.
+    /// Records a heartbeat that arrived while this node leads in `term`. Also adds the heartbeat's delay to the moving
+    /// average by which [`Self::adapt`] extends the timeout.
     pub(crate) fn record_heartbeat(&self, term: u64, node: NodeId, incarnation: Incarnation, now: Instant) {
         let mut table = self.lock();
         table.start_term(term, now);
@@ -62,7 +63,9 @@ impl FailureDetector {
         }
     }
 
-    /// Starts the timeout of an incarnation that has just registered, whose first heartbeat may still be in flight.
+    /// Starts the timeout of an incarnation that the detector sees for the first time, as if a heartbeat had arrived now.
+    /// The incarnation may have just registered, and its first heartbeat may still be in flight. Does nothing for a known
+    /// incarnation.
     pub(crate) fn observe(&self, node: NodeId, incarnation: Incarnation, now: Instant) {
         let mut table = self.lock();
         let is_new_incarnation = table.nodes.get(&node).is_none_or(|last| last.incarnation < incarnation);
@@ -71,8 +74,9 @@ impl FailureDetector {
         }
     }
 
-    /// Extends a timeout by the factor by which heartbeats are late. If all are late, the leader or the network is
-    /// overloaded, and nodes that are declared down would add their registrations and inventories to the load.
+    /// Returns `timeout` multiplied by the ratio of the observed interval between heartbeats to the intended one, at most
+    /// by [`TIMEOUT_FACTOR_MAX`]. If all heartbeats are late, the leader or the network is overloaded, and nodes that are
+    /// declared down would add their registrations and inventories to the load.
     ///
     /// *Source*: Dadgar, Phillips and Currey, "Lifeguard: local health awareness for more accurate failure detection", 2018.
     pub(crate) fn adapt(&self, timeout: Duration) -> Duration {
@@ -81,7 +85,9 @@ impl FailureDetector {
         timeout.mul_f64(factor)
     }
 
-    /// Advances the detector at each tick of the leader duties. `term` is `None` if this node does not lead.
+    /// Restarts the timeouts of all nodes if this leader cannot have received their heartbeats: in a new term, or after a
+    /// pause of this process. The leader duties call this at each tick. `term` is `None` if this node does not lead,
+    /// which clears the table.
     pub(crate) fn tick(&self, term: Option<u64>, now: Instant) {
         let mut table = self.lock();
         let Some(term) = term else {
@@ -100,8 +106,9 @@ impl FailureDetector {
         table.last_tick = Some(now);
     }
 
-    /// Returns the time since the last heartbeat of this incarnation, as far as this leader can know. A heartbeat of a
-    /// later incarnation counts too, because it has replaced the record of the earlier ones.
+    /// Returns how long an incarnation has been silent: since its last heartbeat, but at most since this leader's term
+    /// began or its process last resumed from a pause. A heartbeat of a later incarnation counts too, because it has
+    /// replaced the record of the earlier ones.
     pub(crate) fn time_since_heartbeat(
         &self,
         node: NodeId,

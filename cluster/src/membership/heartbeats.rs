@@ -39,7 +39,11 @@ impl HeartbeatReceiver {
         }
     }
 
-    /// Records a heartbeat if this node is the control leader. Otherwise returns the leader that it knows.
+    /// Records a heartbeat and returns the reply for its sender. If this node is not the control leader, the reply names
+    /// the leader that it knows.
+    ///
+    /// An acknowledgement repeats two recent reports of any node, so that all nodes learn of them: a member of another
+    /// cluster that takes precedence over this one, and a node without file descriptors.
     pub(crate) fn receive(&self, heartbeat: &v1::SendHeartbeatRequest) -> HeartbeatReply {
         let Some(term) = self.groups.control().and_then(|group| group.leading_term()) else {
             let leader = self.leaders.leader_with_address(GroupId::CONTROL);
@@ -67,7 +71,8 @@ impl HeartbeatReceiver {
         })
     }
 
-    /// Returns the record of the node that has sent a heartbeat.
+    /// Checks that the sender of a heartbeat is up with the incarnation in the heartbeat, and returns the sender's
+    /// record.
     ///
     /// # Errors
     /// The reply for a sender that is not up with the incarnation in its heartbeat.

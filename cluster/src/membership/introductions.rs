@@ -79,8 +79,9 @@ impl Introductions {
         }
     }
 
-    /// Verifies the data folder, and then introduces this node to its seeds and to the directory nodes whenever it
-    /// has no leader. Never returns.
+    /// Verifies that the data folder is no old copy, which allows this node to vote. Afterwards, whenever a group has no
+    /// leader, introduces this node to its seeds and to the directory nodes, because their addresses or its own may have
+    /// changed. Never returns.
     pub(crate) async fn find_members(&self) {
         self.verify_folder().await;
 
@@ -105,7 +106,8 @@ impl Introductions {
         }
     }
 
-    /// Resolves once other members have answered that this node must stop.
+    /// Waits until another member has answered that this node must stop, and returns the reason: the data folder is an
+    /// old copy, or the cluster was recovered without this node.
     pub(crate) async fn exclusion(&self) -> MemberError {
         let node = self.config.node_id;
         tokio::select! {
@@ -115,7 +117,9 @@ impl Introductions {
         }
     }
 
-    /// Introduces this node to its seeds and to the directory nodes. Returns the members that answered.
+    /// Introduces this node to its seeds and to the directory nodes, and returns the members of this cluster that have
+    /// answered. Records the addresses in their answers. If the answers show that this node must stop,
+    /// [`Self::exclusion`] resolves.
     pub(crate) async fn introduce_to_all(&self) -> Vec<NodeId> {
         let mut addresses = self.config.seeds.clone();
         let directory_nodes = self.peers.addresses(self.leaders.other_directory_nodes().into_iter());
@@ -157,7 +161,8 @@ impl Introductions {
         answering_members
     }
 
-    /// Resolves once [`Self::find_original`] has found another process.
+    /// Checks regularly whether this process runs on a copy of the data folder of another running process, and returns
+    /// [`MemberError::CopiedFolder`] once that is so.
     pub(super) async fn watch_for_original(&self) -> MemberError {
         loop {
             tokio::time::sleep(INTRODUCTION_PAUSE).await;
@@ -194,7 +199,11 @@ impl Introductions {
         None
     }
 
-    /// Answers the introduction of another node, which may be a stranger.
+    /// Answers the introduction of another node, which may belong to another cluster or to none. Records the address of a
+    /// calling member, unless the control state already lists that member as up.
+    ///
+    /// The answer also shows whether the caller must stop: its data folder is an old copy, or this cluster was recovered
+    /// without it.
     pub(crate) async fn answer(&self, caller: &v1::Introduction) -> v1::IntroduceNodeResponse {
         let caller_id = NodeId(caller.node_id);
         if !self.is_known_to_serve(caller_id) {
@@ -242,7 +251,8 @@ impl Introductions {
         }
     }
 
-    /// Whether this node has no contact with another member of its cluster.
+    /// Whether this node has no contact with another member of its cluster. With a control leader, that is so if at most
+    /// one node is up. Without a leader, the last round of introductions decides.
     pub(crate) fn is_alone(&self) -> bool {
         if self.leaders.has_leader(GroupId::CONTROL) {
             return self.control.read().serving_count() <= 1;
@@ -255,7 +265,8 @@ impl Introductions {
         self.start_count.load(Ordering::Relaxed)
     }
 
-    /// Records a start counter that is saved in the data folder.
+    /// Sets the start counter that introductions and registrations report. The caller has already saved it in the data
+    /// folder.
     pub(super) fn set_start_count(&self, count: u64) {
         self.start_count.store(count, Ordering::Relaxed);
     }
@@ -329,13 +340,14 @@ impl Introductions {
         nodes
     }
 
-    /// Whether a node has the epoch of this one. A node from before or after a recovery has another epoch.
+    /// Whether a node belongs to this node's cluster. The epochs are compared instead of the cluster ids, because a
+    /// recovery keeps the id and changes the epoch.
     fn is_in_own_cluster(&self, node: &v1::Introduction) -> bool {
         node.epoch == self.config.epoch.0[..]
     }
 
-    /// Whether the current control state lists a node as up. Its registered address is right then: a node that has moved
-    /// registers again, or is soon declared down.
+    /// Whether this node's control state is recent and lists `node` as up. The registered address of `node` can then be
+    /// trusted, because a node that has moved registers again or is soon declared down.
     fn is_known_to_serve(&self, node: NodeId) -> bool {
         let is_current = self.groups.control_staleness().is_some_and(|age| age < INTRODUCTION_PAUSE);
         is_current && self.control.read().serving_incarnation(node).is_some()

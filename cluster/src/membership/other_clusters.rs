@@ -75,8 +75,9 @@ impl OtherClusters {
         }
     }
 
-    /// Calls the seeds regularly. A storage node leaves that to the directory nodes while `follows_directory_node` is
-    /// true. Never returns.
+    /// Calls the seeds regularly, to detect other clusters among them and to keep a seed without a cluster from forming a
+    /// second one. A storage node leaves that to the directory nodes while `follows_directory_node` is true. Never
+    /// returns.
     pub(crate) async fn call_seeds(&self, follows_directory_node: impl Fn() -> bool) {
         loop {
             tokio::time::sleep(SEED_CALL_INTERVAL).await;
@@ -111,18 +112,21 @@ impl OtherClusters {
         ))
     }
 
-    /// The member that takes precedence over this whole cluster. Heartbeats report it to the leader.
+    /// Returns the description of a recently met member of another cluster that takes precedence over this whole cluster,
+    /// and not only over this node. Heartbeats report it to the leader, whose answers then suspend all nodes.
     pub(super) fn member_to_report(&self) -> Option<String> {
         self.preceding_all.current()
     }
 
-    /// Records the member that the leader has named in its answer to a heartbeat. An empty text stands for none.
+    /// Records the member of another cluster that takes precedence according to the leader's answer to a heartbeat. This
+    /// node is suspended while that record lasts. An empty text clears the record.
     pub(super) fn record_confirmed(&self, member: &str) {
         self.confirmed.set(member);
     }
 
-    /// Asks which nodes are at the addresses of a seed. Nodes outside this cluster then receive a second call, which
-    /// states that this cluster expects them.
+    /// Asks which nodes are at the addresses of a seed, and records those of other clusters. Nodes outside this cluster
+    /// then receive a second call, which states that they are seeds of this cluster, so that a node without a cluster
+    /// joins it. Nodes that this cluster has removed for good receive no second call.
     async fn call_seed(&self, seed: &String) {
         let tls = self.config.tls.as_ref();
         let mut request = v1::IntroduceNodeRequest {
@@ -145,8 +149,9 @@ impl OtherClusters {
         introduce_to(&expected_addresses, &request, tls).await;
     }
 
-    /// Records a node of another cluster as a rival, or as a stranger in `strangers`. Ignores members of this cluster, and
-    /// nodes without a cluster.
+    /// Records a contact with a node of another cluster. The node is a rival if its cluster was meant to be this one,
+    /// which the same name or id shows. Otherwise it is unrelated, and is recorded in `strangers`. Ignores members of
+    /// this cluster, and nodes without a cluster.
     fn record_contact(&self, other: &v1::Introduction, strangers: &RecentMember) {
         let Some(cluster) = ClusterLabel::from_wire(&other.cluster_id, &other.cluster_name) else { return };
         let Ok(epoch) = ClusterEpoch::try_from(&other.epoch[..]) else { return };
@@ -175,7 +180,8 @@ impl OtherClusters {
         strangers.set(&member);
     }
 
-    /// Records a rival with the description `member`, and suspends this node if the rival takes precedence.
+    /// Records a contact with a rival: a member of another cluster that was meant to be this one. Suspends this node if
+    /// the rival's cluster takes precedence. `member` describes the rival in messages.
     fn record_rival(&self, rival: &v1::Introduction, rival_epoch: ClusterEpoch, member: &str) {
         if self.rival.current().is_none() {
             tracing::error!(
@@ -204,7 +210,9 @@ impl OtherClusters {
     }
 
     /// Whether this cluster has removed the member that had the address or name of `other`, and does not expect it back.
-    /// A wrong `true` can only spare `other`: it is then neither stopped nor kept from forming a cluster.
+    ///
+    /// Names and addresses may be reused, so the result may be wrong. After a wrong `true`, this cluster merely leaves
+    /// `other` alone: it neither suspends that node nor keeps it from forming a cluster.
     fn has_released(&self, other: &v1::Introduction) -> bool {
         let control = self.control.read();
         let Some(former) = control.latest_node_like(&other.name, &other.control_address) else {
@@ -230,7 +238,7 @@ struct MemberDescription {
 }
 
 impl RecentMember {
-    /// Replaces the description. An empty one stands for no member.
+    /// Replaces the description, which then stays current for [`SEED_CALL_VALID`]. An empty text clears it.
     pub(super) fn set(&self, member: &str) {
         let mut recent = self.0.lock();
         if member.is_empty() {

@@ -93,7 +93,9 @@ impl Survivor {
         }
     }
 
-    /// Checks with the other nodes that only a recovery helps, and notes which of them run.
+    /// Asks the other members and the `seeds` for their state, and records in `others` which members run. Fails if this
+    /// node must not recover the cluster: the cluster still has a leader or a quorum, was recovered already, or has newer
+    /// metadata on another node. Also fails if a listening process does not answer, because it may be a voter.
     async fn ask_others(
         &mut self,
         own_record: &v1::NodeRecord,
@@ -155,7 +157,8 @@ impl Survivor {
         Ok(())
     }
 
-    /// Makes this node the only member of the cluster. It then has to be started.
+    /// Rewrites the stored metadata, so that this node is the only member of the cluster in a new epoch. The cluster
+    /// serves again once the operator starts the node.
     ///
     /// # Errors
     /// [`RecoverError::Metadata`] if the disk fails. Nothing has changed then.

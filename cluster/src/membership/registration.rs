@@ -88,7 +88,8 @@ impl Registration {
         self.registered.send_replace(None);
     }
 
-    /// Reports to the other nodes, for some seconds, that this node has no file descriptors for new connections.
+    /// Records that this node has no file descriptors for new connections. For some seconds its heartbeats report that to
+    /// the leader, which passes it on to all nodes.
     pub(crate) fn report_exhaustion(&self) {
         self.own_exhaustion.set(&self.config.name);
     }
@@ -141,7 +142,9 @@ impl Registration {
         });
     }
 
-    /// Implements [`Cluster::advance_start_count`](crate::Cluster::advance_start_count).
+    /// Raises the start counter of a registered directory node by [`START_COUNT_STEP`] at regular intervals, so that the
+    /// cluster recognises earlier copies of the data folder as old. `save` writes the count to the folder and returns
+    /// whether it has succeeded. The heartbeat loop notices the new count and registers it. Never returns.
     pub(crate) async fn advance_start_count(&self, mut save: impl FnMut(u64) -> bool) -> Infallible {
         let mut registered = self.registered.subscribe();
         let is_first_start = self.config.start_count <= 1;
@@ -149,7 +152,7 @@ impl Registration {
             tokio::time::sleep(START_COUNT_INTERVAL).await;
         }
         loop {
-            // An older copy is never registered, so it never takes this step.
+            // The cluster refuses to register an older copy of the folder, so such a copy never raises its count here.
             let is_registered = registered.wait_for(Option::is_some).await.is_ok();
             // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
             let has_votes = !self.control.is_storage_node() && !self.config.storage_only;
@@ -166,9 +169,10 @@ impl Registration {
         }
     }
 
-    /// Keeps sending the heartbeats of an incarnation while it registers again. The registration takes long if the
-    /// leader cannot open a new connection to this node, and the node must not be declared down meanwhile, because it
-    /// still serves on its existing connections.
+    /// Keeps sending the heartbeats of `incarnation`, if there is one, while the node registers again. Never returns.
+    ///
+    /// The registration takes long if the leader cannot open a new connection to this node. The node must not be declared
+    /// down meanwhile, because it still serves on its existing connections.
     async fn stay_up(&self, incarnation: Option<Incarnation>) -> Infallible {
         let Some(incarnation) = incarnation else { return std::future::pending().await };
         let mut interval = heartbeat_interval();
@@ -231,7 +235,8 @@ impl Registration {
         }
     }
 
-    /// Sends heartbeats until the cluster no longer considers this incarnation up, or the registration is outdated.
+    /// Sends heartbeats until the cluster no longer considers this incarnation up or the registration is outdated, and
+    /// returns the reason. Records what the leader's acknowledgements report about other clusters and exhausted nodes.
     async fn send_heartbeats(&self, incarnation: Incarnation) -> HeartbeatEnd {
         let mut interval = heartbeat_interval();
         let mut member_position = 0;
@@ -256,8 +261,9 @@ impl Registration {
         }
     }
 
-    /// Whether the record of this node differs from its properties: its start counter has advanced, or another node
-    /// has registered wrong properties in its name.
+    /// Whether this node must register again although `incarnation` is up, because its record in the control state
+    /// differs from its real properties. Either its start counter has advanced, or another node has registered wrong
+    /// properties in its name.
     fn is_registration_outdated(&self, incarnation: Incarnation) -> bool {
         let config = &self.config;
         let control = self.control.read();
@@ -275,8 +281,8 @@ impl Registration {
         is_wrong && control.serving_incarnation(self.config.node_id) == Some(incarnation)
     }
 
-    /// Waits until the groups of a removed node no longer need it. The node votes until then, because its groups may
-    /// need its vote to remove it.
+    /// Keeps a removed node running until the leader answers a heartbeat with `Removed`, which it does once the node
+    /// votes in no group. The groups may need the node's vote to remove it.
     async fn await_release(&self) {
         self.clear();
         tracing::warn!(node = %self.config.node_id, "was removed; waiting until no group needs its vote");
@@ -292,6 +298,8 @@ impl Registration {
         }
     }
 
+    /// Builds a heartbeat. It also carries what the leader passes on to all nodes: a member of another cluster that takes
+    /// precedence, and whether this node lacks file descriptors.
     fn heartbeat_request(&self, incarnation: Incarnation) -> v1::SendHeartbeatRequest {
         v1::SendHeartbeatRequest {
             epoch: self.peers.epoch_bytes(),
@@ -303,8 +311,11 @@ impl Registration {
         }
     }
 
-    /// Sends one heartbeat to the control leader. If that node no longer leads, the heartbeat goes to the leader that
-    /// it names. Without an answer, it goes to the next known member, which is a different one each time.
+    /// Sends one heartbeat to the control leader and returns the reply; `None` if no node answers. If the known leader no
+    /// longer leads, the heartbeat goes to the leader that it names. If no leader is known or it does not answer, the
+    /// heartbeat goes to another directory node.
+    ///
+    /// The caller keeps `member_position` between calls, so that the directory nodes are tried in turn.
     async fn send_heartbeat(
         &self,
         heartbeat: &v1::SendHeartbeatRequest,
@@ -376,6 +387,8 @@ enum HeartbeatEnd {
     Removed,
 }
 
+/// Returns the timer for heartbeats. After a delay it does not catch up on missed ticks, so heartbeats never come in a
+/// burst.
 fn heartbeat_interval() -> tokio::time::Interval {
     let mut interval = tokio::time::interval(Duration::from_millis(HEARTBEAT_MS));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -110,7 +110,8 @@ impl Role<'_> {
         }
     }
 
-    /// The payload bytes on each node's most durable tier. A storage node returns the last answer that it has received.
+    /// Returns the payload bytes on each node's most durable tier. The call never waits: a storage node returns the last
+    /// answer of the directory, and requests a new one if that is old.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
         match self {
             Self::Directory(node) => node.used_bytes(),
@@ -118,7 +119,8 @@ impl Role<'_> {
         }
     }
 
-    /// Whether another node keeps a block as durably as this one. A storage node returns `Pending` until it has an answer.
+    /// Whether another node has a replica of the block that is at least as durable as this node's. The call never waits:
+    /// a storage node queues a request to the directory, and returns `Pending` until the answer has arrived.
     pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         match self {
             Self::Directory(node) => node.remote_durability(id),
@@ -136,7 +138,8 @@ impl Role<'_> {
 }
 
 impl Roles {
-    /// Begins with the role of a storage node. The caller runs the returned follower.
+    /// Creates the roles of a node, which acts as a storage node until its directory groups run. The caller must run the
+    /// returned follower, through which a storage node receives the control state.
     pub(crate) fn new(parts: Arc<NodeParts>, introductions: Arc<Introductions>) -> (Self, Follower) {
         let (storage_node, follower) = StorageNode::new(&parts, introductions);
         let roles = Self {
@@ -156,11 +159,13 @@ impl Roles {
         }
     }
 
-    /// The directory node as soon as the directory groups run, also while it has only a part of the directory.
+    /// Returns the directory node if the directory groups run here. Unlike [`Self::current`], this also returns it while
+    /// the node joins or leaves the groups and has only a part of the directory.
     pub(crate) fn directory_node(&self) -> Option<Arc<DirectoryNode>> {
         self.directory_node.borrow().clone()
     }
 
+    /// Returns the state for the role of a storage node, which exists whatever the current role is.
     pub(crate) fn storage_node(&self) -> &StorageNode {
         &self.storage_node
     }
@@ -170,7 +175,8 @@ impl Roles {
         self.storage_node.is_cut_off() && self.parts.control.is_storage_node()
     }
 
-    /// Runs `work` whenever the directory groups run on this node, and drops it when they stop.
+    /// Starts `work` each time the directory groups start on this node, and drops its future when they stop. Never
+    /// returns.
     pub(crate) async fn while_directory_runs<F: Future<Output = ()>>(
         &self,
         work: impl Fn(Arc<DirectoryNode>) -> F,
@@ -193,7 +199,9 @@ impl Roles {
         self.update().await
     }
 
-    /// Updates the role after each change of the control state, and after the first message of a leader. Never returns.
+    /// Starts and stops this node's groups, and changes its role, as the leaders decide. The groups start when the first
+    /// message of a leader arrives, and are checked after each change of the control state. A failed update is repeated
+    /// until it succeeds. Never returns.
     pub(crate) async fn keep_updated(&self) {
         let mut control_changed = self.parts.control.subscribe();
         loop {

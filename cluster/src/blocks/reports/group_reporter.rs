@@ -123,7 +123,8 @@ impl PendingReports {
         self.unsent.len() >= REPORT_DELTAS_MAX
     }
 
-    /// Whether another report may be sent now. Only a full report is sent before the earlier ones are answered.
+    /// Whether another report may be sent now. If all earlier reports are answered, any unsent change suffices. Otherwise
+    /// the report must be full, and fewer than [`PROPOSALS_IN_FLIGHT_MAX`] reports may be in flight.
     fn may_send(&self) -> bool {
         if self.unanswered.is_empty() {
             return !self.unsent.is_empty();
@@ -133,6 +134,8 @@ impl PendingReports {
 }
 
 impl<'a> GroupReporter<'a> {
+    /// Creates the reporter for the directory group at `position` in `partitioning`. `sequence` is borrowed, because the
+    /// numbers of a group's reports continue across the incarnations of this process.
     pub(super) fn new(
         reporter: &'a BlockReporter,
         incarnation: Incarnation,
@@ -159,7 +162,12 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Compares the inventory with the group's replicas, range by range, and reports the blocks that differ.
+    /// Brings the group's list of this node's blocks in line with the inventory (all blocks in the store), without
+    /// sending all of them.
+    ///
+    /// Blocks are divided by their hash into ranges, and each range into parts. The node sends the `digests` of the
+    /// parts, some ranges at a time. The group drops the replicas of each part whose digest differs from its own, and the
+    /// node then reports its blocks in those parts.
     pub(super) async fn resync(
         &mut self,
         digests: InventoryDigests,
@@ -236,13 +244,16 @@ impl<'a> GroupReporter<'a> {
         self.relist_at.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Forgets that blocks were skipped, because the whole inventory is compared or reported next.
+    /// Cancels the planned call of [`Self::relist`], which would offer the blocks again that a full directory has
+    /// skipped. Callers use this before they compare or report the whole inventory, which covers those blocks.
     pub(super) fn cancel_relist(&mut self) {
         self.relist_at = None;
     }
 
-    /// Reports all blocks, after a full directory has skipped some. A resync would drop the listed blocks that share a
-    /// digest with skipped ones, and a directory that is still full would not list them again.
+    /// Reports all blocks of this group again, so that the directory lists those that it has skipped while it was full.
+    ///
+    /// This does not use a resync, which would drop the listed blocks that share a digest with skipped ones. A directory
+    /// that is still full would not list the dropped blocks again.
     pub(super) async fn relist(
         &mut self,
         source: &Arc<dyn BlockSource>,
@@ -252,7 +263,9 @@ impl<'a> GroupReporter<'a> {
         self.report_inventory(source, |_| true).await
     }
 
-    /// Reports the selected blocks of the inventory that belong to this group, until the directory is full.
+    /// Reads all blocks of the store on a blocking thread, and reports those that belong to this group and pass
+    /// `is_selected`. Ends early if the outcome of a report is not `Applied`, or if a full directory skips blocks. In the
+    /// second case a later [`Self::relist`] offers the rest.
     async fn report_inventory(
         &mut self,
         source: &Arc<dyn BlockSource>,
@@ -287,8 +300,13 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Reports these changes, and waits for all answers. Full reports are sent without waiting for answers. A report that
-    /// is not full waits until the earlier reports are answered, and collects more changes meanwhile.
+    /// Sends `deltas` to the group's leader in one or more reports, and waits for all answers. Returns early at the first
+    /// outcome other than `Applied`. With [`ReportContent::Changes`], changes that reach the queue meanwhile are sent
+    /// too.
+    ///
+    /// Full reports are sent without waiting for answers. A report that is not full waits until the earlier reports are
+    /// answered, and collects more changes meanwhile. If the leader changes or does not answer, the unanswered reports
+    /// are sent again on a new stream.
     pub(super) async fn report(
         &mut self,
         deltas: Vec<BlockDelta>,
@@ -360,14 +378,17 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// The interval between two reports that are not full. It grows with the numbers of nodes and of groups.
+    /// Returns the shortest interval between two reports that are not full. It grows with the numbers of nodes and of
+    /// groups, so that the whole cluster sends about [`REPORTS_PER_SECOND`] such reports at most.
     fn linger(&self) -> Duration {
         let interval_for_all_groups = self.reporter.control.paced_interval(REPORTS_PER_SECOND);
         let interval = interval_for_all_groups * self.partitioning.count();
         interval.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX)
     }
 
-    /// Returns the time until which the next report collects more changes; `None` if it does not wait for a time.
+    /// Returns the time until which the next report is held back to collect more changes: `linger` after the previous
+    /// report. Returns `None` if that time has passed, if the report is full, or if the report waits for earlier answers
+    /// anyway.
     fn lingers_until(&self, pending: &PendingReports, linger: Duration) -> Option<Instant> {
         if !pending.unanswered.is_empty() || pending.has_full_report() {
             return None;
@@ -376,7 +397,9 @@ impl<'a> GroupReporter<'a> {
         if send_at > Instant::now() { Some(send_at) } else { None }
     }
 
-    /// Encodes and sends as many reports as may be in flight. Without a stream, they are sent when one is opened.
+    /// Moves unsent changes into reports and sends them, as long as [`PendingReports::may_send`] allows. Each report
+    /// stays in `pending.unanswered` until its answer arrives. If no stream is open, [`Self::open_stream`] sends the
+    /// reports later.
     async fn send_reports(&mut self, pending: &mut PendingReports, content: ReportContent) {
         while pending.may_send() {
             let report = self.encode(&mut pending.unsent, content);
@@ -444,7 +467,8 @@ impl<'a> GroupReporter<'a> {
         previous_sequence + 1 + self.skipped_count
     }
 
-    /// Checks whether this node's copy of the directory contains reports that the node has not sent.
+    /// Returns `Gap` if this node's copy of the directory contains reports in the node's name that the node has not sent,
+    /// so that the caller compares the inventory. Returns `Applied` otherwise, and also on a node without a copy.
     pub(super) fn check_directory(&mut self) -> ReportOutcome {
         let Some(local_group) = self.reporter.groups.find(self.group) else { return ReportOutcome::Applied };
         let expected_sequence = match &local_group.replicated().state {
@@ -476,7 +500,8 @@ impl<'a> GroupReporter<'a> {
         ReportOutcome::Gap
     }
 
-    /// Returns the content of an outcome, or an error if the command was refused or the outcome is unknown to this build.
+    /// Unwraps the leader's answer to a report. Returns [`MemberError::Refused`] if the leader has refused the report, or
+    /// if the answer is of a kind that this build does not know.
     fn accepted_kind(&self, outcome: v1::Outcome) -> Result<Kind, MemberError> {
         match outcome.kind {
             Some(Kind::Refused(refusal)) => {
@@ -490,7 +515,8 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Records what the answer to a report says about a full directory, and returns how the reports continue.
+    /// Converts the group's answer to a report into a [`ReportOutcome`]. If the answer comes from a full directory, this
+    /// also records how many blocks the node has to evict, and schedules a [`Self::relist`] for skipped blocks.
     fn record_answer(&mut self, kind: Kind) -> Result<ReportOutcome, MemberError> {
         match kind {
             Kind::ReportApplied(applied) => {
@@ -510,7 +536,8 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Proposes a command until its outcome is known.
+    /// Proposes a command to the group and returns its outcome. Repeats the proposal without a time limit while there is
+    /// no leader or the outcome is unknown. Fails if the command is refused, or the group has stopped on this node.
     async fn propose(&mut self, command: v1::Command) -> Result<Kind, MemberError> {
         loop {
             let deadline = Instant::now() + ANSWER_TIMEOUT;
@@ -531,8 +558,11 @@ impl<'a> GroupReporter<'a> {
     }
 }
 
-/// Returns the ranges for the next command of a resync, from `first_range` on; none after the last range. They contain
-/// about [`RESYNC_REPLICAS`] replicas, if the node has `replica_count` in the whole group.
+/// Returns the hash ranges that the next command of a resync compares, beginning with `first_range`. The result is empty
+/// after the last range.
+///
+/// `replica_count` is the number of this node's replicas in the whole group. They are spread evenly over the ranges, so
+/// the number of ranges is chosen to cover about [`RESYNC_REPLICAS`] of them.
 fn next_resync_ranges(first_range: usize, replica_count: u64) -> Range<usize> {
     let all_ranges = InventoryDigests::RANGES as u64;
     let range_count = (all_ranges * RESYNC_REPLICAS / replica_count.max(RESYNC_REPLICAS)) as usize;
@@ -540,7 +570,8 @@ fn next_resync_ranges(first_range: usize, replica_count: u64) -> Range<usize> {
     first_range..end.min(InventoryDigests::RANGES)
 }
 
-/// Sends the selected blocks of the inventory in batches of several reports, until the receiver is dropped.
+/// Visits all blocks of the store, and passes the selected ones to `sender` in batches that fill several reports. Blocks
+/// the thread while the channel is full, and stops early if the receiver is dropped.
 fn send_inventory(
     source: &dyn BlockSource,
     is_selected: impl Fn(&BlockDelta) -> bool,

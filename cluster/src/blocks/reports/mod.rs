@@ -67,6 +67,7 @@ struct ReportTarget {
 }
 
 impl ReportTarget {
+    /// Creates an empty queue for each directory group.
     fn new(partitioning: DirectoryGroups) -> Self {
         let group_count = partitioning.count() as usize;
         // The queues share one limit, but each of them holds at least a full report.
@@ -79,7 +80,8 @@ impl ReportTarget {
         Self { partitioning, queues, inventory_missing }
     }
 
-    /// Drops the changes in a queue, and has the inventory read for it.
+    /// Drops the changes in a queue, and wakes the task that reads the inventory (all blocks in the store). The queue's
+    /// group then compares that inventory with its replicas, which makes up for the dropped changes.
     fn require_inventory(&self, queue: &ReportQueue) {
         queue.require_inventory();
         self.inventory_missing.notify_one();
@@ -115,8 +117,8 @@ impl BlockReporter {
         }
     }
 
-    /// Reports this node's blocks, and starts again with the inventory whenever the node registers with a new
-    /// incarnation.
+    /// Reports this node's blocks to the directory, and starts again with the inventory whenever the node registers with
+    /// a new incarnation. Returns only with the error that has ended the reports.
     pub(crate) async fn run(&self, source: &Arc<dyn BlockSource>) -> MemberError {
         let mut registered = self.registration.subscribe();
         loop {
@@ -155,7 +157,8 @@ impl BlockReporter {
         }
     }
 
-    /// Reads the inventory whenever groups need it, once for all of them. Returns only if it cannot be read.
+    /// Waits until queues need the inventory, computes its digests, and hands them to those queues. One pass over the
+    /// store serves all waiting queues. Repeats this, and returns only if the inventory cannot be read.
     async fn distribute_inventory(
         &self,
         source: &Arc<dyn BlockSource>,
@@ -194,7 +197,8 @@ impl BlockReporter {
         }
     }
 
-    /// Moves changes from the store to the queues of their groups. Never returns.
+    /// Moves changes from the store to the queues of their groups. If the store has lost changes, or a group does not
+    /// empty its full queue in time, the affected groups receive the inventory instead. Never returns.
     async fn distribute_changes(&self, source: &dyn BlockSource, target: &ReportTarget) -> MemberError {
         let mut deltas = Vec::with_capacity(REPORT_DELTAS_MAX);
         loop {
@@ -223,7 +227,9 @@ impl BlockReporter {
         }
     }
 
-    /// Sends the reports to one group, as long as the group accepts this incarnation.
+    /// Sends the content of the queue at `position` to its directory group: the inventory's digests when they are due,
+    /// and otherwise changes. Returns only with an error. Once the group has seen a later incarnation, this sends nothing
+    /// more and never returns.
     async fn report_to_group(
         &self,
         incarnation: Incarnation,

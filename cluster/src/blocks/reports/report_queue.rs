@@ -53,7 +53,7 @@ pub(super) enum NextReport {
 }
 
 impl ReportQueue {
-    /// Creates a queue that begins with the inventory.
+    /// Creates an empty queue whose group needs the whole inventory before any changes.
     pub(super) fn new(deltas_max: usize, stall_timeout: Duration) -> Self {
         let state = QueueState {
             deltas: Vec::new(),
@@ -96,7 +96,9 @@ impl ReportQueue {
         }
     }
 
-    /// Adds changes. If the inventory is still to be read, it will contain them, and they are dropped.
+    /// Adds changes to the queue, and wakes its reporter. The changes are dropped if the group needs the inventory and
+    /// reading has not begun, because that inventory will contain them. The caller enforces the queue's limit with
+    /// [`Self::wait_for_capacity`].
     pub(super) fn push(&self, deltas: impl Iterator<Item = BlockDelta>) {
         let mut state = self.state.lock();
         if matches!(state.inventory, InventoryState::Missing) {
@@ -110,7 +112,7 @@ impl ReportQueue {
         }
     }
 
-    /// Records that the group has accepted a report.
+    /// Records that the group has accepted a report, so that [`Self::wait_for_capacity`] does not consider it stalled.
     pub(super) fn record_progress(&self) {
         self.state.lock().progress_at = Instant::now();
     }
@@ -135,8 +137,8 @@ impl ReportQueue {
         is_missing
     }
 
-    /// Sets the inventory if the group waits for it. If the group missed changes again meanwhile, this inventory is too
-    /// old.
+    /// Makes the inventory that was read after [`Self::start_inventory`] the next report. If the group has missed changes
+    /// again since that call, the inventory is too old and is discarded.
     pub(super) fn set_inventory(&self, inventory: InventoryDigests) {
         let mut state = self.state.lock();
         if matches!(state.inventory, InventoryState::InProgress) {
@@ -147,7 +149,8 @@ impl ReportQueue {
         }
     }
 
-    /// Waits for the next report.
+    /// Waits until there is something to report, and removes it from the queue: the inventory if it is ready, or all
+    /// queued changes if the group needs no inventory.
     pub(super) async fn next(&self) -> NextReport {
         loop {
             {
@@ -165,7 +168,8 @@ impl ReportQueue {
         }
     }
 
-    /// Waits for changes. While the inventory has to be reported first, no changes are returned.
+    /// Waits until the queue has changes, and removes all of them. Keeps waiting while the group needs the inventory,
+    /// which has to be reported before the changes.
     pub(super) async fn next_changes(&self) -> Vec<BlockDelta> {
         loop {
             {
@@ -178,7 +182,8 @@ impl ReportQueue {
         }
     }
 
-    /// Empties the queue, releases its lock, and wakes the task that waits for capacity.
+    /// Removes and returns all queued changes, which counts as progress of the group. Releases the lock `state`, and
+    /// wakes the task that waits for capacity.
     fn take_changes(&self, mut state: MutexGuard<'_, QueueState>) -> Vec<BlockDelta> {
         let deltas = std::mem::take(&mut state.deltas);
         state.progress_at = Instant::now();

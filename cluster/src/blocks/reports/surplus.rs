@@ -24,7 +24,8 @@ pub(super) struct Surplus {
 }
 
 impl Surplus {
-    /// Records the group's answer to a report.
+    /// Updates the surplus from the group's answer to a report. Each new block in the report allows a few evictions, so a
+    /// node evicts only to make space for new blocks, and not merely because it exceeds its share.
     pub(super) fn record_answer(&mut self, answer: &v1::ReportApplied) {
         self.blocks = answer.surplus_blocks.min(EVICTIONS_MAX);
         let new_blocks = answer.new_blocks.min(EVICTIONS_MAX);
@@ -39,7 +40,8 @@ impl Surplus {
         self.blocks > 0 && self.allowed_evictions > 0 && !is_paused
     }
 
-    /// Returns the number of blocks that the caller evicts now. Further evictions need another answer of the group.
+    /// Returns the number of blocks that the caller must evict now, and counts them as evicted. Further evictions are due
+    /// only after a pause and another answer of the group, which has the new surplus.
     pub(super) fn take_evictions(&mut self, now: Instant) -> usize {
         if !self.is_eviction_due(now) {
             return 0;

@@ -158,6 +158,8 @@ impl SimDisk {
     }
 }
 
+/// Describes a log entry for the checkers. The digest covers the payload, the timestamp and the command, so that the
+/// entries of two members can be compared.
 fn entry_view(entry: &Entry) -> EntryView {
     let (index, leader) = entry_id(entry.log_id());
     let proposal = match &entry.payload {

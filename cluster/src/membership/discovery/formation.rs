@@ -175,6 +175,7 @@ impl fmt::Display for WaitReason {
     }
 }
 
+/// Appends each seed that has failed, with its cause, to a message.
 fn write_failures(f: &mut fmt::Formatter<'_>, failures: &[SeedFailure]) -> fmt::Result {
     for failure in failures {
         write!(f, "; {failure}")?;
@@ -183,7 +184,9 @@ fn write_failures(f: &mut fmt::Formatter<'_>, failures: &[SeedFailure]) -> fmt::
 }
 
 impl SeedView {
-    /// Decides whether this node forms the cluster now, asks for the holds that it needs for that, or waits.
+    /// Decides whether this node forms the cluster now, waits, or first asks its seeds for holds. A hold is a node's
+    /// promise to consent to no other cluster for some time, and this node needs one from itself and from every seed that
+    /// has answered.
     pub(super) fn decide(&self) -> Decision {
         let partners = match self.find_partners() {
             Ok(partners) => partners,
@@ -237,7 +240,9 @@ impl SeedView {
         Ok(partners)
     }
 
-    /// Checks that enough nodes and seeds have answered, and that an existing cluster has had the time to call.
+    /// Checks that enough nodes and seeds have answered, and that an existing cluster has had the time to call this node.
+    /// `partner_count` is the number of other nodes that would form the cluster with this one. The error is the reason to
+    /// keep waiting.
     fn check_search_is_complete(&self, partner_count: usize) -> Result<(), WaitReason> {
         planted_bug!(ExpectedNodesIgnored => return self.check_most_seeds_answer());
 

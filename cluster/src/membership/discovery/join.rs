@@ -124,7 +124,8 @@ pub async fn request_join(
     }
 }
 
-/// Sends the request to join once.
+/// Sends the request to join once, and classifies the result by whether and how soon the caller should repeat the
+/// request. `expected` is the id that the member's cluster must have, if any.
 async fn attempt_join(
     seed: &str,
     channel: Channel,
@@ -174,6 +175,7 @@ fn parse_response(
     Ok(JoinGrant { cluster_id, cluster_name: response.cluster_name.into(), epoch, node_id })
 }
 
+/// Converts a member's refusal into the error by which the caller decides whether to retry.
 fn error_of_refusal(seed: &str, refusal: v1::CommandRefused) -> JoinError {
     match refusal.reason() {
         // Another node is about to bootstrap the cluster.

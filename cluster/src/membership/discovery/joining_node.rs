@@ -104,7 +104,8 @@ impl FormationState {
         }
     }
 
-    /// Handles one round of the node with `uuid`. Returns whether that node has requested a hold and received it.
+    /// Updates this node's hold after a request of the node with `uuid`, and returns whether that node has requested the
+    /// hold and received it. `round` numbers that node's requests.
     ///
     /// A hold is the promise to consent to no other node's cluster, so only one node has it at a time. Each later round
     /// of that node releases the hold, unless the round requests it again.
@@ -200,6 +201,8 @@ impl JoiningNode {
             // If no round names another reason, this node has not got all holds, because another candidate has some of
             // them.
             let mut reason = WaitReason::AnotherForms { name: "another node".into() };
+            // The node first searches without asking for holds. If it may form the cluster, a second round requests the
+            // holds, and if it does not get all of them, a third round releases them for the other candidate.
             for purpose in [RoundPurpose::Search, RoundPurpose::RequestHolds, RoundPurpose::ReleaseHolds] {
                 round += 1;
                 match self.ask_seeds(round, purpose).await? {
@@ -221,6 +224,7 @@ impl JoiningNode {
     }
 
     /// Asks all seeds once. Tries to join if there is a cluster for this node, and otherwise decides whether to form one.
+    /// `round` must grow with each call, because the seeds use it to recognise delayed requests.
     async fn ask_seeds(&self, round: u64, purpose: RoundPurpose) -> Result<Round, JoinError> {
         let requests_hold = purpose == RoundPurpose::RequestHolds;
         let request = v1::IntroduceNodeRequest {
@@ -242,7 +246,7 @@ impl JoiningNode {
             return Err(stranger.error);
         }
 
-        // For the formation, a stranger counts as a seed that does not answer.
+        // For the formation, a seed in a cluster that this node must not join counts as a seed that does not answer.
         let mut failures = answers.failures;
         for stranger in answers.strangers {
             failures.push(SeedFailure { seed: stranger.address, detail: stranger.error.to_string() });
@@ -250,7 +254,9 @@ impl JoiningNode {
         Ok(self.decide_formation(answers.fresh, failures, round, requests_hold))
     }
 
-    /// Tries to join the cluster that this node is most likely meant for. Returns `None` if there is no such cluster.
+    /// Tries to join the cluster that this node is most likely meant for. Returns the admission or the reason to wait, or
+    /// `None` if there is no such cluster. Also records whether the seeds lead to a cluster, because this node then
+    /// consents to no new one.
     async fn try_existing_cluster(&self, answers: &SeedAnswers) -> Result<Option<Round>, JoinError> {
         let SeedAnswers { related, unknown, .. } = answers;
         let on_refusal = answers.on_refusal();
@@ -285,7 +291,8 @@ impl JoiningNode {
         self.join(unknown, on_refusal).await.map(Some)
     }
 
-    /// Asks a member that has called this node as its seed to admit it.
+    /// Asks a member that has called this node as its seed to admit this node. If the member does not, the node keeps
+    /// waiting instead of failing or forming a second cluster.
     async fn join_caller(&self, member: SeedMember) -> Result<Round, JoinError> {
         match self.join(std::slice::from_ref(&member), OnRefusal::Wait).await? {
             Round::Wait(reason) => {
@@ -296,8 +303,8 @@ impl JoiningNode {
         }
     }
 
-    /// Returns why this node waits before it joins a cluster with other seeds than its own; `None` if it has waited
-    /// enough.
+    /// Returns why this node waits before it joins the cluster of `member`, whose seeds differ from those of this node.
+    /// Returns `None` if the node has waited enough.
     ///
     /// The member's address may have passed to that cluster while the right one still exists. The right cluster may be
     /// behind a silent seed, or may call this node if this node is among its own seeds.
@@ -318,7 +325,8 @@ impl JoiningNode {
         Some(WaitReason::NotAdmitted { detail })
     }
 
-    /// Sorts the answers of a round by what the node behind each address is.
+    /// Sorts the answers of a round into members of clusters (by their relation to the wanted cluster), nodes without a
+    /// cluster, and failures. A node without a cluster that wants another cluster name counts as a failure.
     fn sort_answers(&self, answers: Vec<(String, Answer)>) -> SeedAnswers {
         let mut sorted = SeedAnswers::default();
         for (address, answer) in answers {
@@ -355,7 +363,9 @@ impl JoiningNode {
         sorted
     }
 
-    /// Decides whether this node forms a cluster, after a round that has found none to join.
+    /// Decides whether this node forms a cluster, after a round that has found none to join. `fresh` are the nodes
+    /// without a cluster that have answered. Also records whether this node is now a candidate to form the cluster, which
+    /// its introductions show to the other nodes.
     fn decide_formation(
         &self,
         fresh: Vec<FreshNode>,
@@ -386,7 +396,9 @@ impl JoiningNode {
         }
     }
 
-    /// Asks one member after the other to admit this node. `members` must not be empty.
+    /// Asks one member after the other to admit this node, and returns the first admission or the reason to wait. If all
+    /// members refuse permanently, `on_refusal` decides whether that is an error or a reason to wait. `members` must not
+    /// be empty.
     async fn join(&self, members: &[SeedMember], on_refusal: OnRefusal) -> Result<Round, JoinError> {
         let mut refusal = None;
         let mut transient_error = None;
@@ -486,6 +498,8 @@ enum Round {
 
 #[tonic::async_trait]
 impl Discovery for JoiningNode {
+    /// Answers another node's introduction with that of this node. Also records whether the caller has this node as a
+    /// seed, and grants or releases the caller's hold: the promise to consent to no other cluster for some time.
     async fn introduce_node(
         &self,
         request: Request<v1::IntroduceNodeRequest>,

@@ -44,8 +44,9 @@ impl fmt::Display for SeedFailure {
     }
 }
 
-/// Resolves the seeds again, and sends `request` to each distinct address at the same time. Returns one answer for each
-/// address, and one for each seed without an address.
+/// Resolves the seeds, and sends `request` to all their distinct addresses at the same time. Returns each address with
+/// its answer or failure, and each seed that cannot be resolved with its failure. Every call resolves the names again,
+/// because their addresses may change.
 pub(crate) async fn introduce_to(
     seeds: &[String],
     request: &v1::IntroduceNodeRequest,
@@ -72,8 +73,9 @@ pub(crate) async fn introduce_to(
     unresolved_seeds.into_iter().chain(answers).collect()
 }
 
-/// Drops the failures of a seed's IPv6 addresses if all that answered are IPv4, and the other way round. A name often has
-/// addresses of both families although its node listens on one.
+/// Removes from `answers` the failures of one seed's `addresses` in an IP family (IPv4 or IPv6) in which none of them has
+/// answered, if the seed has answered in the other family. A name often has addresses of both families although its node
+/// listens on one, and such a seed must not count as silent.
 fn drop_unused_family(addresses: &[String], answers: &mut BTreeMap<String, Answer>) {
     let (failed, answered): (Vec<&String>, Vec<&String>) =
         addresses.iter().partition(|address| matches!(answers.get(*address), Some(Answer::Failure(_))));

@@ -80,7 +80,8 @@ impl WantedCluster {
         }
     }
 
-    /// Returns why this node cannot form a cluster together with another node without a cluster; `None` if it can.
+    /// Returns why this node cannot form a cluster together with `node`, which has no cluster either: their values of
+    /// `--cluster-name` differ. Returns `None` if the names are equal.
     pub(super) fn conflict_with_fresh(&self, node: &v1::Introduction) -> Option<String> {
         let own_name = self.name.clone().unwrap_or_default();
         let other_name = ClusterName::from(node.cluster_name.clone());
@@ -98,13 +99,14 @@ impl SeedMember {
         Some(Self { address, cluster, seeds_name: node.seeds_name.clone().into(), is_suspended: false })
     }
 
-    /// This member's part of the text of [`WaitReason::TwoClusters`].
+    /// Names this member's address and cluster, for the message of [`WaitReason::TwoClusters`].
     fn describe(&self) -> String {
         format!("{} to cluster {}", self.address, self.cluster)
     }
 }
 
-/// Returns why the node has to wait, if the members belong to several clusters that would admit it.
+/// Returns [`WaitReason::TwoClusters`] if `members` belong to different clusters, because the node then cannot know which
+/// one to join. Suspended clusters admit no nodes and are ignored.
 pub(super) fn describe_two_clusters(members: &[SeedMember]) -> Option<WaitReason> {
     let mut serving = members.iter().filter(|member| !member.is_suspended);
     let one = serving.next()?;

@@ -41,7 +41,9 @@ struct CachedAnnouncement {
 }
 
 impl AnnounceCache {
-    /// Records that a node has announced blocks. Earlier announcements of these blocks no longer count.
+    /// Records that the node in `replica` has announced `blocks`, which replaces earlier announcements of them. When the
+    /// current generation of the cache is full or old, a new one begins, and the announcements of the oldest one are
+    /// dropped.
     pub(crate) fn insert(
         &mut self,
         now: Instant,

@@ -13,7 +13,11 @@ use crate::roles::ClaimOutcome;
 use crate::state::{State, command};
 
 impl DirectoryNode {
-    /// Commits a claim on the block with `key`.
+    /// Commits a client's request for the right to compute the block with `key`, and returns the outcome: the claim is
+    /// granted, another client has it, or the block is stored.
+    ///
+    /// A directory group does not know which nodes are up. The command therefore lists the dead nodes among the block's
+    /// replicas, so that a block which only they have can be claimed.
     pub(crate) async fn claim(
         &self,
         key: BlockKey,
@@ -77,14 +81,15 @@ impl DirectoryNode {
         }
     }
 
+    /// Whether this node's copy of the directory lists the block on a node that is up. Announcements do not count.
     fn has_valid_replica(&self, fingerprint: Fingerprint) -> bool {
         let result = self.lookup(&[fingerprint], None);
         !result.replicas[0].is_empty()
     }
 
-    /// The nodes in the directory with a replica of the block that will never serve it again, each with the incarnation
-    /// that reported the replica. An incarnation that has ended does not return. Incarnations that this node does not
-    /// know yet are left out.
+    /// Returns the nodes for which the directory lists a replica of the block under an incarnation that has ended, each
+    /// with that incarnation. Such a replica never becomes valid again. Incarnations that are newer than this node's
+    /// control state are left out, because they may be up.
     fn find_dead_nodes(&self, id: &BlockId) -> Vec<v1::NodeIncarnation> {
         let control = self.control.read();
         let replicated = self.set.group_of(&Fingerprint::of(id)).replicated();

@@ -24,7 +24,8 @@ use crate::state::{Control, Directory, Replica, State};
 const INCARNATION_CACHE_SIZE: usize = 8;
 
 impl DirectoryNode {
-    /// Waits until this node's copy is as new as the query requires, and searches it.
+    /// Waits until this node's copies of the directory and of the control state are as new as the query requires, and
+    /// then finds the valid replicas of the blocks.
     pub(crate) async fn find_replicas(
         &self,
         query: ReplicaQuery<'_>,
@@ -41,8 +42,10 @@ impl DirectoryNode {
         Ok(self.lookup(query.fingerprints, query.announced_except))
     }
 
-    /// Searches this node's copy as it is. If `announced_except` names a node, the result includes the blocks that all
-    /// nodes except that one have announced.
+    /// Finds the valid replicas of blocks in this node's copy of the directory, without waiting for a newer state.
+    ///
+    /// If `announced_except` is `None`, announcements are ignored. Otherwise it names the calling node, and the result
+    /// also has the blocks that other nodes have announced and the directory does not list yet.
     pub(crate) fn lookup(
         &self,
         fingerprints: &[Fingerprint],
@@ -61,7 +64,8 @@ impl DirectoryNode {
         result
     }
 
-    /// Whether the first block of a chain without a valid replica has one on a node that is down.
+    /// Whether the first block that a lookup has missed is stored on a node that is down. `chain` has the valid replicas
+    /// of the blocks in `fingerprints`.
     fn is_first_miss_offline(
         &self,
         control: &Control,
@@ -78,7 +82,8 @@ impl DirectoryNode {
         !find_offline_replicas(control, directory, fingerprint).is_empty()
     }
 
-    /// Whether another node keeps a block as durably as this one. The result is never `Pending`.
+    /// Whether another node has a replica of the block that is at least as durable as this node's, according to this
+    /// node's copy of the directory. The result is never `Pending`.
     pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let result = self.lookup(&[Fingerprint::of(id)], None);
         let copies = copies_by_node(&result.replicas[0]);
@@ -107,7 +112,9 @@ impl DirectoryNode {
         details
     }
 
-    /// Adds the announced replica to each block that the directory lists on no other node than `caller`.
+    /// Extends the lookup result `chain` with replicas that nodes have announced, for the blocks that the directory lists
+    /// on no node other than `caller`. Announcements of `caller` itself, and of incarnations that are not up, are
+    /// ignored.
     fn add_announced(
         &self,
         chain: &mut ChainReplicas,
@@ -134,7 +141,8 @@ impl DirectoryNode {
         *chain = merged;
     }
 
-    /// Returns for each block its announcement, or `None` if the directory lists it on another node than `caller`.
+    /// Returns the latest announcement of each block in `fingerprints`. An entry is `None` if the block has no
+    /// announcement, or needs none because `chain` already has a replica on a node other than `caller`.
     fn find_announcements(
         &self,
         chain: &ChainReplicas,
@@ -154,7 +162,8 @@ impl DirectoryNode {
     }
 }
 
-/// Finds blocks in several groups, in their order. Each group is locked and searched once.
+/// Returns the valid replicas of blocks that are spread over several groups, in the order of `fingerprints`. Records in
+/// `result` how new the state of each searched group is. Each group is locked and searched once.
 fn lookup_in_groups(
     result: &mut LookupResult,
     control: &Control,
@@ -189,7 +198,8 @@ fn lookup_in_groups(
     chain
 }
 
-/// Finds blocks in one group, in their order, and records in the result how new the group's state is.
+/// Returns the valid replicas of blocks of one group, in the order of `fingerprints`. Records in `result` the group's
+/// applied index and the age of its state.
 fn lookup_in_group(
     result: &mut LookupResult,
     control: &Control,
@@ -211,7 +221,8 @@ fn lookup_in_group(
     }
 }
 
-/// The valid replicas: those of nodes that are up with the incarnation that reported the replica.
+/// Returns the valid replicas of each block, one for each node and tier, in the order of `fingerprints`. A replica is
+/// valid if its node is up with the incarnation that has reported it (INV-FENCE).
 fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Fingerprint]) -> ChainReplicas {
     let mut chain = ChainReplicas::with_capacity(fingerprints.len());
     let mut incarnations = IncarnationCache::default();
@@ -254,14 +265,16 @@ impl IncarnationCache {
     }
 }
 
-/// The fastest tier in [`Replica::tiers`].
+/// Returns the fastest tier in a set of tier bits such as [`Replica::tiers`], in which lower bits stand for faster tiers.
+/// The set must not be empty.
 #[inline]
 fn fastest_tier(tiers: u8) -> Tier {
     debug_assert_ne!(tiers, 0, "an empty set has no fastest tier");
     Tier::ALL[tiers.trailing_zeros() as usize]
 }
 
-/// The replicas that nodes which are down have reported in their last incarnation, each on its fastest tier.
+/// Returns the replicas of a block on nodes that are down, one for each node, on its fastest tier. Replicas that an
+/// earlier incarnation of the node has reported are left out.
 fn find_offline_replicas(
     control: &Control,
     directory: &Directory,

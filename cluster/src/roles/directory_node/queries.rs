@@ -19,7 +19,8 @@ use crate::state::command::unpack_keys;
 const QUERY_TIMEOUT_MAX: Duration = Duration::from_millis(CALL_DEADLINE_MS_MAX);
 
 impl DirectoryNode {
-    /// Answers a storage node.
+    /// Answers a storage node's query from this node's copy of the directory. The answer includes the applied index of
+    /// the control state, so that the storage node can wait until it knows the nodes in the answer.
     pub(crate) async fn answer_query(
         &self,
         request: v1::QueryDirectoryRequest,
@@ -60,7 +61,7 @@ impl DirectoryNode {
                 }
             }
             Query::Totals(_) => {
-                // The caller cannot refresh a copy of its own.
+                // The storage node has no copy of the directory that it could refresh, so this node refreshes its own.
                 self.reads.refresh_all(deadline).await.map_err(unavailable)?;
                 let totals = self.replica_totals().await.map_err(unavailable)?;
                 answer.nodes = totals.only_on_draining;
@@ -71,7 +72,8 @@ impl DirectoryNode {
         Ok(answer)
     }
 
-    /// Waits for a storage node until a block is stored or its claim has ended.
+    /// Waits, on behalf of a storage node, until a block is stored, its claim has ended, or the deadline passes. If too
+    /// many calls wait already, the outcome is a refusal.
     async fn answer_claim_watch(&self, id: BlockId, deadline: Instant) -> Result<Kind, Status> {
         // This node cannot look into the caller's store, so only the directory shows that the block is stored.
         match self.watch_claim(id, deadline, || false).await {
@@ -123,7 +125,8 @@ fn group_index(group: GroupId, index: LogIndex) -> v1::GroupIndex {
     v1::GroupIndex { group_id: group.0, index: index.0 }
 }
 
-/// Encodes replicas by runs, because consecutive blocks of a chain mostly have the same ones.
+/// Encodes the replicas of a chain for the answer to a storage node. Consecutive blocks with equal replicas become one
+/// run, which keeps the answer small, because the blocks of a chain are mostly on the same nodes.
 fn runs_of(replicas: &ChainReplicas) -> Vec<v1::ReplicaRun> {
     let blocks: Vec<&[ReplicaLocation]> = replicas.iter().collect();
     let mut runs = Vec::new();

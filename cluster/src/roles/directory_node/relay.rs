@@ -71,7 +71,8 @@ impl RelaySender {
         }
     }
 
-    /// Opens the stream to a storage node.
+    /// Opens the stream on which a storage node receives the control state from its applied index on, and the leaders.
+    /// The stream ends when this node stops, or can no longer serve that storage node.
     pub(crate) fn open_stream(
         self: &Arc<Self>,
         request: &v1::FollowControlRequest,
@@ -109,6 +110,7 @@ impl RelaySender {
         join_all(groups.map(|group| self.watch_leader(group))).await;
     }
 
+    /// Wakes the streams to all storage nodes whenever the leader of `group` changes. Never returns.
     async fn watch_leader(&self, group: GroupId) {
         loop {
             let leader = self.leaders.leader(group);
@@ -117,7 +119,9 @@ impl RelaySender {
         }
     }
 
-    /// Refuses to continue unless this node is a working directory node and the follower belongs to the cluster.
+    /// Checks that this node may relay to `follower`: this node runs all groups and has caught up with their leaders
+    /// since its start, and the follower is a member of the cluster. After an error the follower tries another directory
+    /// node.
     fn check_roles(&self, follower: NodeId) -> Result<(), Status> {
         let is_running = self.groups.control().is_some_and(|group| group.stopped().is_none());
         if !is_running || !self.set.is_whole(&self.control) {
@@ -139,8 +143,11 @@ impl RelaySender {
 }
 
 impl UpdateStream {
-    /// Waits until a message is due, and returns it.
+    /// Waits until a message for the storage node is due, and returns it. A message is due when the control state or a
+    /// leader has changed, and at the latest after the relay interval, so that the storage node sees that this node
+    /// works.
     async fn next(&mut self) -> Result<v1::ControlUpdate, Status> {
+        // After a message with log entries the stream pauses, so that the next message has several entries.
         if self.has_sent_entries {
             self.has_sent_entries = false;
             let paced_interval = self.sender.control.paced_interval(ENTRY_MESSAGES_PER_SECOND);
@@ -169,7 +176,8 @@ impl UpdateStream {
         self.sent_index < self.sender.control.read().applied_index()
     }
 
-    /// Adds the next entries, or the next part of the whole state if the follower lags too far.
+    /// Adds to `update` the control log entries that the follower lacks, and records them as sent. If the follower has no
+    /// state, or those entries are no longer kept, it receives the whole control state instead, one part in each message.
     fn add_control_state(&mut self, update: &mut v1::ControlUpdate) -> Result<(), Status> {
         if self.unsent_state.is_empty() {
             if !self.is_behind() {

@@ -19,7 +19,8 @@ use crate::state::{ListedRun, Replica, State, tier_bit};
 const SAMPLE_PAGES: usize = 16_384;
 
 impl DirectoryNode {
-    /// Payload bytes of each node's replicas on its most durable tier, as the node reported them.
+    /// Returns for each node the payload bytes that the directory lists on its most durable tier: NVMe if the node has
+    /// any, and otherwise host memory.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
         let mut durable_tiers = Vec::new();
         for node in self.control.read().nodes() {
@@ -38,7 +39,9 @@ impl DirectoryNode {
         used_bytes
     }
 
-    /// Scans this node's copy of the directory as it is.
+    /// Counts the missing replicas, and the blocks that only draining nodes have, in this node's copy of the directory
+    /// without refreshing it. Scans run one at a time on a blocking thread. Fails if the copy is replaced during the
+    /// scan.
     pub(crate) async fn replica_totals(&self) -> Result<ReplicaTotals, ReadError> {
         let _permit = self.scan.acquire().await;
         let assignment = assignment_of(&self.control, &self.used_bytes());
@@ -102,7 +105,8 @@ impl DirectoryScan {
         Ok(totals)
     }
 
-    /// Adds the blocks of a group that lack replicas, and the bytes of those replicas. A large group is sampled.
+    /// Adds to `missing` the number of a group's blocks that have too few replicas, and the bytes of the replicas that
+    /// they lack. In a large group only a sample of the pages is counted, and the result is extrapolated.
     fn add_missing(&self, group: &Group, missing: &mut v1::NodeTotals) -> Result<(), CopyReplaced> {
         let sample = PageSelection::sample(group)?;
         let mut sampled_blocks = 0;
@@ -120,7 +124,8 @@ impl DirectoryScan {
         Ok(())
     }
 
-    /// Adds the blocks that would be lost with a draining node, including those for which no other node has space.
+    /// Adds to `remaining` the number and the bytes of a group's blocks that would be lost with the draining node
+    /// `remaining.node_id`, because only draining nodes have them. Blocks for which no other node has space count too.
     fn add_remaining(&self, group: &Group, remaining: &mut v1::NodeTotals) -> Result<(), CopyReplaced> {
         let node = NodeId(remaining.node_id);
         let pages = PageSelection::of_node(group, node)?;
@@ -133,7 +138,8 @@ impl DirectoryScan {
         })
     }
 
-    /// Calls `visit` with each run of the selected pages and its valid replicas.
+    /// Calls `visit` with each run of blocks in the selected pages of a group, and with the valid replicas that the run's
+    /// blocks share. Fails if a snapshot has replaced the group's state since the pages were selected.
     fn visit_runs(
         &self,
         group: &Group,
@@ -190,6 +196,7 @@ impl PageSelection {
     }
 }
 
+/// Converts a replica in the directory, whose tiers are bits, to the form that the assignment of replicas uses.
 fn node_replica(replica: &Replica) -> NodeReplica {
     NodeReplica {
         node: replica.node,

@@ -23,12 +23,14 @@ const _: () = {
     assert!(EXPIRY_INTERVAL_MS_MIN < EXPIRY_INTERVAL_MS_MAX, "each pause lies between these limits");
 };
 
-/// Expires the entries of each of these groups while this node leads it.
+/// Ends the expired claims and pins of each of these groups while this node leads the group.
 pub(super) async fn expire_entries(groups: Vec<Arc<Group>>) {
     futures::future::join_all(groups.iter().map(|group| expire_group_entries(group))).await;
 }
 
-/// Advances the time of a group whenever an entry is due and this node leads. Never returns.
+/// While this node leads the group, proposes a command that advances the replicated time whenever a claim or pin is due
+/// to expire. They expire only when a log entry with a later time is applied, and an idle group has no such entries.
+/// Never returns.
 async fn expire_group_entries(group: &Group) {
     loop {
         if group.leading_term().is_none() {

@@ -40,9 +40,11 @@ impl MemberChanges {
         }
     }
 
-    /// Updates the set of nodes that are down. Called at each tick of the leader duties.
+    /// Records which nodes the control state lists as down, to measure how long each has been down. Called at each tick
+    /// of the leader duties.
     pub(super) fn update_down_nodes(&self) {
-        // The ticks pause on a node without groups, which therefore must not remember any node.
+        // On a node without groups the ticks pause, and a node could return and fail again unnoticed. All times are
+        // therefore forgotten.
         if self.control.is_storage_node() || self.groups.control().is_none() {
             self.down_nodes.update(std::iter::empty(), Instant::now());
             return;
@@ -63,7 +65,8 @@ impl MemberChanges {
         }
     }
 
-    /// The first node that has been down for too long, and whose removal endangers no group.
+    /// Returns the first node that has been down for long enough to be removed, and whose removal leaves each group
+    /// enough voters.
     fn find_lost_node(&self) -> Option<NodeId> {
         let now = Instant::now();
         let remove_after = Duration::from_millis(self.tuning.remove_down_after_ms);
@@ -88,7 +91,8 @@ impl MemberChanges {
         None
     }
 
-    /// Takes the next step towards the intended members, if there is one.
+    /// Takes one step that brings the members of a group closer to the intended ones, such as adding a learner or
+    /// changing a voter. A step that fails or times out is only logged, because the next tick chooses a step again.
     pub(super) async fn advance(&self, group: &Group) {
         let GroupCandidates { candidates, wanted_members } = self.candidates(group.id());
         let members = group.membership();
@@ -110,7 +114,8 @@ impl MemberChanges {
         }
     }
 
-    /// Reads from the control state which nodes a group could have, and how many it should have.
+    /// Returns all nodes of the cluster with the properties that decide whether they should be members and voters of
+    /// `group`, and the number of members that the group should have.
     fn candidates(&self, group: GroupId) -> GroupCandidates {
         let now = Instant::now();
         let lost_after = Duration::from_millis(self.tuning.voter_lost_after_ms);
@@ -154,6 +159,7 @@ struct GroupCandidates {
     wanted_members: usize,
 }
 
+/// Carries out one change of a group's members or of its leader.
 async fn take_step(group: &Group, step: &MembershipStep) -> Result<(), GroupError> {
     match step {
         MembershipStep::FinishChange => group.finish_change().await,

@@ -64,7 +64,9 @@ impl LeaderDuties {
         }
     }
 
-    /// At each tick, checks the groups of this node. The control leader also declares silent nodes down.
+    /// At each tick, checks that this node's groups work, lets them take the snapshots that are due, and checks the
+    /// directory's memory. On the control leader, this also declares nodes down whose heartbeats are missing. Returns
+    /// only when a group has failed or differs from its other members.
     async fn watch_nodes(&self) -> MemberError {
         let mut ticks = self.ticks();
         loop {
@@ -88,9 +90,10 @@ impl LeaderDuties {
         }
     }
 
+    /// Proposes to declare each node down whose heartbeats are missing, and waits for the results.
     async fn declare_silent_nodes_down(&self, control_group: &Group) {
         let silent_nodes = self.find_silent_nodes();
-        // In parallel: the nodes of a rack fail together.
+        // The proposals run in parallel, because many nodes may fail together, such as those of a rack.
         let declarations = silent_nodes
             .into_iter()
             .map(|(node, incarnation)| declare_down(control_group, node, incarnation));
@@ -107,12 +110,14 @@ impl LeaderDuties {
             if control_group.leading_term().is_some() {
                 self.member_changes.remove_lost_node(&control_group).await;
             }
-            // In parallel: a group that cannot change its members now does not delay the others.
+            // The groups are maintained in parallel, so that a group that cannot change its members now does not delay
+            // the others.
             join_all(self.groups.all().iter().map(|group| self.maintain(group))).await;
         }
     }
 
-    /// If this node leads the group: changes its members, has their states compared, and purges the replicas of dead nodes.
+    /// Does the periodic work for one group if this node leads it: takes one step towards the intended members, starts a
+    /// comparison of the members' states if one is due, and purges the replicas of dead nodes.
     async fn maintain(&self, group: &Group) {
         if group.leading_term().is_none() {
             return;
@@ -129,13 +134,15 @@ impl LeaderDuties {
         }
     }
 
+    /// Returns the timer of the leader duties. After a delay it does not catch up on missed ticks.
     fn ticks(&self) -> tokio::time::Interval {
         let mut ticks = tokio::time::interval(Duration::from_millis(self.tuning.leader_tick_ms));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         ticks
     }
 
-    /// The nodes that are listed as up although their heartbeats are missing.
+    /// Returns the nodes that are listed as up although their heartbeats have been missing for longer than the timeout.
+    /// The timeout of a newly registered incarnation begins when this function first sees it.
     fn find_silent_nodes(&self) -> Vec<(NodeId, Incarnation)> {
         let timeout = self.failure_detector.adapt(Duration::from_millis(self.tuning.node_down_after_ms));
         let now = Instant::now();
@@ -152,6 +159,8 @@ impl LeaderDuties {
         silent
     }
 
+    /// Proposes to remove from a directory group the replicas of nodes that were removed or have been down for too long.
+    /// One command may remove only a part of a node's replicas, and the next tick then continues.
     async fn purge_dead_replicas(&self, group: &Group) {
         let now_ms = self.control.time_ms();
         let dead = {
@@ -169,7 +178,8 @@ impl LeaderDuties {
     }
 }
 
-/// Returns why this node must stop working with a group, if it must.
+/// Fails if a group has stopped on this node (`Stopped`), or if its state differs from that of the other members
+/// (`Damaged`).
 fn check_health(group: &Group) -> Result<(), MemberError> {
     if let Some(failure) = group.failure() {
         return Err(MemberError::Stopped { detail: format!("group {}: {failure}", group.id()) });
@@ -181,6 +191,7 @@ fn check_health(group: &Group) -> Result<(), MemberError> {
     Ok(())
 }
 
+/// Proposes to list an incarnation of a node as down, which makes its replicas invalid.
 async fn declare_down(control_group: &Group, node: NodeId, incarnation: Incarnation) {
     let down = v1::NodeDown { node_id: node.0, incarnation: incarnation.0 };
     let is_applied = propose_to_group(control_group, Body::NodeDown(down)).await;

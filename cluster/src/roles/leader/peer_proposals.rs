@@ -69,7 +69,8 @@ impl PeerProposals {
         }
     }
 
-    /// Commits one command.
+    /// Checks a command of another node, proposes it to the group that the request names, and returns the result. The
+    /// response may also state that this node does not lead, or that the outcome is unknown.
     ///
     /// # Errors
     /// The command has not entered the log. After `Unavailable` the other node may propose it again.
@@ -87,7 +88,8 @@ impl PeerProposals {
         Ok(peer_response(result))
     }
 
-    /// Commits a stream of block reports in their order.
+    /// Checks and commits a stream of block reports in their order, and returns a stream with one response for each. Up
+    /// to [`PROPOSALS_IN_FLIGHT_MAX`] reports wait for their commit at a time. The stream ends when this node stops.
     pub(crate) fn propose_in_order(
         self: &Arc<Self>,
         proposals: impl Stream<Item = Result<v1::OrderedProposal, Status>> + Send + 'static,
@@ -109,7 +111,8 @@ impl PeerProposals {
         responses.buffered(PROPOSALS_IN_FLIGHT_MAX).boxed()
     }
 
-    /// Confirms with a quorum up to which index a reader must apply the log.
+    /// Returns the log index that another node must apply before it reads, so that the read sees every acknowledged
+    /// command. A quorum first confirms that this node still leads the group.
     pub(crate) async fn read_index(&self, request: &v1::ReadIndexRequest) -> Result<ReadIndexReply, Status> {
         let group = self.called_group(&request.epoch, request.group_id)?;
         match group.read_index(CALL_TIMEOUT).await {
@@ -123,8 +126,9 @@ impl PeerProposals {
         }
     }
 
-    /// Returns a stream whose only message admits the inventory of a node. Nodes are admitted in the order of their calls.
-    /// The node has its permit until it closes the stream, but at most for [`RESYNC_LEASE`].
+    /// Limits how many nodes report their inventories to a group at a time. The returned stream sends its only message
+    /// when the calling node may begin. Nodes are admitted in the order of their calls. A node has its permit until it
+    /// closes the stream, but at most for [`RESYNC_LEASE`].
     pub(crate) fn admit_resync(
         &self,
         request: &v1::AdmitResyncRequest,
@@ -143,7 +147,8 @@ impl PeerProposals {
         Ok(admitted.take_until(self.stopping.clone().cancelled_owned()).boxed())
     }
 
-    /// The group that a call of another member names.
+    /// Returns the group that another node's call names. Fails if the caller has another epoch than this node, or this
+    /// node does not run the group.
     fn called_group(&self, epoch: &[u8], group_id: u32) -> Result<Arc<Group>, Status> {
         check_epoch(self.config.epoch, epoch)?;
         self.groups
@@ -167,8 +172,8 @@ impl PeerProposals {
         }
         self.check_command(&group, &command).await?;
 
-        // The leader marks the report, so that all members apply it in the same way whatever their own memory is. Other
-        // reports enter the log as they were received, without being encoded again.
+        // The leader writes into the report that the directory is full, so that all members apply it in the same way
+        // whatever their own memory is. Other reports enter the log as they were received, without being encoded again.
         if let Some(Body::BlockReport(report)) = &mut command.body
             && self.groups.is_directory_full()
         {
@@ -178,7 +183,9 @@ impl PeerProposals {
         Ok(group.begin_propose(proposal.command).await)
     }
 
-    /// Refuses a command that a correct node would not propose.
+    /// Refuses a command of another node that a correct node would not propose. The command must fit the control state.
+    /// If it declares a node down, this leader must miss that node's heartbeats too. If it registers a process, that
+    /// process must answer at its address.
     async fn check_command(&self, group: &Group, command: &v1::Command) -> Result<(), Status> {
         check_sequence(group, command)?;
 
@@ -210,7 +217,8 @@ impl PeerProposals {
         }
     }
 
-    /// Accepts a registration if the new process runs at its address, and the one that it replaces does not run.
+    /// Checks the registration of the process `new`: it must answer at its address, and the process that it would replace
+    /// under the same node id must no longer answer. The errors are `Unavailable`, so the registering node tries again.
     async fn check_registration(
         &self,
         new: &ProcessAddress,
@@ -263,7 +271,8 @@ impl PeerProposals {
     }
 }
 
-/// Refuses a report whose sequence number would leave none for the later reports of its node.
+/// Refuses a block report or resync whose sequence number is more than [`SEQUENCE_LEAD_MAX`] ahead of the one that the
+/// directory expects. A forged number near the end of the range would leave no numbers for the node's later reports.
 fn check_sequence(group: &Group, command: &v1::Command) -> Result<(), Status> {
     let (node, incarnation, sequence) = match &command.body {
         Some(Body::BlockReport(report)) => (report.node_id, report.incarnation, report.sequence),

@@ -32,7 +32,7 @@ pub(super) struct VoterCandidate {
 }
 
 impl VoterCandidate {
-    /// Whether the node may vote and is up.
+    /// Whether the node can take a vote: it is up, is neither draining nor removed, and may be a member of the group.
     fn is_fit(&self) -> bool {
         self.serving && !self.draining && !self.removed && !self.storage_only
     }
@@ -105,7 +105,7 @@ pub(super) struct MembershipView<'a, F> {
 }
 
 impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
-    /// Returns the next step. Only one change is made at a time.
+    /// Returns the one change of members that the leader should make next; `None` if no change is needed or possible now.
     pub(super) fn next_step(&self) -> Option<MembershipStep> {
         if self.members.joint {
             return Some(MembershipStep::FinishChange);
@@ -120,7 +120,8 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             .or_else(|| self.remove_surplus_learner())
     }
 
-    /// A leader that should not vote transfers leadership before it is removed, which keeps the interruption short.
+    /// If the leader itself should lose its vote, returns the step that hands leadership to a voter that is up and has
+    /// caught up. A transfer before the removal keeps the interruption short.
     fn transfer_leadership(&self) -> Option<MembershipStep> {
         let leader = self.candidate(self.leader)?;
         let should_leave = leader.disqualification().is_some();
@@ -132,12 +133,15 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         Some(MembershipStep::TransferLeadership(successor.node))
     }
 
+    /// Returns the step that removes a learner which must not be a member, because it was removed from the cluster or is
+    /// storage-only.
     fn remove_excluded_learner(&self) -> Option<MembershipStep> {
         let excluded = self.learners().find(|learner| learner.is_excluded())?;
         Some(MembershipStep::RemoveLearner(excluded.node))
     }
 
-    /// Adds a node if the group has too few members, too few that may remain, or no member in the node's zone.
+    /// Returns the step that adds a node as a learner, if the group needs one: it has too few members, a member has to be
+    /// replaced, or the voters are in too few zones and the node is in a new one.
     fn add_missing_learner(&self) -> Option<MembershipStep> {
         let member_count = self.members.all().count();
         let remaining_members: Vec<&VoterCandidate> =
@@ -170,7 +174,8 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         Some(MembershipStep::AddLearner(best.node, best.address.clone()))
     }
 
-    /// Removes the least useful learner of a group with too many members, once the others have caught up.
+    /// Returns the step that removes the least useful learner of a group with too many members. There is no step while a
+    /// learner that could vote is still catching up.
     fn remove_surplus_learner(&self) -> Option<MembershipStep> {
         let is_catching_up =
             self.learners().any(|learner| learner.is_fit() && !(self.is_caught_up)(learner.node));
@@ -185,14 +190,17 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             (is_disqualified, !learner.serving, count_in_zone(&members, &learner.zone), learner.node)
         })?;
 
-        // The replacement of a draining node may need minutes to receive the directory (INV-ACK).
+        // A draining node stays while it votes in a directory group, because its replacement may need minutes to receive
+        // the directory (INV-ACK).
         if surplus.draining && surplus.serving && surplus.votes_elsewhere {
             return None;
         }
         Some(MembershipStep::RemoveLearner(surplus.node))
     }
 
-    /// Takes the vote from the voter with the most important disqualification, and gives it to a learner if one is ready.
+    /// Returns the step that takes the vote from a node that should not have one, and gives it to a learner that is
+    /// ready. Voters are considered in the order of [`Disqualification`]. Only a removed or storage-only voter loses its
+    /// vote without a replacement, and no voter does if the group would lose its quorum.
     fn replace_disqualified(&self) -> Option<MembershipStep> {
         let mut disqualified_voters = Vec::new();
         for voter in self.voters() {
@@ -213,7 +221,7 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         None
     }
 
-    /// Promotes a learner if the group has too few voters.
+    /// Returns the step that promotes a learner, if the group has too few voters and a learner is ready.
     fn add_voter(&self) -> Option<MembershipStep> {
         if self.members.voters.len() >= VOTERS_TARGET {
             return None;
@@ -222,7 +230,9 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         Some(MembershipStep::ChangeVoters { add: Some(learner.node), remove: None })
     }
 
-    /// Replaces one of several voters in a zone by a learner from a zone without voters.
+    /// Returns the step that moves a vote from the zone with the most voters to a learner in a zone without voters, so
+    /// that the failure of one zone costs fewer votes. There is no step if no zone has several voters. The leader keeps
+    /// its vote.
     fn spread_over_zones(&self) -> Option<MembershipStep> {
         let voters_by_zone = self.voters_by_zone(None);
         let learner = self.best_learner(None)?;
@@ -246,8 +256,8 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         Some(MembershipStep::ChangeVoters { add, remove })
     }
 
-    /// Returns the learner that should vote next: the learner with the lowest id in the zone with the fewest voters.
-    /// The voter `leaving` is not counted.
+    /// Returns the learner that should vote next. Among the learners that are ready to vote, it is the one in the zone
+    /// with the fewest voters, and then the one with the lowest id. The voter `leaving` does not count for its zone.
     fn best_learner(&self, leaving: Option<NodeId>) -> Option<&VoterCandidate> {
         let voters_by_zone = self.voters_by_zone(leaving);
         let ready_learners = self.learners().filter(|learner| self.is_ready_to_vote(learner));
@@ -266,7 +276,8 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         counts
     }
 
-    /// Whether a majority of the voters is up after a change.
+    /// Whether a majority of the voters would be up after the node `add` gets a vote and the node `remove` loses its
+    /// vote.
     fn keeps_quorum(&self, add: Option<NodeId>, remove: Option<NodeId>) -> bool {
         let kept_voters = self.members.voters.iter().copied().filter(|voter| Some(*voter) != remove);
         let new_voters: Vec<NodeId> = kept_voters.chain(add).collect();

@@ -77,7 +77,9 @@ impl Follower {
         }
     }
 
-    /// Follows a directory node whenever this node lacks the directory. Never returns.
+    /// Receives the control state from one directory node after the other, as long as this node lacks the directory. A
+    /// directory node does so too while it has no contact with a leader, because it may have been removed from the
+    /// groups. Never returns.
     pub(crate) async fn run(mut self) {
         loop {
             if self.groups.has_whole_directory() {
@@ -113,8 +115,8 @@ impl Follower {
         !self.peers.addresses(directory_nodes.into_iter()).is_empty()
     }
 
-    /// Chooses a directory node that was not tried yet, and applies its updates until its stream ends.
-    /// `directory_node_count` is the number of directory nodes other than this node.
+    /// Chooses a directory node that was not tried yet, and applies its updates until its stream ends. Also decides where
+    /// this node's queries go meanwhile. `directory_node_count` is the number of directory nodes other than this node.
     async fn follow_next(&mut self, directory_node_count: usize) {
         // Once all directory nodes were tried, each of them gets another turn.
         if self.preferred_directory_node(&self.tried).is_none() {
@@ -160,7 +162,8 @@ impl Follower {
         Some(MemberContact { node: NodeId(preferred.node_id), address: preferred.control_address })
     }
 
-    /// Directs queries to a directory node. Queries in flight are notified only of a change, because they then start again.
+    /// Sets the directory node to which this node sends its queries; `None` marks this node as cut off. Queries in flight
+    /// are notified only if the value changes, because a notification makes them start again.
     fn direct_queries_to(&self, node: Option<NodeId>) {
         self.followed.send_if_modified(|followed| {
             let previous = std::mem::replace(followed, node);
@@ -173,8 +176,10 @@ impl Follower {
         self.tuning.relay_timeout() * STALE_FACTOR
     }
 
-    /// Applies the messages of one directory node, until it fails, another one is preferred, or this node has the
-    /// directory itself.
+    /// Opens a stream to the directory node `node`, applies its messages, and directs this node's queries to it.
+    ///
+    /// Returns `Ok` when another directory node is preferred, or this node has the directory itself. Returns an error
+    /// when the stream fails or falls silent, or `node` has had no contact with a leader for too long.
     async fn follow(&mut self, node: NodeId, address: &str) -> io::Result<()> {
         let timeout = self.tuning.relay_timeout();
         let mut updates = self.open_stream(node, address).await?;
@@ -240,7 +245,8 @@ impl Follower {
         Ok(response.into_inner())
     }
 
-    /// Applies one message. `state_parts` collects the parts of a control state that spans several messages.
+    /// Applies one message of the followed directory node to this node's control state, replicated time and leaders.
+    /// `state_parts` collects the parts of a control state that spans several messages.
     fn apply_update(&self, update: v1::ControlUpdate, state_parts: &mut Vec<u8>) -> io::Result<()> {
         if state_parts.len() + update.state_part.len() > STATE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -266,7 +272,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Records the leaders of the groups in which this node is no member.
+    /// Records the leaders that a directory node reports in `update`, and when that node last had contact with the
+    /// control leader. Groups in which this node is a member are skipped, because it learns their leaders through Raft.
     fn record_leaders(&self, update: &v1::ControlUpdate) {
         let own_id = self.control.node_id();
         let is_directory_node = self.control.read().has_member(own_id);
@@ -287,7 +294,8 @@ impl Follower {
         self.leaders.set_relayed(relayed);
     }
 
-    /// Saves the relayed control state if it has changed, at most once per [`SAVE_INTERVAL`].
+    /// Writes the control state that directory nodes have relayed to the disk, so that this node has it after a restart.
+    /// Does nothing if the state is unchanged, or was saved less than [`SAVE_INTERVAL`] ago.
     async fn save_control(&mut self) {
         let index = self.control.copies().relayed_index();
         let has_state = index > 0;

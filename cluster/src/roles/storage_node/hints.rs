@@ -83,7 +83,8 @@ impl DirectoryHints {
         RemoteDurability::Pending
     }
 
-    /// The payload bytes on each node's most durable tier, as last received. Requests them again if they are old.
+    /// Returns the payload bytes on each node's most durable tier, as the directory has last reported them; an empty map
+    /// before its first answer. If the values are old, this also queues a request for new ones, without waiting for it.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
         let mut table = self.table.lock();
         let lifetime = USAGE_LIFETIME_PER_NODE * table.used_bytes.len() as u32;
@@ -97,7 +98,7 @@ impl DirectoryHints {
         table.used_bytes.clone()
     }
 
-    /// Waits for requests, and returns all that were not sent yet.
+    /// Waits until callers have queued requests to the directory, and removes all of them from the queue.
     pub(crate) async fn take_requests(&self) -> HintRequests {
         self.requested.notified().await;
         std::mem::take(&mut self.table.lock().requests)
@@ -112,6 +113,7 @@ impl DirectoryHints {
         }
     }
 
+    /// Caches the directory's answer for [`Self::used_bytes`].
     pub(crate) fn set_used_bytes(&self, used_bytes: FxHashMap<NodeId, u64>) {
         self.table.lock().used_bytes = used_bytes;
     }

@@ -27,7 +27,8 @@ pub(crate) struct LookupPacer {
 }
 
 impl LookupPacer {
-    /// Reserves the time at which a lookup may start. Returns `None` if that would be after `latest`.
+    /// Reserves and returns the start time of the next lookup, which is at least the current interval after the previous
+    /// start. Returns `None` and reserves nothing if that time would be after `latest`.
     pub(crate) fn reserve(&mut self, now: Instant, latest: Instant) -> Option<Instant> {
         let start = match self.last_start {
             Some(last_start) => now.max(last_start + self.interval),
@@ -40,7 +41,9 @@ impl LookupPacer {
         Some(start)
     }
 
-    /// Adapts the interval to the time that a lookup has taken, by a factor of two at most.
+    /// Adapts the interval between lookups to the `latency` of one lookup. The interval grows if the latency is above
+    /// [`TARGET_LATENCY`] and shrinks if it is below, by a factor of two at most. It never exceeds `interval_max`, and
+    /// becomes zero once it is a small fraction of that.
     pub(crate) fn record(&mut self, latency: Duration, interval_max: Duration) {
         let interval_min = interval_max / INTERVAL_RANGE;
         let latency_ratio = latency.div_duration_f64(TARGET_LATENCY);

@@ -25,7 +25,8 @@ const ANSWER_RESERVE_MAX: Duration = Duration::from_millis(50);
 const LOOKUPS_PER_SECOND_MIN: u32 = 2_000;
 
 impl StorageNode {
-    /// Sends a lookup to a directory node. All blocks have one namespace.
+    /// Asks a directory node for the valid replicas of blocks, which all have one namespace. A long chain takes several
+    /// queries. A lookup that accepts any age fails early if the directory node is unreachable or overloaded.
     pub(crate) async fn find_replicas(
         &self,
         query: ReplicaQuery<'_>,
@@ -59,7 +60,8 @@ impl StorageNode {
             let answer = answer?;
             append_answer(&mut result, &answer, part.len())?;
             if !accepts_any_age {
-                // The caller needs the addresses of the nodes in the answer.
+                // The caller needs the addresses of the nodes in the answer, so this node's control state must be as new
+                // as that of the directory node.
                 self.reads.wait_applied(GroupId::CONTROL, LogIndex(answer.control_index), deadline).await?;
             }
         }
@@ -77,7 +79,7 @@ impl StorageNode {
         Ok(answer.details)
     }
 
-    /// Lets a directory node commit a claim.
+    /// Sends a claim to a directory node, which commits it, and returns the outcome with its position in the log.
     pub(crate) async fn claim(
         &self,
         claim: v1::ClaimPrefill,
@@ -105,13 +107,16 @@ impl StorageNode {
         Ok(answer.nodes.iter().map(|node| (NodeId(node.node_id), node.bytes)).collect())
     }
 
-    /// Lets a directory node refresh and scan its copy.
+    /// Asks a directory node to refresh its copy, and to count the missing replicas and the blocks that only draining
+    /// nodes have.
     pub(crate) async fn replica_totals(&self, deadline: Instant) -> Result<ReplicaTotals, ReadError> {
         let answer = self.query(NamespaceId::DEFAULT, Query::Totals(true), deadline).await?;
         Ok(ReplicaTotals { missing: answer.missing.unwrap_or_default(), only_on_draining: answer.nodes })
     }
 
-    /// Waits until a lookup of any age may be sent.
+    /// Waits until the pacer and the limit of lookups in flight allow another lookup, and returns the permit that the
+    /// caller holds during the lookup. Fails if no directory node is reachable, or if the lookup could not start within
+    /// the first quarter of the time until `deadline`.
     async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ReadError> {
         if self.is_cut_off() {
             return Err(no_directory("none is reachable"));
@@ -149,7 +154,9 @@ impl StorageNode {
         answer.map_err(|_elapsed| ReadError::NoDirectory { detail: last_failure })
     }
 
-    /// Repeats a query until it is answered. `last_failure` always has the cause to report if the caller stops waiting.
+    /// Sends a query to the followed directory node until it is answered, and starts again whenever this node follows
+    /// another one. The caller enforces the deadline by dropping the future, so `last_failure` always has the cause to
+    /// report in that case.
     async fn repeat_query(
         &self,
         namespace: NamespaceId,
@@ -207,7 +214,8 @@ impl StorageNode {
     }
 }
 
-/// Adds the answer about the next `block_count` blocks of a chain to the result.
+/// Appends a directory node's answer about the next `block_count` blocks of a chain to `result`. Fails if the answer
+/// covers another number of blocks.
 fn append_answer(
     result: &mut LookupResult,
     answer: &v1::QueryDirectoryResponse,
@@ -240,7 +248,8 @@ fn append_answer(
     Ok(())
 }
 
-/// The outcome in the answer of a directory node. A missing one becomes an outcome that no caller expects.
+/// Returns the outcome in a directory node's answer about a claim. A missing outcome becomes `Done`, which callers report
+/// as unexpected.
 fn kind_of(answer: v1::QueryDirectoryResponse) -> Kind {
     match answer.outcome {
         Some(v1::Outcome { kind: Some(kind) }) => kind,
