@@ -73,15 +73,16 @@ impl BlockPeers {
         Self { peers: Mutex::default(), own_rails }
     }
 
-    /// Drops nodes that are not in the list or have a new address. Their connections close
-    /// after the last call.
+    /// Forgets the peers that are not in `nodes`, or have another address there. Their connections close after their last
+    /// call.
     pub(crate) fn retain(&self, nodes: &[v1::Node]) {
         self.peers.lock().retain(|id, peer| {
             nodes.iter().any(|node| node.node_id == id.0 && node.data_address == peer.address)
         });
     }
 
-    /// Returns the peer for a node at an address.
+    /// Returns the peer for a node, and creates one without connecting if the node is unknown or has a new address. If
+    /// [`PEERS_MAX`] peers exist already, those without a call in flight are forgotten first.
     pub(crate) fn get(&self, node: NodeId, address: &str) -> Arc<BlockPeer> {
         let mut peers = self.peers.lock();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
@@ -112,14 +113,16 @@ impl BlockPeer {
         }
     }
 
-    /// Returns the connection and opens it if necessary. Returns `None` if that fails or takes longer
-    /// than the deadline.
+    /// Returns the TCP or TLS connection to this peer, and opens it if necessary. Returns `None` if that fails or the
+    /// deadline passes.
     pub(crate) async fn connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
         let connecting = self.reuse_or_connect(cluster, deadline);
         tokio::time::timeout_at(deadline.into(), connecting).await.unwrap_or(None)
     }
 
-    /// Returns the open connection, or a new one. The wait for another caller that is connecting has no deadline.
+    /// Returns the open connection, or opens a new one and keeps it. Returns `None` if that fails, or another node
+    /// answers at the address. `deadline` limits only this call's own attempt, not its wait for another caller that is
+    /// connecting.
     async fn reuse_or_connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
         let mut current = self.connection.lock().await;
         if let Some(connection) = &*current
@@ -145,7 +148,8 @@ impl BlockPeer {
         Some(connection)
     }
 
-    /// Returns the RDMA connection whose turn it is. Connections are opened in the background, and no copy waits for them.
+    /// Returns one of the open RDMA connections to this peer, each in turn; `None` if none is open, so that the copy uses
+    /// TCP. At intervals the call also starts a task that opens the missing connections, for which no copy waits.
     pub(crate) fn next_rail(self: &Arc<Self>, cluster: &Cluster) -> Option<Connection> {
         let own_rails = self.own_rails.as_ref()?;
         let mut rails = self.rails.lock();
@@ -164,7 +168,8 @@ impl BlockPeer {
         Some(rail.connection.clone())
     }
 
-    /// Connects the best routes that work, and closes the connections on all others.
+    /// Tries the RDMA routes to this peer in their order of preference until enough of them are connected, and closes the
+    /// connections on all other routes. Then sets the time of the next attempt.
     async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {

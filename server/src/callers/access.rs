@@ -128,7 +128,8 @@ pub(crate) const CALLS: [(&str, CallGroup); 89] = [
 /// Labels of metrics with names that tenants choose.
 const NAME_LABELS: [&str; 4] = ["model=\"", "tenant=\"", "namespace=\"", "engine=\""];
 
-/// Removes the metrics of single models, tenants and engines.
+/// Returns the text of `/metrics` without the series whose labels name a model, tenant, namespace or engine. Callers that
+/// may not read these names receive this text.
 pub fn without_names(metrics: &str) -> String {
     metrics.split_inclusive('\n').filter(|line| !has_name_label(line)).collect()
 }
@@ -137,7 +138,8 @@ fn has_name_label(metric_line: &str) -> bool {
     NAME_LABELS.iter().any(|label| metric_line.contains(label))
 }
 
-/// Returns the path as a static string if it is a call about blocks or placements.
+/// Returns the entry of [`CALLS`] that equals `path`, if it is a client's call about blocks or placements. Only these
+/// calls are traced, and the name of their span has to be a static string.
 pub(super) fn client_call(path: &str) -> Option<&'static str> {
     let (call, _) = CALLS.iter().find(|(call, group)| matches!(group, Blocks | Router) && *call == path)?;
     Some(call)
@@ -204,7 +206,8 @@ impl AccessControl {
         self.cluster.get().map(Cluster::label)
     }
 
-    /// Checks a call. Returns the namespace of the caller.
+    /// Checks that the caller of a request has access to the requested path, and returns the namespace in which the call
+    /// works: that of a tenant's certificate, or else the default namespace.
     ///
     /// # Errors
     /// [`AccessError`]: the caller has no access.
@@ -267,7 +270,8 @@ impl AccessControl {
         Ok(namespace)
     }
 
-    /// Whether the caller may read the names of models and tenants.
+    /// Whether the caller may read the names of models and tenants in the metrics. With TLS, that needs a role with
+    /// access to the cluster's status.
     pub(crate) fn may_read_names(&self, peer: &HttpPeer) -> bool {
         if !peer.has_tls {
             return true;

@@ -40,7 +40,8 @@ impl OwnHosts {
         *self.names.write() = names;
     }
 
-    /// Whether a host is one of the accepted names, or cannot be the public name of a web page.
+    /// Whether a request with this host name is safe from DNS rebinding: the name is one of the configured ones, or it is
+    /// an IP address or a private name, which the author of a web page cannot register.
     fn accepts(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
@@ -110,6 +111,7 @@ fn host_of(authority: &str) -> &str {
     }
 }
 
+/// Returns the value of a header; `None` only if the header is absent.
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     // A value that is not text becomes a placeholder, so that it does not count as an absent header.
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))

@@ -21,8 +21,9 @@ impl CallTurns {
         Self { turns: Semaphore::new(2 * thread_count) }
     }
 
-    /// Runs a call to its end. Before each poll, the call waits for one of the few permits, and then lets all other
-    /// ready tasks run first. A call that is pending holds no permit.
+    /// Runs a client's call to its end, without letting many such calls delay Raft's tasks on the same threads. Before
+    /// each poll, the call waits for one of the few permits, and then lets all other ready tasks run first. A call that
+    /// is pending holds no permit.
     pub(super) async fn run<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         loop {

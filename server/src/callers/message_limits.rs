@@ -66,7 +66,8 @@ struct NestedMessage {
 }
 
 impl MessageLimits {
-    /// Returns the limits of a call.
+    /// Returns the limits for the request messages of the gRPC method `path`. Calls between nodes, and calls that carry
+    /// prompts, may be larger than the others.
     pub(super) fn of_call(path: &str) -> Self {
         let is_of_node = is_node_call(path);
         let (service, method) = path.rsplit_once('/').unwrap_or_default();
@@ -99,7 +100,9 @@ impl MessageLimits {
         Ok(())
     }
 
-    /// Reads the next part of the message. Returns the number of fields that begin in it.
+    /// Scans the next bytes of the current message without decoding them, and returns the number of fields that begin in
+    /// them. `data` may end anywhere, even within a number. Fails if the message has too many fields or is not valid
+    /// proto3.
     pub(super) fn read(&mut self, data: &[u8]) -> Result<usize, Status> {
         let scan = &mut self.scan;
         let data_start = scan.position;
@@ -124,7 +127,8 @@ impl MessageLimits {
 }
 
 impl FieldScan {
-    /// Counts the field that begins at the position. Fails if the fields exceed `factor` times the limits.
+    /// Counts the field that begins at the current position, after leaving the nested messages that have ended before it.
+    /// Fails if the message has more fields than `factor` times [`OUTER_FIELDS_MAX`] or [`FIELDS_MAX`].
     fn begin_field(&mut self, factor: usize) -> Result<(), Status> {
         while self.nested.last().is_some_and(|message| message.end <= self.position) {
             self.nested.pop();
@@ -157,7 +161,8 @@ impl FieldScan {
         Ok(Some(std::mem::take(&mut self.varint)))
     }
 
-    /// Processes the key of a field: expects a varint next, or skips a value of fixed length.
+    /// Decides from the wire type in a field's key how the scan continues. If a varint follows (the value or its length),
+    /// the key is kept until that varint is read. A value of fixed length is skipped.
     fn process_key(&mut self, key: u64) -> Result<(), Status> {
         match key & WIRE_TYPE_MASK {
             WIRE_VARINT | WIRE_LENGTH_DELIMITED => self.key = Some(key),

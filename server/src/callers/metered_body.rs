@@ -59,6 +59,8 @@ pub(super) struct RequestMemory {
 }
 
 impl RequestMemory {
+    /// Charges the fixed memory of one request to the connection `slot`, until the last reference to the result is
+    /// dropped.
     pub(super) fn new(slot: Arc<ConnectionSlot>) -> Arc<Self> {
         Arc::new(Self { _request: slot.hold(REQUEST_BYTES), body: Mutex::new(slot.hold(0)), slot })
     }
@@ -105,7 +107,9 @@ impl<B> MeteredBody<B> {
         Self { inner, kind, memory, message, buffer, buffer_bytes: 0, stall: None }
     }
 
-    /// Charges the connection for a part of the body. Fails if a gRPC message exceeds its limits.
+    /// Charges the connection for the memory that a received part of the body will occupy, also after decoding. For gRPC
+    /// that includes the buffer that tonic reserves as soon as a message's length has arrived. Fails if a gRPC message
+    /// exceeds its limits.
     fn charge(&mut self, data: &[u8]) -> Result<(), Status> {
         self.memory.slot.record_activity();
         let mut body = self.memory.body();
@@ -127,7 +131,9 @@ impl<B> MeteredBody<B> {
         Ok(())
     }
 
-    /// Handles a body that has no data now. Returns an error once the peer has stalled for too long.
+    /// Runs the stall timer while the body has no data, and returns an error once the peer has sent nothing for
+    /// [`STALL_TIMEOUT`]. A stream may pause between two messages without a limit, and the charge for its previous
+    /// message then ends.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<BoxError> {
         let is_between_messages = self.kind == BodyKind::MessageStream && !self.message.is_incomplete();
         if is_between_messages {
@@ -152,7 +158,8 @@ impl<B> Drop for MeteredBody<B> {
 }
 
 impl MessageMeter {
-    /// Reads a part of the body. Fails if a message exceeds the limits.
+    /// Follows the boundaries of the gRPC messages through the next part of the body. Fails if a message exceeds the
+    /// limits.
     ///
     /// If messages begin in this part, returns the length of the last one, because tonic reserves memory for a whole
     /// message when it begins.
@@ -175,7 +182,8 @@ impl MessageMeter {
         Ok(announced_bytes)
     }
 
-    /// Reads the bytes that belong to the prefix of the next message, and returns the rest.
+    /// Collects from the front of `data` the missing bytes of the next message's prefix (a flag and the length), and
+    /// returns the rest of `data`.
     fn read_prefix<'a>(&mut self, data: &'a [u8]) -> &'a [u8] {
         let missing_bytes = PREFIX_BYTES - self.prefix.len();
         let (part, rest) = data.split_at(missing_bytes.min(data.len()));
@@ -183,7 +191,8 @@ impl MessageMeter {
         rest
     }
 
-    /// Begins the message that the complete prefix announces, and returns its length.
+    /// Takes the length of the next message from its complete prefix, and returns it. Fails if the length exceeds the
+    /// limit.
     fn begin_message(&mut self) -> Result<usize, Status> {
         let length =
             self.prefix[1..].try_into().expect("a complete prefix has a flag and four bytes of length");
@@ -195,7 +204,8 @@ impl MessageMeter {
         Ok(self.missing_bytes)
     }
 
-    /// Reads the bytes that belong to the current message, and returns the rest.
+    /// Consumes the bytes at the front of `data` that belong to the current message, counts their fields, and returns the
+    /// rest of `data`. Fails if the message has too many fields or is invalid.
     fn read_message<'a>(&mut self, data: &'a [u8]) -> Result<&'a [u8], Status> {
         let (part, rest) = data.split_at(self.missing_bytes.min(data.len()));
         if let Some(limits) = &mut self.limits {
@@ -215,6 +225,8 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Mete
     type Data = Bytes;
     type Error = BoxError;
 
+    /// Returns the next frame of the request, and charges its memory to the connection. Fails if the peer stalls, a
+    /// message exceeds its limits, or the connection is evicted.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -267,6 +279,8 @@ struct HeldChunk {
 }
 
 impl HeldBody {
+    /// Wraps the body of an answer, so that its bytes count for the connection until the peer has read them. An answer of
+    /// known length is charged in full at once, and the charge for the request's body ends.
     pub(super) fn new(inner: Body, memory: Arc<RequestMemory>) -> Self {
         let exact_bytes = inner.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
         if exact_bytes.is_some() {

@@ -130,14 +130,16 @@ enum NextHeaders {
 }
 
 impl NextHeaders {
-    /// Records that bytes have arrived while the connection has no open request.
+    /// Records that bytes have arrived while the connection has no open request. They begin the headers of the next
+    /// request, so the timeout for these headers starts unless it runs already.
     fn record_bytes(&mut self) {
         if matches!(self, Self::Absent) {
             *self = Self::Begun(Instant::now());
         }
     }
 
-    /// Records that the headers of a request are complete.
+    /// Records that the headers of a request are complete, which ends their timeout. After an HTTP/2 request, the
+    /// connection's headers have no timeout any more.
     fn record_request(&mut self, version: Version) {
         *self = if version == Version::HTTP_2 { Self::Multiplexed } else { Self::Absent };
     }
@@ -149,7 +151,9 @@ impl NextHeaders {
 }
 
 impl HttpServer {
-    /// Serves until `stop` is cancelled. Then it accepts no further requests, and returns when all are answered.
+    /// Accepts connections and answers their requests with `app` until `stop` is cancelled. Then it accepts no further
+    /// requests, and returns when all open ones are answered. A connection for which no slot can be freed is closed at
+    /// once.
     ///
     /// *Cancel safety*: dropping the future closes the listener. Connections remain until their peers close them.
     pub async fn serve(self, listener: TcpListener, app: Router, stop: CancellationToken) {
@@ -216,7 +220,9 @@ impl HttpServer {
         self.serve_stream(stream, peer, slot, app, stop).await;
     }
 
-    /// Serves a connection with the certificates of the cluster. It ends when the peer's certificate is no longer valid.
+    /// Runs the TLS handshake with the certificates of the cluster, and then serves the connection until it closes or the
+    /// peer's certificate is no longer valid. The peer's role decides how the connection counts against the limits: that
+    /// of a node is never evicted, and that of a tenant counts for the tenant instead of its address.
     async fn serve_cluster_tls(
         self: &Arc<Self>,
         tls: &Tls,
@@ -341,6 +347,8 @@ impl HttpServer {
         builder
     }
 
+    /// Returns the HTTP/2 limits for a peer: the largest ones for other nodes, and the smallest ones for peers without a
+    /// role.
     fn http2_limits(&self, peer: &HttpPeer) -> Http2Limits {
         if matches!(peer.role(), Some(CertificateRole::Node)) {
             NODE_LIMITS
@@ -367,7 +375,9 @@ impl HttpServer {
         request.map(|body| Body::new(MeteredBody::new(body, kind, limits, memory)))
     }
 
-    /// Passes a request to the application, and counts its memory until the answer is sent.
+    /// Returns the future that passes a request to the application and yields the response. The memory of the request and
+    /// of the response counts for the connection until the response is sent. Handlers find `peer` among the request's
+    /// extensions, and calls of clients are traced.
     fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -386,8 +396,8 @@ impl HttpServer {
         let request = self.meter_body(request, Arc::clone(&memory));
 
         async move {
-            // The requests of an anonymous peer begin one at a time, so that a flood delays mainly that peer. The empty
-            // work only waits in the peer's queue.
+            // The requests of an anonymous peer begin one at a time, so that a flood delays mainly that peer. The future
+            // that is passed does nothing: the request only waits for its turn in the peer's queue.
             if is_anonymous {
                 slot.in_turns(std::future::ready(())).await;
             }
@@ -425,7 +435,8 @@ async fn await_handshake<T>(
     }
 }
 
-/// Middleware that gives the calls of other nodes precedence over those of clients.
+/// Middleware that runs the calls of clients through [`CallTurns`], which limits how many of them are ready to run. Calls
+/// of other nodes bypass that limit, so that Raft's messages do not wait behind clients.
 async fn take_turns(State(turns): State<Arc<CallTurns>>, request: Request, next: Next) -> Response {
     if is_node_call(request.uri().path()) {
         return next.run(request).await;

@@ -91,7 +91,7 @@ impl Config {
         self.sources.to_table().to_string()
     }
 
-    /// Whether the node has RDMA addresses, but keeps to TLS because their network is not declared trusted.
+    /// Whether the node must ignore its RDMA addresses: it uses TLS, which RDMA lacks, and `--rdma-trusted` is not set.
     pub fn is_rdma_untrusted(&self) -> bool {
         !self.rdma_listen.is_empty() && self.tls_dir.is_some() && !self.rdma_trusted
     }

@@ -99,7 +99,7 @@ pub(super) fn directory_groups(text: &str) -> anyhow::Result<DirectoryGroups> {
     Ok(DirectoryGroups::new(count)?)
 }
 
-/// Parses seconds, and returns milliseconds.
+/// Parses a whole number of seconds, and returns milliseconds. Values above [`SECONDS_MAX`] are reduced to that limit.
 pub(super) fn seconds_as_ms(text: &str) -> Result<u64, String> {
     let seconds: u64 = text.parse().map_err(|_| "write a whole number of seconds")?;
     Ok(seconds.min(SECONDS_MAX) * 1_000)
@@ -117,6 +117,7 @@ pub(super) fn voter_lost_after_ms(text: &str) -> Result<u64, String> {
     Ok(duration_ms.min(VOTER_LOST_AFTER_MS_MAX))
 }
 
+/// Parses a size of memory such as `256MiB`. A size beyond the address space becomes the largest possible one.
 pub(super) fn memory_bytes(text: &str) -> Result<usize, String> {
     let bytes = size::parse(text)?;
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
@@ -131,7 +132,7 @@ pub(super) fn capacity_bytes(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
-/// Parses the size of a tier that 0 disables.
+/// Parses the size of an optional tier: either 0, which disables the tier, or a size that [`capacity_bytes`] accepts.
 pub(super) fn capacity_bytes_or_zero(text: &str) -> Result<u64, String> {
     if size::parse(text)? == 0 {
         return Ok(0);

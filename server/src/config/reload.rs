@@ -13,12 +13,14 @@ pub(crate) struct SettingsFile {
 }
 
 impl SettingsFile {
-    /// Follows the file from which `started_with` was read, if there is one.
+    /// Remembers the settings with which the node has started, so that [`Self::reload`] can detect changes of their file.
     pub(crate) fn new(started_with: Config) -> Self {
         Self { current: started_with.sources.clone(), started_with: started_with.sources, problem: None }
     }
 
-    /// Reads the file. If settings have changed, passes them to `apply`, and logs which are in use and which need a restart.
+    /// Reads the settings file again. If settings have changed, passes the new configuration to `apply`, and logs which
+    /// changes are in effect and which need a restart. If the file is invalid, the previous settings stay, and the error
+    /// is logged once.
     pub(crate) fn reload(&mut self, apply: impl FnOnce(&Config)) {
         let config = match Config::read(&self.started_with) {
             Ok(config) => config,

@@ -79,8 +79,9 @@ impl SettingSources {
         })
     }
 
-    /// Returns these sources with the values of `file` in place of those of an earlier file. `own_keys` are the keys that
-    /// have no flag, and that the program reads itself.
+    /// Combines the command line and the environment with the values of `file`, and returns the result. The values of a
+    /// previously merged file are dropped. `own_keys` are keys of the file that have no flag, and that the program reads
+    /// itself.
     ///
     /// # Errors
     /// The file has an unknown key or an invalid value.
@@ -97,7 +98,9 @@ impl SettingSources {
         Ok(merged)
     }
 
-    /// Converts the values of `file` to flags, except those that the command line or the environment overrides.
+    /// Converts the values of `file` to command line flags, so that clap can check them. Skips `own_keys`, and the
+    /// settings that the command line or the environment overrides. Fails for an unknown key, or a value of the wrong
+    /// TOML type.
     fn file_flags(&self, file: &Table, own_keys: &[&str]) -> Result<Vec<OsString>, SettingsFileError> {
         let mut file_flags = Vec::new();
         for (key, value) in file {
@@ -196,12 +199,16 @@ fn flag_of(setting: &Arg) -> &str {
     setting.get_long().expect("every setting has a long flag")
 }
 
+/// Returns the key of a setting in the file: the name of its flag, with underscores instead of hyphens.
 fn key_of(setting: &Arg) -> String {
     flag_of(setting).replace('-', "_")
 }
 
-/// Returns the flags that give `setting` a value of the file. The error is the fix. It omits the value, which could be a
-/// secret.
+/// Converts the value that the file has for `setting` to flags: one for each element of a list, and none for a switch
+/// that is `false`.
+///
+/// The error describes the required type, as the end of a sentence that begins with the key. It omits the value, which
+/// could be a secret.
 fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str> {
     let flag = flag_of(setting);
     if matches!(setting.get_action(), ArgAction::SetTrue) {

@@ -28,7 +28,8 @@ pub(crate) enum FindingScope {
 }
 
 impl FindingKind {
-    /// Returns a finding of this kind.
+    /// Returns a finding of this kind, with `facts` as the description of what was observed. Long facts are cut to
+    /// [`FACTS_CHARS_MAX`] characters.
     pub(crate) fn with(&self, facts: &str) -> v1::Finding {
         v1::Finding {
             code: self.code.into(),

@@ -34,7 +34,8 @@ pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 /// Number of items that a message names. A large cluster can have hundreds with the same problem.
 const LISTED_MAX: usize = 8;
 
-/// Joins items for a message, and counts those beyond the first eight. Returns `None` if there are no items.
+/// Joins items with commas for a message. Beyond the first eight, only their number is given, as in "and 3 more". Returns
+/// `None` if there are no items.
 pub fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
     let items: Vec<String> = items.into_iter().collect();
     if items.is_empty() {

@@ -73,7 +73,8 @@ impl NodeObserver {
         }
     }
 
-    /// Takes samples until the future is dropped.
+    /// Samples the node's counters and the state of its engines at regular intervals, so that findings can refer to the
+    /// last minute. Never returns.
     pub(crate) async fn run(&self) {
         loop {
             let disconnected_engines = self.routing.disconnected_engines().await;
@@ -93,7 +94,8 @@ impl NodeObserver {
         findings
     }
 
-    /// Returns the wear of the drives, up to the time of `stats`.
+    /// Returns how much the node has written to its drives in the last day, including the writes that `stats` has counted
+    /// since the last sample.
     pub(crate) fn wear(&self, stats: &StoreStats) -> DriveWear {
         self.samples.lock().writes.wear(self.write_sample(stats), stats.nvme_capacity_bytes)
     }
@@ -103,7 +105,8 @@ impl NodeObserver {
         self.write_budget_bytes
     }
 
-    /// Exports the wear, and one series for each code, so that a finding that has ended becomes 0.
+    /// Updates the metrics of drive wear and of findings. Every kind of finding that a node can observe has a series, so
+    /// that a finding that has ended becomes 0.
     pub(crate) fn refresh_metrics(&self) {
         let wear = self.wear(&self.store.stats());
         gauge!("hearth_nvme_drive_writes_per_day").set(wear.per_day());
@@ -118,6 +121,8 @@ impl NodeObserver {
         }
     }
 
+    /// Adds the current counters to the histories of events and of drive writes, notes the time if new corrupt blocks
+    /// were found, and replaces the list of engines whose KV events do not arrive.
     fn record_sample(&self, disconnected_engines: Vec<String>) {
         let stats = self.store.stats();
         let totals = self.totals(&stats);
@@ -151,6 +156,8 @@ impl NodeObserver {
         }
     }
 
+    /// Collects the current state of this node and its events of the last minute, from which the rules derive the node's
+    /// findings.
     fn node_facts(&self) -> NodeFacts {
         let cluster = &self.cluster;
         let stats = self.store.stats();
@@ -159,7 +166,7 @@ impl NodeObserver {
         let is_corruption_recent = samples.corrupted_at.is_some_and(|at| at.elapsed() < CORRUPTION_LIFETIME);
         let corrupt_blocks = if is_corruption_recent { stats.corrupt_blocks } else { 0 };
         let disconnected_engines = samples.disconnected_engines.clone();
-        // `wear` takes this lock too.
+        // The lock is released here, because `wear` below takes it too.
         drop(samples);
 
         let slow_ids = self.pool.usage.status().slow_node_ids;
@@ -184,6 +191,8 @@ impl NodeObserver {
         }
     }
 
+    /// Collects the state of the cluster from this node's copy of the control state, for the findings about the whole
+    /// cluster.
     fn cluster_facts(&self, groups: Vec<v1::GroupStatus>) -> ClusterFacts {
         let mut members = self.cluster.nodes();
         members.retain(|node| !node.is_retired());

@@ -105,7 +105,7 @@ impl NodeFacts {
         findings
     }
 
-    /// Returns the most specific reason why the node is not ready.
+    /// Returns the finding with the most specific reason why the node is not ready; `None` if it is ready.
     fn readiness(&self) -> Option<v1::Finding> {
         if let Some(failure) = &self.failure {
             return Some(catalog::METADATA_STOPPED.with(failure));
@@ -122,6 +122,7 @@ impl NodeFacts {
         Some(catalog::NO_LEADER.with(reason))
     }
 
+    /// Returns the memory that the directory uses, as the facts of a finding, if the directory has reached its limit.
     fn full_directory(&self) -> Option<String> {
         if !self.groups.iter().any(|group| group.is_full) {
             return None;
@@ -130,6 +131,8 @@ impl NodeFacts {
         Some(format!("{} MiB in use", memory_bytes >> 20))
     }
 
+    /// Returns the facts of a finding if more than [`DROPPED_WRITES_SHARE_MAX`] of the last minute's puts did not reach
+    /// the disk.
     fn dropped_writes(&self) -> Option<String> {
         let EventCounts { puts, dropped_writes, .. } = self.last_minute;
         if dropped_writes as f64 <= puts as f64 * DROPPED_WRITES_SHARE_MAX {
@@ -145,11 +148,14 @@ impl NodeFacts {
         Some(format!("{:.1} drive writes per day", self.wear.per_day()))
     }
 
+    /// Returns the facts of a finding if blocks of this node wait for a missing replica.
     fn missing_replicas(&self) -> Option<String> {
         let blocks = count(self.under_replicated_blocks, "blocks to copy")?;
         Some(format!("{blocks}, {} failed copies in the last minute", self.last_minute.copy_failures))
     }
 
+    /// Returns the remaining validity of the certificate, as the facts of a finding, if it is less than
+    /// [`CERTIFICATE_WARNING`].
     fn expiring_certificate(&self) -> Option<String> {
         let validity = self.certificate_validity?;
         // A refused certificate has a finding of its own.
@@ -175,6 +181,7 @@ impl ClusterFacts {
         ])
     }
 
+    /// Lists the running nodes that share their name with another running node; `None` if there are none.
     fn duplicate_names(&self) -> Option<String> {
         let mut by_name: BTreeMap<&str, Vec<&v1::Node>> = BTreeMap::new();
         for node in self.members.iter().filter(|node| is_serving(node)) {
@@ -184,6 +191,8 @@ impl ClusterFacts {
         list(duplicates.map(describe_node))
     }
 
+    /// Returns the facts of a finding if a cluster of several nodes has a group with too few voters to survive the loss
+    /// of one.
     fn few_voters(&self) -> Option<String> {
         let voters = self.groups.iter().map(|group| group.voters.len()).min()?;
         // A single node is a complete cluster.
@@ -193,6 +202,7 @@ impl ClusterFacts {
         Some(format!("a group has only {voters} of {VOTERS_MIN} voters"))
     }
 
+    /// Returns the facts of a finding if fewer nodes accept blocks than the policy requires replicas.
     fn few_nodes(&self) -> Option<String> {
         // The first node of a new cluster has not registered yet.
         if !self.members.iter().any(is_serving) {
@@ -208,6 +218,7 @@ impl ClusterFacts {
         ))
     }
 
+    /// Returns the facts of a finding if some node knows a newer command version than the cluster has finalized.
     fn unfinished_upgrade(&self) -> Option<String> {
         // Versions are zero until a node has registered and received the metadata.
         let node_versions: BTreeSet<u32> =
@@ -227,7 +238,7 @@ pub(super) fn describe_node(node: &v1::Node) -> String {
     format!("{} (node {}) at {}", node.name, node.node_id, node.control_address)
 }
 
-/// Returns a finding for each kind that has facts.
+/// Turns each kind whose facts are present into a finding. `None` as facts means that the problem does not exist.
 fn collect(kinds: impl IntoIterator<Item = (FindingKind, Option<String>)>) -> Vec<v1::Finding> {
     let mut findings = Vec::new();
     for (kind, facts) in kinds {

@@ -54,7 +54,8 @@ fn mixed_versions(names_by_version: BTreeMap<&str, Vec<String>>) -> v1::Finding 
     catalog::MIXED_VERSIONS.with(&facts.join("; "))
 }
 
-/// Merges the reports of one code, of which there is at least one.
+/// Merges the findings with one code from several nodes into one finding, whose facts name each node with its own facts.
+/// A finding about the whole cluster is taken from the first node. `reports` must not be empty.
 fn merge(reports: &[(&v1::Node, &v1::Finding)]) -> v1::Finding {
     let (_, first) = reports[0];
     if first.is_cluster_wide {

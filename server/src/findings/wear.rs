@@ -55,7 +55,8 @@ pub(super) struct WriteHistory {
 }
 
 impl WriteHistory {
-    /// Keeps the sample if one is due, and forgets those that are older than a day.
+    /// Keeps the sample `now` if the previous one is at least [`SAMPLE_INTERVAL`] old, and forgets the samples that are
+    /// older than a day.
     pub(super) fn record(&mut self, now: WriteSample) {
         let latest = self.later.back().unwrap_or(&self.oldest);
         if now.uptime >= latest.uptime + SAMPLE_INTERVAL {
@@ -67,7 +68,8 @@ impl WriteHistory {
         }
     }
 
-    /// Returns the wear up to `now`. A node without a disk tier has none.
+    /// Returns the wear between the oldest kept sample and `now`, for a disk tier of `capacity_bytes`. A node without a
+    /// disk tier has no wear.
     pub(super) fn wear(&self, now: WriteSample, capacity_bytes: u64) -> DriveWear {
         if capacity_bytes == 0 {
             return DriveWear::default();

@@ -25,8 +25,11 @@ pub(crate) struct ClaimService {
 }
 
 impl ClaimService {
-    /// Returns the index of the first block of a chain that no node holds. The blocks at `present_indexes` are stored,
-    /// although they do not appear in this node's state yet.
+    /// Returns the index of the first block in `keys` that no node has; `None` if all are stored. Fails if a block looks
+    /// missing and the directory has not answered.
+    ///
+    /// The blocks at `present_indexes` count as stored, because an earlier claim has found them although this node's
+    /// lookups do not show them yet.
     async fn first_missing(
         &self,
         namespace: NamespaceId,
@@ -57,6 +60,8 @@ impl ClaimService {
 
 #[tonic::async_trait]
 impl Claims for ClaimService {
+    /// Claims the first block of a chain that no node has. The response has the number of stored blocks before that
+    /// block, and either the grant or the client that has the claim. If all blocks are stored, nothing is claimed.
     async fn claim_block(
         &self,
         request: Request<v1::ClaimBlockRequest>,
@@ -128,6 +133,8 @@ impl Claims for ClaimService {
         Ok(Response::new(v1::ReleaseClaimResponse { released }))
     }
 
+    /// Waits until a block is stored or its claim has ended. If the wait ends first, the response names the client that
+    /// still has the claim.
     async fn watch_claim(
         &self,
         request: Request<v1::WatchClaimRequest>,

@@ -37,6 +37,10 @@ pub(crate) struct DirectoryService {
 
 #[tonic::async_trait]
 impl Directory for DirectoryService {
+    /// Returns the replicas of each block of a chain, with the addresses of their nodes.
+    ///
+    /// If the lookup precedes a put, the response also names the nodes that should receive the new blocks for which this
+    /// node lacks space. Other lookups count in the metrics of hits and misses.
     async fn lookup_blocks(
         &self,
         request: Request<v1::LookupBlocksRequest>,
@@ -111,7 +115,8 @@ fn group_index((group, index): &(GroupId, LogIndex)) -> v1::GroupIndex {
 }
 
 impl DirectoryService {
-    /// Whether clients should prefer another node, because this one exchanges no metadata with the cluster.
+    /// Whether clients should prefer another node, because this one exchanges no metadata with the cluster. Unless its
+    /// metadata has failed, a node does not count as detached within [`STARTUP_GRACE`] after its start.
     fn is_detached(&self) -> bool {
         if self.cluster.failure().is_some() {
             return true;
@@ -153,7 +158,8 @@ impl DirectoryService {
         replicas
     }
 
-    /// Describes each node that the answer to a lookup names by its id, so that the client can connect to it.
+    /// Returns the descriptions of all nodes whose ids occur in the replicas or the overflow of a lookup's answer, so
+    /// that the client has their addresses.
     fn named_nodes(&self, blocks: &[v1::BlockReplicas], overflow: &[v1::PutOverflow]) -> Vec<v1::Node> {
         let mut node_ids = BTreeSet::new();
         for block in blocks {

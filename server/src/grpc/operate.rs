@@ -81,6 +81,8 @@ impl Operate for OperateService {
         Ok(Response::new(self.cluster.directory_status()))
     }
 
+    /// Counts the blocks in this node's store that the directory does not list here. Another node asks for this before it
+    /// considers the drain of this node finished.
     async fn count_unreported_blocks(
         &self,
         request: Request<v1::CountUnreportedBlocksRequest>,
@@ -147,7 +149,8 @@ impl Operate for OperateService {
         &self,
         request: Request<v1::ListNamespacesRequest>,
     ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
-        // Refresh first, so that a read-modify-write does not undo a concurrent change.
+        // The state is refreshed first, because a caller may change a listed namespace and write it back, which would
+        // undo a change that this node has not applied yet.
         self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
         Ok(Response::new(v1::ListNamespacesResponse { namespaces: self.cluster.namespaces() }))
     }
@@ -182,8 +185,8 @@ impl Operate for OperateService {
     }
 }
 
-/// Refuses the removal of a node whose drain is unfinished. The cluster itself refuses nodes that are not draining,
-/// whatever they hold.
+/// Refuses the removal of a draining node that still has blocks without a replica on a node that stays, or whose blocks
+/// cannot be counted. A node that is up and not draining passes here, because the control group refuses its removal.
 async fn check_drained(progress: &ProgressTracker, node: u64, deadline: Instant) -> Result<(), Status> {
     let remaining_blocks = match progress.remaining_blocks(NodeId(node), deadline).await {
         Ok(blocks) => blocks,

@@ -68,6 +68,7 @@ impl RetentionRpc for RetentionService {
         Ok(Response::new(self.cluster.pins(namespace_of(&request))))
     }
 
+    /// Brings blocks into the requested tier of the requested node, and returns the outcome for each block.
     async fn prefetch_blocks(
         &self,
         request: Request<v1::PrefetchBlocksRequest>,

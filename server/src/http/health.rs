@@ -36,7 +36,8 @@ struct OpenParts {
 }
 
 impl NodeHealth {
-    /// Records that the parts of the node are open.
+    /// Records that the store and the cluster are open, so that readiness and metrics come from them from now on. Panics
+    /// if it is called twice.
     pub(crate) fn set_open(
         &self,
         store: &Store,
@@ -85,19 +86,20 @@ impl NodeHealth {
         port.parse().ok()
     }
 
-    /// Whether only a restart of the process helps.
+    /// Whether a Raft group has panicked, from which only a restart of the process recovers. `/livez` then fails.
     pub(crate) fn needs_restart(&self) -> bool {
         self.parts.get().is_some_and(|parts| parts.cluster.needs_restart())
     }
 
-    /// Exports the usage of a budget of the open parts.
+    /// Adds a memory budget to the metrics, under the label `name`. Does nothing before [`Self::set_open`].
     pub(crate) fn add_budget(&self, name: &'static str, budget: MemoryBudget) {
         if let Some(parts) = self.parts.get() {
             parts.metrics.add_budget(name, budget);
         }
     }
 
-    /// Records the times of faults until the future is dropped, so that they do not depend on scrapes.
+    /// Checks for new faults at regular intervals until the future is dropped, so that their recorded times do not depend
+    /// on when `/metrics` is read. Returns at once if [`Self::set_open`] was not called yet.
     pub(crate) async fn follow_faults(&self) {
         let Some(parts) = self.parts.get() else { return };
         loop {

@@ -82,7 +82,8 @@ struct MetricsText {
     rendered_at: Instant,
 }
 
-/// Returns all routes. Web pages may call only those for health, metrics and version, and link to the console.
+/// Returns all routes of the HTTP service, each with its access check. Pages of other sites may call only the routes for
+/// health, metrics and version, and link to the console. Also registers the descriptions of the metrics.
 pub(crate) fn routes(state: HttpState) -> Router {
     // The exporter is installed by now. It would not have received descriptions that were registered earlier.
     crate::telemetry::metrics::describe_metrics();
@@ -127,13 +128,15 @@ fn health_routes(health: Arc<NodeHealth>) -> Router {
     Router::new().route("/livez", get(live)).route("/readyz", get(ready)).with_state(health)
 }
 
-/// Middleware that runs a handler on other threads than those of the connections, which answer health probes.
+/// Middleware that runs a request's handler on `threads` instead of the connection's own thread. That thread also answers
+/// health probes, which a slow handler must not delay.
 async fn offload(State(threads): State<Handle>, request: Request, next: Next) -> Response {
-    // This probe has Dynamo's format, so it is among the routes of the router.
+    // `/health` is a health probe too, and stays on this thread. It passes this middleware only because it has Dynamo's
+    // format and is therefore among the routes of the router.
     if request.uri().path() == "/health" {
         return next.run(request).await;
     }
-    // The handler ends with its request, as it would on the connection's own thread.
+    // If the request is dropped, the handler is aborted, as it would be on the connection's own thread.
     let handler = AbortOnDropHandle::new(threads.spawn(next.run(request)));
     match handler.await {
         Ok(response) => response,
@@ -166,6 +169,7 @@ async fn ready(State(health): State<Arc<NodeHealth>>) -> (StatusCode, String) {
     }
 }
 
+/// Answers `/metrics`. Callers that may not read the names of models and tenants receive no series with such names.
 async fn metrics(State(state): State<HttpState>, Extension(peer): Extension<HttpPeer>) -> impl IntoResponse {
     let metrics = state.render_metrics();
     let metrics = if state.access.may_read_names(&peer) { metrics.complete } else { metrics.without_names };

@@ -13,8 +13,8 @@ use super::NodeHealth;
 /// Response header with the port of the node's gRPC services.
 const LISTEN_PORT_HEADER: &str = "hearth-listen-port";
 
-/// Middleware that answers a gRPC call with the right port. The caller would otherwise report only that the response
-/// has no gRPC status.
+/// Middleware that answers a gRPC call at an HTTP port with an error that names the node's gRPC port. The caller would
+/// otherwise report only that the response has no gRPC status. Other requests pass unchanged.
 pub(super) async fn explain(State(health): State<Arc<NodeHealth>>, request: Request, next: Next) -> Response {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));

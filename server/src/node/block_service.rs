@@ -125,6 +125,7 @@ impl BlockService for StoreService {
         Err(miss_status)
     }
 
+    /// Lets the pool refuse a copy from another node before memory is reserved for it. Puts of clients always pass.
     fn admit(&self, namespace: NamespaceId, request: &PutRequest, len: usize) -> Result<(), BlockStatus> {
         match incoming_copy(BlockId { namespace, key: request.key }, request, len) {
             Some(copy) => self.pool.incoming.admit(&copy),
@@ -132,6 +133,8 @@ impl BlockService for StoreService {
         }
     }
 
+    /// Waits for memory in the arena for a block of `len` bytes. Counts a failed put if that fails, and also if the
+    /// connection drops this future because the wait takes too long.
     async fn reserve(
         &self,
         _: NamespaceId,
@@ -154,6 +157,8 @@ impl BlockService for StoreService {
         reserved
     }
 
+    /// Stores the block whose bytes have arrived in `reserved`: a client's block, or a copy from another node. Refuses
+    /// the block while this node is draining or suspended, and if a purge affects it.
     async fn put(
         &self,
         namespace: NamespaceId,
@@ -161,7 +166,7 @@ impl BlockService for StoreService {
         reserved: PutSlot,
         deadline: Instant,
     ) -> Result<PutAck, BlockStatus> {
-        // Both permits are held until the put ends.
+        // The share of the durable budget and the admission are both held until the put ends.
         let PutSlot { mut slot, durable_permit: _durable_permit, started_at } = reserved;
         let Some(_admitted) = self.admission.admit() else {
             // After this answer, the client puts the block on another node.
@@ -184,6 +189,8 @@ impl BlockService for StoreService {
         Ok(PutAck { generation: outcome.generation, existed: outcome.existed })
     }
 
+    /// Answers a put whose bytes the client has not sent, by applying its retention and durability to the stored block.
+    /// `Miss` means that this node cannot do that, and the client has to send the bytes.
     async fn put_stored(
         &self,
         namespace: NamespaceId,
@@ -258,7 +265,8 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
-    /// Counts a block that a get has found, and returns the answer to the get.
+    /// Records a successful get, and returns its answer. The get's duration is measured until the returned lease is
+    /// dropped. Reads over the network also count towards the block's popularity.
     fn record_hit(&self, id: &BlockId, lease: Lease, started_at: Instant) -> GetHit<GetLease> {
         self.metrics.count_get(lease.len());
         if self.transport != TransportKind::Shm {
@@ -273,7 +281,8 @@ impl StoreService {
         }
     }
 
-    /// Stores the block of a client, and announces it to the directory nodes if it is new.
+    /// Stores the block of a client. If the block is new on this node, also announces it to the directory nodes and
+    /// briefly waits for them, so that lookups on other nodes find it as soon as the put is acknowledged.
     async fn put_for_client(
         &self,
         id: BlockId,
@@ -305,8 +314,11 @@ impl StoreService {
         self.pool.incoming.store(copy, put).await
     }
 
-    /// Stores a block. If the key is stored with other bytes of the same length, the first version stays and receives
-    /// the retention and the durability of this put, because GPUs do not repeat their rounding.
+    /// Stores a block, and counts the put as failed if the store refuses it.
+    ///
+    /// If the key is already stored with other bytes of the same length, the first version stays and receives the
+    /// retention and the durability of this put. That is no error, because GPUs round differently when they compute a
+    /// block again.
     async fn put_block(
         &self,
         id: BlockId,
@@ -332,8 +344,9 @@ impl StoreService {
         }
     }
 
-    /// Repeats the put of a stored block, without its bytes. Returns `None` if the block is not stored. A stored block
-    /// of another length is a conflict, which is counted for the operator.
+    /// Applies the retention and the durability of a put to a block that is already stored, without receiving its bytes.
+    /// Returns `None` if the block is not stored. A stored block of another length is a conflict, which is counted for
+    /// the operator.
     async fn repeat_put(
         &self,
         id: BlockId,
@@ -356,7 +369,8 @@ impl StoreService {
     }
 }
 
-/// Describes the copy of a request; `None` for the put of a client.
+/// If a put carries a copy from another node, returns the description by which the pool admits and stores it. Returns
+/// `None` for the put of a client.
 fn incoming_copy(id: BlockId, request: &PutRequest, len: usize) -> Option<IncomingCopy> {
     let head = request.copy_of?;
     Some(IncomingCopy {
@@ -376,7 +390,8 @@ fn record_put_failure(error: &PutError, ack: AckLevel) -> BlockStatus {
     status
 }
 
-/// The memory of a store that blocks may occupy while puts wait for them to become durable.
+/// Creates the budget that limits how much of the arena blocks may occupy while their puts wait for the disk. With a slow
+/// disk, the rest of the arena then still accepts other puts.
 pub(super) fn durable_budget(store: &Store) -> MemoryBudget {
     let bytes = store.stats().host_capacity_bytes / DURABLE_ARENA_DIVISOR;
     MemoryBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX))

@@ -29,6 +29,8 @@ pub(crate) struct DataPlane {
 }
 
 impl DataPlane {
+    /// Starts the threads that transfer blocks: a general pool, and on a host with several NUMA nodes one more pool on
+    /// the processors of each.
     pub(crate) fn start() -> Result<Self, NodeError> {
         let mut numa_threads = BTreeMap::new();
         for node in NumaNode::detect() {
@@ -46,13 +48,13 @@ impl DataPlane {
         Ok(Self { threads, numa_threads })
     }
 
-    /// The runtime of each NUMA node by its number. A host with one node has none.
+    /// Returns the runtime of each NUMA node, by the node's number. The map is empty on a host with a single NUMA node.
     pub(crate) fn numa_runtimes(&self) -> BTreeMap<u32, Handle> {
         self.numa_threads.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
     }
 
-    /// Serves blocks over TCP, or TLS, until `stop` is cancelled. The future ends when all
-    /// requests have drained.
+    /// Starts to serve blocks over TCP, or TLS, on the threads of the data plane. The service runs until `stop` is
+    /// cancelled, whether or not the returned future is polled. That future ends when all requests have drained.
     pub(crate) fn serve(
         &self,
         listener: TcpListener,
@@ -71,15 +73,16 @@ impl DataPlane {
         })
     }
 
-    /// Registers the listener with this runtime, which must drive the listener because it serves
-    /// its connections.
+    /// Moves a listener from the runtime that has created it to the runtime of the data plane. A socket's events are
+    /// delivered by the runtime that has registered it, and they must not wait for other work.
     fn adopt(&self, listener: TcpListener) -> Result<TcpListener, NodeError> {
         let listener = listener.into_std().map_err(block_service_failed)?;
         let _runtime = self.threads.handle().enter();
         TcpListener::from_std(listener).map_err(block_service_failed)
     }
 
-    /// Serves blocks to clients on this host until `stop` is cancelled. The socket is named after the
+    /// Creates a Unix socket in `dir`, and starts to serve blocks through shared memory to clients on this host until
+    /// `stop` is cancelled. The returned future ends with the service. The socket is named after `data_address`, the
     /// advertised address of the block service, so that clients can find it.
     pub(crate) fn serve_shm(
         &self,
@@ -119,7 +122,8 @@ impl DataPlane {
         }
     }
 
-    /// Serves blocks over RDMA until `stop` is cancelled. The future ends when all requests have drained.
+    /// Starts to serve blocks over RDMA until `stop` is cancelled. The returned future ends when all requests have
+    /// drained.
     pub(crate) fn serve_rdma(
         &self,
         listener: RdmaListener,
@@ -129,7 +133,7 @@ impl DataPlane {
         self.spawn(hearth_fabric::serve_rdma(listener, blocks, stop, ConnectionTimeouts::default()))
     }
 
-    /// Runs other work that transfers blocks.
+    /// Starts a task on the threads of the data plane, for other work that transfers blocks.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         self.threads.handle().spawn(work)
     }

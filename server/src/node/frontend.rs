@@ -56,7 +56,9 @@ pub(super) struct ServiceThreads {
 }
 
 impl Frontend {
-    /// Starts to serve HTTP. The tasks end when `stop` is cancelled.
+    /// Starts the HTTP service, the listener for probes, and the tasks that follow the settings file, the certificates
+    /// and the console's counters. Adds all of them to `tasks`; they end when `stop` is cancelled. Returns the state
+    /// through which the parts that start later reach these services.
     pub(super) fn start(
         config: &Config,
         tls: Option<Tls>,
@@ -99,6 +101,7 @@ impl Frontend {
 }
 
 impl ServiceThreads {
+    /// Starts the threads of the router and of HTTP, and one for health probes if they have a listener of their own.
     pub(super) fn start(config: &Config) -> Result<Self, NodeError> {
         let probes = match config.probe_listen {
             Some(_) => Some(start_threads("hearth-probes", 1, "probe")?),
@@ -123,6 +126,7 @@ impl ServiceThreads {
     }
 }
 
+/// Starts a pool of `count` threads with this name. `service` names their purpose in the error.
 fn start_threads(name: &str, count: usize, service: &'static str) -> Result<ThreadPool, NodeError> {
     ThreadPool::start(name, Some(count)).map_err(|error| listener_failed(service, &error))
 }

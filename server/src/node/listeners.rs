@@ -29,8 +29,9 @@ pub(crate) struct BlockListeners {
 }
 
 impl BlockListeners {
-    /// Registers the arena with the RDMA devices, for clients and for copies to other nodes. A device that cannot register it
-    /// is removed from the listener and from `addresses`. Returns the devices for copies, if there are any.
+    /// Registers the arena with the RDMA devices, for clients and for copies to other nodes. A device that cannot
+    /// register it for clients is removed from the listener and from the advertised `addresses`. Returns the devices that
+    /// can send copies; `None` if there are none.
     pub(crate) async fn register_rdma(
         &mut self,
         config: &Config,
@@ -102,6 +103,8 @@ fn advertised_rdma_addresses(listener: &RdmaListener) -> Option<String> {
 }
 
 impl Listeners {
+    /// Opens all configured listeners. A TCP address that cannot be used is an error, but an RDMA address only causes a
+    /// warning.
     pub(crate) fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
         let probes = match config.probe_listen {
             Some(address) => Some(bind_tcp("--probe-listen", address)?),
@@ -166,7 +169,8 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(CONNECTIONS_MAX as u32)
 }
 
-/// Listens on each address where RDMA is available, and logs a warning for the others.
+/// Listens on each address of `--rdma-listen` at which RDMA is available, and logs a warning for the others. Returns
+/// `None` if no address works, or if the node uses TLS and its RDMA network is not declared trusted.
 fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
     if config.is_rdma_untrusted() {
         tracing::warn!(
@@ -202,7 +206,9 @@ fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
     listener
 }
 
-/// Returns the `HOST:PORT` under which others reach a listener that is bound to `bound`.
+/// Returns the `HOST:PORT` under which others reach a listener that is bound to `bound`. The host is `--advertise-host`
+/// if that is set, and otherwise the bound IP address. For a listener on all addresses, it is this host's address on the
+/// route to its seeds.
 async fn advertised_address(config: &Config, bound: SocketAddr) -> Result<String, NodeError> {
     if let Some(host) = &config.advertise_host {
         return Ok(format!("{host}:{}", bound.port()));
@@ -216,8 +222,9 @@ async fn advertised_address(config: &Config, bound: SocketAddr) -> Result<String
     Ok(SocketAddr::new(own_ip, bound.port()).to_string())
 }
 
-/// Returns the address from which this host reaches the first of the seeds that is on another host, or else the internet.
-/// `bound` is the address on which the node listens, which may exclude IPv6.
+/// Guesses the IP address under which other nodes reach this host: the source address of its route to the first seed on
+/// another host, or else of its route to the internet. If the listener's address `bound` is IPv4, routes over IPv6 are
+/// skipped.
 async fn own_address(seeds: &[String], bound: SocketAddr) -> Option<IpAddr> {
     for seed in seeds {
         let resolved = tokio::time::timeout(SEED_TIMEOUT, tokio::net::lookup_host(seed)).await;

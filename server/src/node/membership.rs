@@ -21,8 +21,10 @@ use crate::http::NodeHealth;
 /// the start waits for it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the membership of the node, and records a new one in its folder. A node without a cluster waits here until a
-/// seed belongs to one, or until it may form one. Meanwhile it answers the other nodes on `control`.
+/// Returns the cluster and the id of this node. They come from the data folder if it has them.
+///
+/// Otherwise the node waits here until a cluster admits it or it may form one, and answers other nodes on `control`
+/// meanwhile. A node without seeds forms a cluster at once. The new membership is saved in the folder.
 pub(super) async fn resolve(
     config: &Config,
     data_dir: &mut DataDir,
@@ -83,7 +85,8 @@ fn joining_node(
     Some(JoiningNode::new(request, seeds, config.cluster_name.clone(), expected_nodes, tls.cloned()))
 }
 
-/// Returns the first member of a cluster that this node forms now.
+/// Creates the membership of a node that forms a new cluster now: node id 1, a new epoch, and a cluster id that comes
+/// from `--cluster-id` or else from that epoch.
 fn founding_member(config: &Config) -> Member {
     let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
     // An earlier cluster may have the configured id. The epoch distinguishes the two.
@@ -104,7 +107,8 @@ fn new_cluster_name(config: &Config, addresses: &NodeAddresses) -> ClusterName {
     ClusterName::from_seeds(&config.join)
 }
 
-/// Looks for a cluster, and answers other nodes that do the same.
+/// Asks the seeds until a cluster admits this node or it may form one. Meanwhile a temporary gRPC server on `control`
+/// answers other nodes that look for a cluster, and refuses clients. `control` stays open for the node's real services.
 async fn find_cluster(
     joining_node: JoiningNode,
     tls: Option<&Tls>,
@@ -148,13 +152,15 @@ fn report_waiting(health: &NodeHealth, reason: &WaitReason) {
     health.set_waiting(reason.to_string());
 }
 
-/// Answers calls of clients, which may repeat them later or use another node.
+/// Returns the `Unavailable` response that clients receive while this node has no cluster, with the reason for the wait.
+/// They may repeat their call later or use another node.
 fn refuse(health: &NodeHealth) -> axum::response::Response {
     let reason = health.not_ready_reason().unwrap_or_default();
     Status::unavailable(format!("this node does not belong to a cluster yet: {reason}")).into_http()
 }
 
-/// Returns two handles of one listening socket, so that it keeps accepting connections when one of them is closed.
+/// Returns two handles of one listening socket. A server closes its handle when it stops, and the other handle keeps the
+/// port open.
 fn share(listener: &TcpListener) -> std::io::Result<(TcpListener, TcpListener)> {
     Ok((duplicate(listener)?, duplicate(listener)?))
 }

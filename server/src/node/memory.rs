@@ -105,7 +105,8 @@ impl MemoryPlan {
         self.arena_bytes.saturating_add(self.other_bytes)
     }
 
-    /// Returns the bytes that count against the limit of `system`.
+    /// Returns how much of the planned memory counts against the limit of `system`: all of it, or only the part besides
+    /// the arena if the arena fits into reserved huge pages.
     ///
     /// # Errors
     /// [`MemoryShortage`] if they exceed it.
@@ -119,7 +120,8 @@ impl MemoryPlan {
         Ok(needed_bytes)
     }
 
-    /// Checks that the machine has this memory. Logs a warning if it exists but is not free now.
+    /// Checks that the machine or container has the planned memory. Only logs a warning if the memory exists but is not
+    /// free.
     ///
     /// After a restart, the former arena exists until all engines have unpinned it. The node waits for that, because the
     /// host may lack the memory for both.
@@ -157,7 +159,8 @@ impl MemoryPlan {
 }
 
 impl MemoryShortage {
-    /// Names a capacity or a limit with which the node starts.
+    /// Returns advice for the operator: the largest `--host-capacity` that fits into the memory limit, or, if not even
+    /// the smallest arena fits, the memory that the node needs at least.
     pub fn fix(&self) -> String {
         let fitting_arena_mib = self.limit_bytes.saturating_sub(self.plan.other_bytes) >> 20;
         if fitting_arena_mib << 20 >= ARENA_BYTES_MIN {

@@ -257,7 +257,9 @@ impl Node {
         self.endpoints
     }
 
-    /// Serves until the stop token is cancelled or a part fails, then drains and closes everything.
+    /// Serves until the stop token is cancelled or a part fails, then drains and closes everything. If the node's
+    /// metadata has turned out to be old or damaged, the node also leaves its cluster, so that its next start joins as a
+    /// new node.
     ///
     /// # Errors
     /// [`NodeError`] of the part that failed first.
@@ -297,8 +299,11 @@ impl Node {
         other_members.map(|node| node.control_address).collect()
     }
 
-    /// Drains and closes everything. The databases close when their last handle is dropped. Aborted tasks
-    /// keep such handles until their runtime ends.
+    /// Stops the node within the shutdown timeout: waits for the requests in flight, aborts those that take too long,
+    /// stops the threads, and closes the store.
+    ///
+    /// The databases close only when their last handle is dropped, and aborted tasks keep such handles until their
+    /// runtime ends.
     async fn close(&mut self) {
         let deadline = Instant::now() + self.shutdown_timeout;
         self.frontend.health.set_stopping();
@@ -354,7 +359,8 @@ impl Node {
 }
 
 /// Takes part in the cluster until `stop` is cancelled. The node that has formed the cluster passes its `founder_uuid`,
-/// and bootstraps the cluster first.
+/// and bootstraps the cluster first. If the metadata plane stops for good, this keeps waiting for `stop` instead of
+/// failing, so that the node continues to serve its blocks.
 async fn run_member(
     cluster: Cluster,
     source: Arc<StoreSource>,
@@ -395,7 +401,8 @@ fn save_start_count(data_dir: &mut DataDir, count: u64) -> bool {
     }
 }
 
-/// Creates the pool, and lets the store ask for the copies of its blocks on other nodes.
+/// Creates the pool, which moves and copies blocks between nodes. Also gives the store the means to ask whether another
+/// node has a durable replica of a block.
 fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Option<OwnRails>) -> Arc<Pool> {
     let pool_config = PoolConfig {
         zone: config.zone.clone().unwrap_or_default(),
@@ -411,7 +418,8 @@ fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Opt
     pool
 }
 
-/// Reads the certificates of the node, or warns if other hosts can reach it without them.
+/// Reads the certificates in `--tls-dir`, and checks that they have the role of a node. Returns `None` without that
+/// setting, and then warns if other hosts can reach the node.
 fn read_certificates(config: &Config) -> Result<Option<Tls>, NodeError> {
     if config.is_exposed() {
         tracing::warn!(
@@ -438,7 +446,8 @@ fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<DataDir, Node
     Ok(data_dir)
 }
 
-/// Returns the ids of this node and its cluster: from the data folder, or by joining or forming a cluster.
+/// Returns the ids of this node and its cluster: from the data folder, or by joining or forming a cluster. If the cluster
+/// refuses the folder as an old copy, the node gets a new identity for its next start, and this start fails.
 async fn find_member(
     config: &Config,
     data_dir: &mut DataDir,
@@ -457,7 +466,8 @@ async fn find_member(
     }
 }
 
-/// Opens the metadata plane. If its folder is lost or damaged, the node leaves the cluster.
+/// Counts this start in the data folder, and starts the node's part of the cluster on its stored metadata. If the
+/// metadata is lost or damaged, the call fails, and [`leave_cluster`] prepares the node to join again as a new one.
 async fn open_cluster(
     config: &Config,
     data_dir: &mut DataDir,
@@ -509,9 +519,12 @@ async fn open_cluster(
     Ok(cluster)
 }
 
-/// Ends the membership of a node whose metadata is lost, damaged or old, if it knows other nodes. With its metadata it
-/// could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its blocks. Returns the error with which
-/// the node ends.
+/// Gives up the membership of a node whose metadata is lost, damaged or old, and returns the error with which the node
+/// ends. With that metadata the node could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its
+/// blocks.
+///
+/// `members` are the addresses through which it will join. If there are none, nothing changes and `cause` is returned.
+/// Otherwise the result is [`NodeError::LeftCluster`], after which the process restarts.
 fn leave_cluster(data_dir: &mut DataDir, members: &[String], cause: NodeError) -> NodeError {
     if members.is_empty() {
         return cause;

@@ -29,7 +29,8 @@ static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
 /// Longest wait at exit for blocking calls, such as a name lookup or the writing of a snapshot.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a node until it stops, or until SIGTERM or SIGINT arrives.
+/// Runs a node until it stops, or until SIGTERM or SIGINT arrives. If the node has left its cluster because its metadata
+/// is unusable, the process replaces itself by a new one, which joins as a new node.
 ///
 /// The function is not async. Otherwise the compiler would generate code for the futures of the whole node a
 /// second time, in the binary.
@@ -73,12 +74,14 @@ pub fn prepare() {
     memory::prefer_for_oom_kill();
 }
 
-/// Makes the nodes of this process use metrics that are recorded already. Call it before [`Node::start`].
+/// Makes the nodes of this process use `exporter` instead of installing one, for programs that have installed their own
+/// metrics recorder. Call it before [`Node::start`].
 pub fn share_metrics(exporter: PrometheusHandle) {
     let _already_shared = METRICS.set(exporter);
 }
 
-/// Returns the metrics of this process. Records them from now on if nothing does it yet.
+/// Returns the exporter that was passed to [`share_metrics`]. Without one, installs a recorder for the whole process,
+/// which fails if one is installed already.
 pub(super) fn metrics() -> Result<PrometheusHandle, BuildError> {
     if let Some(exporter) = METRICS.get() {
         return Ok(exporter.clone());

@@ -117,7 +117,8 @@ impl Node {
         });
     }
 
-    /// Starts the router's work for the cluster.
+    /// Starts the task that does the router's work in the cluster. It receives the store's eviction records, with which
+    /// the router explains misses.
     fn spawn_router(&mut self) {
         let evictions = Box::new(StoreEvictions { store: self.store.clone() });
         let routing = self.frontend.routing.clone().run(self.cluster.clone(), evictions);
@@ -213,7 +214,8 @@ impl Node {
         })
     }
 
-    /// Starts the pool, and the release of removed RDMA devices, on the threads of the data plane.
+    /// Starts two tasks on the threads of the data plane: the pool, which copies and moves blocks to other nodes, and a
+    /// loop that releases RDMA devices that were removed from the host.
     fn spawn_replication(&mut self) {
         if let Some(own_rails) = self.own_rails.clone() {
             self.spawn_optional("a removed RDMA device may not return", async move {
@@ -229,7 +231,8 @@ impl Node {
         );
     }
 
-    /// Runs work on the data plane until the node stops. If the work panics, the node logs `failure` and continues.
+    /// Starts work on the data plane that runs until the node stops, and that the node can serve without. If the work
+    /// panics, the node logs the text `failure` and continues.
     fn spawn_optional(&mut self, failure: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         let worker = self.data_plane.spawn(async move {
@@ -275,7 +278,7 @@ pub(super) fn serve_grpc(
     server.serve(listener, routes.into_axum_router().layer(explain).layer(authorize), stop)
 }
 
-/// Starts the HTTP service. It starts first, so that a node with a slow start already answers health checks.
+/// Returns the future that serves the HTTP routes until `stop` is cancelled and all requests are answered.
 pub(super) fn serve_http(
     listener: TcpListener,
     state: HttpState,
@@ -298,7 +301,8 @@ pub(super) fn serve_http(
     }
 }
 
-/// Starts the service for health probes only. It has no TLS, so that no probe waits for the handshakes of others.
+/// Serves only the health probes, until `stop` is cancelled. The listener has no TLS, so that no probe waits for the
+/// handshakes of other callers.
 pub(super) async fn serve_probes(
     listener: TcpListener,
     health: Arc<NodeHealth>,

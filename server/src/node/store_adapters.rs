@@ -32,6 +32,8 @@ impl BlockSource for StoreSource {
         self.store.for_each_replica(visit)
     }
 
+    /// Takes the store's next changes for the block reports. The store hands out each change only once, so this also
+    /// passes them to the pool, and has the pins of added blocks applied.
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         let first_new_index = out.len();
         let status = self.store.take_deltas(max, out);
@@ -74,6 +76,7 @@ impl PinTarget for StoreKeeper {
         self.store.pinned()
     }
 
+    /// Pins a block in the store, or unpins it if `duration` is `None`. A pin that the store refuses is only logged.
     fn pin(&self, id: &BlockId, duration: Option<Duration>, quota_bytes: u64) {
         let Some(duration) = duration else {
             self.store.unpin(id);
@@ -110,6 +113,9 @@ pub(crate) struct DirectoryCopies {
 }
 
 impl RemoteReplicas for DirectoryCopies {
+    /// Returns whether the directory lists a durable replica of the block on another node. A block that was moved to this
+    /// node counts as not durable elsewhere, because the listed replica may be the one that the source of the move
+    /// removes.
     fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let listed = self.cluster.remote_durability(id);
         if listed != RemoteDurability::Durable {

@@ -27,7 +27,8 @@ impl ThreadPool {
         Ok(Self { runtime: Some(runtime) })
     }
 
-    /// Starts a thread for each processor of a NUMA node, within the CPU quota of the process. They run only there.
+    /// Starts one thread for each processor of a NUMA node, but no more than the CPU quota of the process allows. The
+    /// threads are pinned to the processors of that NUMA node.
     pub(crate) fn start_on(name: &str, node: NumaNode) -> io::Result<Self> {
         let allowed_cores = std::thread::available_parallelism()?.get();
         let runtime = Builder::new_multi_thread()

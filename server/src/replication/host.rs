@@ -77,6 +77,7 @@ impl Host for ClusterHost {
         self.cluster.node(id)
     }
 
+    /// Returns all nodes of the cluster, and drops the connections to nodes that have left or have another address.
     fn nodes(&self) -> Vec<v1::Node> {
         let nodes = self.cluster.nodes();
         // The pool asks after each change of the nodes, which is also when connections become outdated.
@@ -131,7 +132,9 @@ impl Host for ClusterHost {
         await_answer(client.report_space(report), PEER_CALL_TIMEOUT).await
     }
 
-    /// If RDMA fails or takes half of the time, the copy is repeated over TCP.
+    /// Sends a copy of a block to another node, and waits for its acknowledgement. Uses RDMA if a connection is open, and
+    /// repeats the copy over TCP if that connection breaks or takes half of the time. Refuses a block that a purge may
+    /// affect.
     async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<CopyAck, BlockStatus> {
         if !self.cluster.may_copy(&copy.block.id) {
             return Err(BlockStatus::BadRequest);
@@ -144,7 +147,8 @@ impl Host for ClusterHost {
             let started_at = Instant::now();
             let halfway = started_at + deadline.saturating_duration_since(started_at) / 2;
             match put(&rail, item.clone(), halfway).await {
-                // The device itself reports a lost cable, so a late copy is no reason to close the connection.
+                // The copy is repeated over TCP below. The RDMA connection stays open after a timeout, because the device
+                // itself reports a lost cable.
                 Err(BlockStatus::Disconnected | BlockStatus::DeadlineExceeded) => {}
                 answered => return answered,
             }
@@ -156,6 +160,8 @@ impl Host for ClusterHost {
         put(&connection, item, deadline).await
     }
 
+    /// Sends new eviction ranks of blocks to the node `target`, and returns the positions in `updates` of the blocks that
+    /// it lacks. Returns `None` if the call fails.
     async fn update_ranks(
         &self,
         target: NodeId,
@@ -176,6 +182,7 @@ impl Host for ClusterHost {
         Some(answer.absent)
     }
 
+    /// Asks the node `target` to remove the copies of these blocks that it has received. A failure is only logged.
     async fn withdraw_copies(&self, target: NodeId, ids: &[BlockId]) {
         let Some(mut client) = self.client_for(target) else { return };
         let request = v1::WithdrawCopiesRequest {
@@ -187,6 +194,8 @@ impl Host for ClusterHost {
         await_answer(client.withdraw_copies(request), PEER_CALL_TIMEOUT).await;
     }
 
+    /// Asks the node `source` to send this node copies of popular blocks, up to `bytes_max`, and waits until it has done
+    /// so. A failure is only logged.
     async fn request_popular_copies(&self, source: NodeId, ids: &[BlockId], bytes_max: u64) {
         let Some(mut client) = self.client_for(source) else { return };
         let mut request = Request::new(v1::CopyPopularBlocksRequest {

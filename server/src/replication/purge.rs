@@ -84,8 +84,11 @@ struct ErasePass {
 }
 
 impl Purger {
-    /// Reads the mark at `path`. If the blocks are from another cluster, removes those of its tenants, whose ids other
-    /// tenants have here (INV-TENANT).
+    /// Creates the purger from the file at `path`, which records the cluster that the stored blocks belong to and how far
+    /// they are purged.
+    ///
+    /// If the file names another cluster or cannot be read, this removes all blocks outside the default namespace,
+    /// because their namespace ids may belong to other tenants in this cluster (INV-TENANT).
     pub(crate) async fn open(
         cluster: Cluster,
         store: Store,
@@ -130,7 +133,8 @@ impl Purger {
         Ok(purger)
     }
 
-    /// Refuses a block that must not be stored now.
+    /// Refuses a put that conflicts with a purge: the block's namespace was deleted, another node sends a copy of a
+    /// recently purged block, or this node has not carried out a purge of the block yet.
     pub(crate) fn check_put(&self, id: &BlockId, sender: PutSender) -> Result<(), BlockStatus> {
         let all_purges = self.all_purges.read();
         // Open connections of a tenant outlive its namespace.
@@ -151,7 +155,8 @@ impl Purger {
         Ok(())
     }
 
-    /// What the node does for its unfinished purges, or what it waits for.
+    /// Returns a text for operators about the current step of this node's unfinished purges, or what that step waits for.
+    /// The text is empty if there is no such step.
     pub(crate) fn progress(&self) -> String {
         self.progress.lock().clone()
     }
@@ -162,7 +167,8 @@ impl Purger {
         tokio::join!(self.remove_blocks(), self.erase_space());
     }
 
-    /// Removes the blocks of each new purge. Never returns.
+    /// Polls the cluster for new purges. After each one, updates the list that [`Self::check_put`] uses, and removes the
+    /// purged blocks from the store. Never returns.
     async fn remove_blocks(self: &Arc<Self>) {
         let mut latest_id = 0;
         loop {
@@ -177,7 +183,8 @@ impl Purger {
         }
     }
 
-    /// Removes the blocks of those purges of a plan that follow the mark, and advances the mark.
+    /// Removes the blocks of the purges in `plan` that this node has not carried out yet, and records them as removed in
+    /// the mark. That wakes [`Self::erase_space`], which erases their bytes and reports the purges.
     async fn remove_unfinished(self: &Arc<Self>, mut plan: PurgePlan) {
         let removed_id = self.mark.borrow().removed_id;
         plan.purges.retain(|purge| purge.id > removed_id);
@@ -191,7 +198,7 @@ impl Purger {
 
         plan = self.remove(plan).await;
         if is_recent {
-            // Puts from before the purge may still be in flight.
+            // Puts from before the purge may still be in flight, so the blocks are removed a second time after a pause.
             tokio::time::sleep(SETTLE_TIME).await;
             plan = self.remove(plan).await;
         }
@@ -200,7 +207,8 @@ impl Purger {
         self.save(move |mark| mark.removed_id = latest_id).await;
     }
 
-    /// Removes the blocks of a plan durably, and counts them in its purges.
+    /// Removes the blocks of a plan from the store durably, and retries until that succeeds. Returns the plan with the
+    /// number of removed blocks added to each purge.
     async fn remove(self: &Arc<Self>, plan: PurgePlan) -> PurgePlan {
         self.set_progress("removing blocks".into());
         self.repeat(plan, Self::try_remove).await
@@ -234,7 +242,9 @@ impl Purger {
         }
     }
 
-    /// Erases the free space, and advances the mark to the purge `removed_id` or a later one.
+    /// Erases the store's free space, which may still contain the bytes of removed blocks, and retries until that
+    /// succeeds. Then records the purge `removed_id` as erased, or a later purge whose blocks were removed before the
+    /// last attempt began.
     async fn erase(self: &Arc<Self>, removed_id: u64) {
         let pass = ErasePass { scrub: self.store.begin_scrub(), purge_id: removed_id };
         let purge_id = self.repeat(pass, Self::try_erase).await.purge_id;
@@ -242,9 +252,11 @@ impl Purger {
         tracing::info!(purge_id, "the purged blocks are erased");
     }
 
-    /// Continues a pass over the free space. Blocks the thread.
+    /// Makes one attempt to finish erasing the free space, from where the previous attempt has stopped. If another purge
+    /// has removed blocks since `pass` began, the pass starts again and covers that purge too. Blocks the thread.
     fn try_erase(&self, pass: &mut ErasePass) -> Result<(), EraseError> {
-        // A later purge needs a pass of its own, which must not wait for a drive that is out of service.
+        // A later purge may have freed space that this pass has visited already. Its bytes on the working drives must not
+        // remain while this pass waits for a drive that is out of service.
         let removed_id = self.mark.borrow().removed_id;
         if pass.purge_id != removed_id {
             *pass = ErasePass { scrub: self.store.begin_scrub(), purge_id: removed_id };
@@ -273,7 +285,8 @@ impl Purger {
         self.set_progress(String::new());
     }
 
-    /// Repeats a blocking step until it succeeds, and returns its state.
+    /// Runs `step` on a blocking thread until it succeeds, and returns `state` as the attempts have left it. After each
+    /// failure, the error appears in [`Self::progress`] and the next attempt follows after a pause.
     async fn repeat<S: Send + 'static>(
         self: &Arc<Self>,
         mut state: S,
@@ -298,8 +311,8 @@ impl Purger {
         }
     }
 
-    /// Changes the mark. If the file cannot be written, or the disk tier is not open, the node repeats the purges after
-    /// its next start.
+    /// Applies `change` to the mark, which records how far this node has purged, and writes the mark to its file. If the
+    /// file cannot be written, or the disk tier is not open, the node repeats the purges after its next start.
     async fn save(self: &Arc<Self>, change: impl FnOnce(&mut PurgeMark) + Send + 'static) {
         let saved = self.blocking(move |this| {
             // The channel's lock keeps the two tasks from writing the file at the same time.
@@ -311,7 +324,8 @@ impl Purger {
         saved.await;
     }
 
-    /// Writes a changed mark to its file, and passes it to the cluster. Blocks the thread.
+    /// Writes a changed mark to its file, and reports the last removed purge to this node's `Cluster`. The file is not
+    /// written while an earlier disk tier is not open, because that tier still has the purged blocks. Blocks the thread.
     fn record_mark(&self, mark: &PurgeMark) {
         if self.unopened_tier().is_none() {
             let written = write_mark(&self.path, mark);
@@ -331,7 +345,8 @@ impl Purger {
         tokio::task::spawn_blocking(move || work(&this)).await.expect("the steps of a purge do not panic")
     }
 
-    /// The folder of a disk tier that the node had before it was started without one.
+    /// Returns the folder of the disk tier if it exists although the node now runs without a disk tier. Purges cannot
+    /// reach the blocks in that folder.
     fn unopened_tier(&self) -> Option<PathBuf> {
         if self.store.has_nvme() {
             return None;
@@ -340,7 +355,8 @@ impl Purger {
         if folder.exists() { Some(folder) } else { None }
     }
 
-    /// Whether other nodes may still have blocks of a purge. The id of a purge is the replicated time of its start.
+    /// Whether a purge began less than [`COPIES_REFUSED_MS`] ago, so that slower nodes may still have its blocks. The id
+    /// of a purge is the replicated time of its start.
     fn is_recent(&self, purge: &v1::Purge) -> bool {
         self.cluster.time_ms() < purge.id + COPIES_REFUSED_MS
     }

@@ -22,7 +22,8 @@ pub(crate) struct PoolService {
 }
 
 impl PoolService {
-    /// Returns the calling node, if it is a member of this cluster and its call is not too large.
+    /// Checks that a call comes from a member of this cluster and names at most [`CALL_BLOCKS_MAX`] blocks, and returns
+    /// the calling node. `blocks` is the number of blocks in the call.
     fn check_caller(&self, cluster_id: &[u8], node_id: u64, blocks: usize) -> Result<v1::Node, Status> {
         if blocks > CALL_BLOCKS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -42,6 +43,8 @@ impl PoolService {
 
 #[tonic::async_trait]
 impl v1::pool_server::Pool for PoolService {
+    /// Passes another node's report of its space to the pool's coordinator, and returns the coordinator's answer. The
+    /// caller's zone is taken from the control state and long lists are cut, because the report is not trusted.
     async fn report_space(
         &self,
         request: Request<v1::ReportSpaceRequest>,
@@ -94,6 +97,8 @@ impl v1::pool_server::Pool for PoolService {
         Ok(Response::new(v1::WithdrawCopiesResponse {}))
     }
 
+    /// Sends copies of the requested blocks to the calling node, and answers when they are sent or the deadline has
+    /// passed.
     async fn copy_popular_blocks(
         &self,
         request: Request<v1::CopyPopularBlocksRequest>,

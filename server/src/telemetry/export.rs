@@ -30,7 +30,8 @@ thread_local! {
     static ROOT_TRACE_ID: Cell<Option<TraceId>> = const { Cell::new(None) };
 }
 
-/// Starts the export, if the environment names a collector.
+/// Starts to export spans if the `OTEL_` variables name a collector, and returns the provider that the caller shuts down
+/// at exit. Returns `None` if no collector is named or the export is disabled.
 ///
 /// # Errors
 /// The problem with the variables.
@@ -102,20 +103,23 @@ pub fn parent_context(trace: TraceParent) -> Context {
     Context::new().with_remote_span_context(parent)
 }
 
-/// Returns the span of a request that began at `started`, if spans are exported and the request is sampled. It ends when
-/// it is dropped.
+/// Creates the span of a request that began at `started`, within the caller's `trace`. Returns `None` if spans are not
+/// exported or the request is not sampled. The span ends when it is dropped.
 pub(super) fn server_span(name: &'static str, trace: TraceParent, started: Instant) -> Option<Span> {
     let tracer = tracer()?;
     let builder = SpanBuilder::from_name(name)
         .with_kind(SpanKind::Server)
         .with_start_time(SystemTime::now() - started.elapsed());
+    // If the caller has a trace id but no span, the SDK creates a root span and takes its trace id from `CallerIds`,
+    // which reads this variable.
     ROOT_TRACE_ID.set(Some(TraceId::from_bytes(trace.trace_id.0)));
     let span = builder.start_with_context(tracer, &parent_context(trace));
     ROOT_TRACE_ID.set(None);
     if span.is_recording() { Some(span) } else { None }
 }
 
-/// Describes this process. Variables take precedence.
+/// Returns the attributes that identify this process in its spans: the service's name and version, and the host. Values
+/// from the `OTEL_` variables take precedence.
 fn resource(service: &'static str) -> Resource {
     let configured = Resource::builder().build();
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();

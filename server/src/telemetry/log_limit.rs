@@ -24,8 +24,9 @@ struct StatementLimit {
     suppressed: u64,
 }
 
-/// Returns `None` if an event is suppressed, and otherwise the number of events of its statement that were suppressed
-/// since the last written one. At the level `debug`, all events are written.
+/// Decides whether a log event is written, so that one statement in the code cannot flood the log. Returns `None` if the
+/// event is suppressed, and otherwise the number of that statement's events that were suppressed since its last written
+/// one. Nothing is suppressed at the level `debug`, or in the gateway's access log.
 pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
     if event.target() == ACCESS_TARGET || LevelFilter::current() >= LevelFilter::DEBUG {
         return Some(0);
@@ -36,6 +37,8 @@ pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
 }
 
 impl StatementLimit {
+    /// Takes a token for one event, and returns the number of events that were suppressed before it. If the bucket is
+    /// empty, counts the event as suppressed and returns `None`.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         // An event takes one token, which delays the time of a full bucket by one interval.
         let full_at = self.full_at.unwrap_or(now).max(now) + LOG_INTERVAL;

@@ -85,7 +85,8 @@ impl fmt::Display for LogLevel {
 impl FromStr for LogLevel {
     type Err = LogLevelError;
 
-    /// The parsers of the library take a misspelled level for the name of a module, and then log nothing.
+    /// Parses a list such as `info,hearth_store=debug`. The parsers of `tracing_subscriber` are not used, because they
+    /// take a misspelled level for the name of a module, and then log nothing.
     fn from_str(text: &str) -> Result<Self, LogLevelError> {
         let text = if text.is_empty() { "info" } else { text };
         let mut default_level = LevelFilter::INFO;
@@ -125,7 +126,7 @@ impl TryFrom<String> for LogLevel {
     }
 }
 
-/// Returns the layer that writes events to stderr.
+/// Returns the layer that writes events to stderr, and keeps the handle with which [`LogLevel::apply`] changes its level.
 pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry> + use<> {
     let (filter, handle) = reload::Layer::new(level.targets.clone());
     *FILTER.lock() = Some(LogFilter { level: level.clone(), handle });
@@ -159,6 +160,8 @@ impl MakeWriter<'_> for LogWriter {
         *self
     }
 
+    /// Returns the writer for one event. The limit for repeated events is applied here, because only this method sees
+    /// which statement has logged the event.
     fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> Self {
         match log_limit::admit(event) {
             Some(suppressed_events) => Self { is_admitted: true, suppressed_events, ..*self },
@@ -168,7 +171,8 @@ impl MakeWriter<'_> for LogWriter {
 }
 
 impl Write for LogWriter {
-    /// Writes a complete event.
+    /// Writes one complete event to stderr, escaped and truncated. A suppressed event is discarded, but counts as
+    /// written.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         if !self.is_admitted {
             return Ok(event.len());
@@ -227,7 +231,8 @@ fn starts_with_color(text: &str) -> bool {
     command.starts_with('m')
 }
 
-/// Shortens a JSON event by cutting each of its texts. Cutting the event as a whole would make it invalid.
+/// Shortens a JSON event by dropping its span and cutting each of its texts, and marks it as truncated. Cutting the event
+/// as a whole would make it invalid JSON.
 fn truncate_json_event(event: &str) -> String {
     let mut fields: serde_json::Map<_, _> = serde_json::from_str(event).unwrap_or_default();
     fields.remove("span");

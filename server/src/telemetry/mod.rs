@@ -66,12 +66,15 @@ impl Telemetry {
     }
 }
 
-/// Selects what is exported from `tracing`. A node creates the spans of its requests directly, in `requests`.
+/// Whether a `tracing` item is a span of the gateway, the only kind that is exported from `tracing`. A node creates the
+/// spans of its requests directly, in the module `requests`.
 fn is_gateway_span(metadata: &tracing::Metadata<'_>) -> bool {
     metadata.is_span() && metadata.target().starts_with("hearth_gateway")
 }
 
 impl Drop for Telemetry {
+    /// Sends the remaining spans. It does not wait for a collector whose last export has failed, because that would delay
+    /// the exit.
     fn drop(&mut self) {
         let Some(provider) = self.provider.take() else { return };
         let timeout = if export::is_failing() { Duration::ZERO } else { FLUSH_TIMEOUT };

@@ -31,7 +31,8 @@ macro_rules! log_request {
     };
 }
 
-/// Records a get or a put.
+/// Logs a finished request that has read or written blocks, and exports its span if the request is sampled. A request
+/// whose blocks were not all answered counts as cancelled by its client.
 pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, summary: &RequestSummary) {
     let RequestSummary { trace, started, answered_blocks, ok_blocks, nvme_blocks, bytes, failure } = *summary;
     let failure = match failure {
@@ -77,7 +78,8 @@ pub(crate) struct TracedCall {
 }
 
 impl TracedCall {
-    /// Begins the call of a client to `path`. Returns `None` for a call that is not recorded.
+    /// Starts to record a client's call to `path`. Returns `None` if the request names no trace, unless it is a placement
+    /// and successful calls are logged or exported: such a placement gets a new trace id.
     pub(crate) fn begin(path: &'static str, request: &Request) -> Option<Self> {
         let trace = match trace_of(request.headers()) {
             Some(trace) => trace,
@@ -91,7 +93,8 @@ impl TracedCall {
         Some(Self { call, trace, started: Instant::now(), failure: Some(CANCELLED), worker: None })
     }
 
-    /// Takes the outcome from the head of the response.
+    /// Records from the response's status whether the call has failed, and takes the worker that a placement has chosen
+    /// out of the response's extensions. The call is then dropped, which writes its log event and its span.
     pub(crate) fn end(mut self, response: &mut Response) {
         // A call that fails before its first message has its status among the headers.
         let grpc_status = response.headers().get("grpc-status");

@@ -90,7 +90,9 @@ impl ClusterView {
         tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&*self.own_status));
     }
 
-    /// Returns the current view, and requests a newer one.
+    /// Returns the nodes, groups and progress of the cluster as JSON for the console. Asks the background tasks for new
+    /// statuses and a new scan, and waits up to [`REPORT_WAIT`] for the statuses. Whatever has not arrived by then is
+    /// taken from the previous round.
     pub(super) async fn report(&self) -> Value {
         // Subscribes before the request, so that a round that ends at once is not missed.
         let answered = self.has_answers.notified();
@@ -141,6 +143,7 @@ impl ClusterView {
         nodes
     }
 
+    /// Returns the id, the leader and the number of blocks of a group, as JSON for the page.
     fn describe_group(&self, group: &v1::GroupStatus) -> Value {
         // A storage node has no copy of the directory, so it relies on the directory nodes.
         let blocks =
@@ -158,6 +161,8 @@ impl ClusterView {
         copies.map(|copy| copy.blocks).max().unwrap_or(0)
     }
 
+    /// Returns a node as JSON for the page, with its latest status or the reason why it has not answered. Both are null
+    /// if no answer of the node is known.
     fn describe_node(&self, node: &v1::Node) -> Value {
         let answers = self.answers.lock();
         let (status, error) = match answers.get(&node.node_id) {
@@ -178,7 +183,9 @@ impl ClusterView {
         })
     }
 
-    /// Collects the status of all nodes whenever a report has requested it. Never returns.
+    /// Collects the status of all nodes that are not down, whenever [`Self::report`] has requested it. This node and the
+    /// directory nodes are asked directly, and the statuses of storage nodes come from the control leader. After
+    /// [`IDLE_TIMEOUT`] without a request, the connections and answers are dropped. Never returns.
     async fn follow_nodes(&self) {
         // The channel to each address, or `None` if the address is invalid.
         let mut channels = BTreeMap::<String, Option<Channel>>::new();
@@ -254,7 +261,8 @@ impl ClusterView {
         self.answers.lock().insert(node_id, answer);
     }
 
-    /// Reads the status of a node, and checks that this node has answered. `channel` is `None` for an invalid address.
+    /// Reads the status of the node with `node_id`, and checks that the answer really comes from that node, because
+    /// addresses are reused. `channel` is `None` for an invalid address, and is not used for the local node.
     async fn read_status(&self, node_id: u64, channel: Option<Channel>) -> NodeAnswer {
         let request = Request::new(v1::ReadStatusRequest {});
         let response = if node_id == self.cluster.node_id().0 {
@@ -292,7 +300,8 @@ impl ClusterView {
         }
     }
 
-    /// Whether a scan can find anything to copy. With one replica and without a drain, it cannot.
+    /// Whether any block can need a copy, so that a scan of the directory is worth its cost. No block does if every block
+    /// has only one replica and no node is draining.
     fn may_need_copies(&self) -> bool {
         self.cluster.replication_policy().replicas_max() > 1
             || self.members().iter().any(|node| node.state() == NodeState::Draining)

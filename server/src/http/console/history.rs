@@ -40,7 +40,8 @@ pub(super) struct CounterHistory {
 }
 
 impl CounterHistory {
-    /// Adds a sample, and drops the oldest one if the history is full.
+    /// Adds a sample with the values of [`COUNTERS`] in `metrics`, the text of `/metrics`. Drops the oldest sample if the
+    /// history is full.
     pub(super) fn record(&mut self, taken_at: Instant, metrics: &str) {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
@@ -48,7 +49,8 @@ impl CounterHistory {
         self.samples.push_back(CounterSample { taken_at, values: sample(metrics) });
     }
 
-    /// Returns the age of each sample and a column for each counter. The last row has the current `metrics`.
+    /// Returns the history for the charts: the age of each sample, and for each counter its value in each sample, oldest
+    /// first. The current text of `/metrics` becomes the last sample, without being recorded.
     pub(super) fn report(&self, now: Instant, metrics: &str) -> HistoryReport {
         let current = CounterSample { taken_at: now, values: sample(metrics) };
         let rows: Vec<&CounterSample> = self.samples.iter().chain([&current]).collect();
@@ -72,8 +74,8 @@ pub(super) struct HistoryReport {
 }
 
 impl HistoryReport {
-    /// Replaces the counters of the router by those in the report of the router's node. Both nodes sample at the same
-    /// interval, so the columns are aligned at their ends.
+    /// Replaces the router's counters in this report by those in `router`, the report of the node that is the router.
+    /// Both nodes sample at the same interval, so their samples are matched from the newest one backwards.
     pub(super) fn take_router_counters(&mut self, router: Self) {
         self.counters.retain(|name, _| !name.starts_with(ROUTER_PREFIX));
         for (name, mut column) in router.counters {
@@ -97,7 +99,8 @@ struct CounterLine<'a> {
     value: u64,
 }
 
-/// Returns the values of [`COUNTERS`] in the text of `/metrics`.
+/// Returns the values of [`COUNTERS`] in the text of `/metrics`. The key is the metric's name, followed by `:` and the
+/// value of its kept label if it has one. Series with equal keys are added up.
 fn sample(metrics: &str) -> CounterValues {
     let mut values = CounterValues::new();
     for line in metrics.lines().filter_map(parse_counter_line) {

@@ -69,7 +69,7 @@ struct ExplainQuery {
 }
 
 impl Console {
-    /// Adds the cluster to the status.
+    /// Gives the console its view of the cluster, once the node belongs to one. Until then the status has no cluster.
     pub(crate) fn set_cluster(&self, view: Arc<ClusterView>) {
         // A node opens its cluster once.
         let _ = self.inner.cluster.set(view);
@@ -90,7 +90,8 @@ impl Console {
     }
 }
 
-/// Returns the routes of the console. Its files contain no data, so links on other sites may lead to them.
+/// Returns the routes of the console. The routes with data refuse requests from other sites. The page and its scripts
+/// contain no data, so links on other sites may lead to them.
 pub(super) fn routes(state: HttpState) -> Router {
     // A layer applies only to the routes above it.
     Router::new()
@@ -145,7 +146,8 @@ async fn status(State(state): State<HttpState>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], recent_status(&state).await)
 }
 
-/// Returns the latest status, or a new one if that is older than [`STATUS_LIFETIME`].
+/// Returns the console's status as JSON, and builds it again only if it is older than [`STATUS_LIFETIME`]. Concurrent
+/// requests wait for one build and share its result.
 async fn recent_status(state: &HttpState) -> Bytes {
     let mut latest = state.console.inner.status.lock().await;
     if let Some(status) = &*latest
@@ -185,7 +187,8 @@ async fn build_status(state: &HttpState) -> Bytes {
     status.to_string().into()
 }
 
-/// Returns the findings of all nodes, errors first.
+/// Returns the findings of all nodes as JSON, errors first. Adds a finding if this node is not ready and no error shows
+/// that, or if it is ready and the router has failed to answer with `router_error`.
 fn describe_findings(state: &HttpState, router_error: Option<&str>) -> Vec<Value> {
     let mut findings = match state.console.inner.cluster.get() {
         Some(view) => view.findings(),

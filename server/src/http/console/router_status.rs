@@ -24,7 +24,8 @@ pub(super) struct RouterStatus {
 }
 
 impl RouterStatus {
-    /// Returns the status of this node. Its usage is empty unless the node is the router.
+    /// Returns the router's part of the status as this node itself knows it. The usage is empty unless this node is the
+    /// router.
     pub(super) async fn of(state: &HttpState) -> Self {
         let usage = json!(state.routing.usage_report().await);
         let metrics = metrics_text(state).await;

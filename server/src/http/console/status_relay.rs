@@ -48,7 +48,8 @@ impl ReportedStatuses {
         StatusRelayServer::from_arc(Arc::clone(self)).max_decoding_message_size(REPORT_BYTES_MAX)
     }
 
-    /// Reports this node's status while it is a storage node, and drops old reports of others. Never returns.
+    /// While this node is a storage node, regularly sends its status to the control leader. Also drops the reports that
+    /// this node has received as the leader once they are too old. Never returns.
     pub(super) async fn run(&self, own_status: &dyn Admin) {
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -67,7 +68,8 @@ impl ReportedStatuses {
         let _answer = timeout(PEER_CALL_TIMEOUT, client.report_status(status.into_inner())).await;
     }
 
-    /// Reads the reports from the leader. Returns `None` if no leader answers.
+    /// Asks the control leader for the latest statuses that the storage nodes have reported. Returns `None` if no leader
+    /// answers.
     pub(super) async fn fetch(&self) -> Option<Vec<v1::ReadStatusResponse>> {
         let leader = self.cluster.control_leader_channel()?;
         let mut client = StatusRelayClient::new(leader).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
@@ -82,6 +84,7 @@ impl ReportedStatuses {
 
 #[tonic::async_trait]
 impl StatusRelay for ReportedStatuses {
+    /// Keeps the status of a storage node of this cluster, in place of its previous one, until consoles read it.
     async fn report_status(
         &self,
         request: Request<v1::ReadStatusResponse>,

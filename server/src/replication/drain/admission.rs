@@ -26,8 +26,9 @@ impl PutAdmission {
         Self { cluster, is_open: Arc::new(RwLock::new(true)) }
     }
 
-    /// Admits a put without waiting, and reopens the gate if its drain has been cancelled. Returns `None` while new blocks
-    /// are refused: during a drain, or while the cluster is suspended.
+    /// Returns the permit that a put holds until it ends, without waiting. Returns `None` while new blocks are refused:
+    /// after [`Self::refresh`] has closed the gate for a drain, or while the cluster is suspended. If the drain has been
+    /// cancelled since, this reopens the gate.
     pub(crate) fn admit(&self) -> Option<AdmittedPut> {
         if self.cluster.suspension().is_some() {
             return None;

@@ -39,7 +39,8 @@ pub(crate) enum HandoffError {
 }
 
 impl HandoffCheck {
-    /// Counts the blocks on `node` that the directory does not list there.
+    /// Asks `node`, which may be this one, how many blocks its store has that the directory does not list there. A scan
+    /// of the directory misses these blocks, so a drain is not finished while any remain.
     ///
     /// # Errors
     /// [`HandoffError`], at the deadline at the latest.
@@ -71,8 +72,9 @@ impl HandoffCheck {
         }
     }
 
-    /// Counts the unreported blocks of this node. If the node is draining, it refuses new blocks from here
-    /// on, unless no other node can store them.
+    /// Counts the blocks in this node's store that the directory does not list here. If the node is draining, it first
+    /// stops accepting new blocks (unless no other node can store them) and waits for the puts in flight, so that the
+    /// count stays valid.
     ///
     /// # Errors
     /// [`HandoffError`], at the deadline at the latest.
@@ -137,7 +139,8 @@ struct LocalBlock {
 }
 
 impl UnreportedCounter<'_> {
-    /// Adds the next replica of the store to the batch. A full batch is looked up first.
+    /// Adds the next replica of the store to the batch, or merges it into the previous entry if both belong to one block.
+    /// If the batch is full, it is looked up and emptied first.
     fn add_replica(&mut self, replica: &BlockDelta) -> Result<(), ReadError> {
         let is_durable = replica.tier.is_durable();
         // A block with replicas in several tiers appears several times in a row.
@@ -155,7 +158,8 @@ impl UnreportedCounter<'_> {
         Ok(())
     }
 
-    /// Counts the unreported blocks of the batch, and empties it.
+    /// Looks up the blocks of the batch in the directory, adds those that are not listed on this node to `unreported`,
+    /// and empties the batch. Blocks the thread.
     fn look_up_batch(&mut self) -> Result<(), ReadError> {
         let own_id = self.cluster.node_id();
         let ids: Vec<BlockId> = self.batch.iter().map(|block| block.id).collect();

@@ -91,9 +91,9 @@ impl ProgressTracker {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Counts the blocks whose replicas are all on draining nodes, among them `node`. The result is not older
-    /// than the call. If it is 0, the node refuses new blocks for the rest of the drain, as long as another
-    /// node can store them.
+    /// Counts the blocks of the draining `node` that have no replica on a node that stays, including those that the
+    /// directory does not list yet. The result is not older than the call. If it is 0, the node refuses new blocks for
+    /// the rest of the drain, as long as another node can store them.
     ///
     /// # Errors
     /// [`ProgressError`] if the directory cannot be refreshed in time, or if the node does not answer. The
@@ -123,8 +123,9 @@ impl ProgressTracker {
         Ok(totals.remaining_on(node).blocks)
     }
 
-    /// Answers [`v1::ReadProgressRequest`]. The directory is refreshed first if that is possible
-    /// before the deadline.
+    /// Returns the remaining blocks and the estimated time of each drain, and the missing replicas of the cluster. The
+    /// directory is refreshed first if that is possible before the deadline. A scan that is younger than
+    /// [`CACHE_LIFETIME`] is reused.
     ///
     /// # Errors
     /// [`ProgressError`]. The caller must not assume that no block remains.
@@ -177,7 +178,8 @@ impl ProgressCache {
         scan.finished_at.elapsed() < CACHE_LIFETIME && scan.draining_ids == draining_ids
     }
 
-    /// Keeps a scan as the latest one, and as a measurement of each drain.
+    /// Caches a scan, and adds the remaining bytes of each draining node to the measurements from which the drain's
+    /// remaining time is estimated. Forgets the measurements of nodes that no longer drain.
     fn record(&mut self, scan: CachedScan) {
         self.rates.retain(|node| scan.draining_ids.contains(&node));
         for &node in &scan.draining_ids {
@@ -195,8 +197,10 @@ impl DirectoryTotals {
 }
 
 impl ProgressInner {
-    /// Scans the directory, and asks each draining node without remaining blocks for its unreported ones.
-    /// Blocks that were stored a moment ago are not in the directory.
+    /// Counts the missing replicas, and the blocks that remain on each of the `draining` nodes.
+    ///
+    /// The directory does not list blocks that were stored a moment ago. A node for which it shows no remaining blocks is
+    /// therefore asked for its unreported ones, and is marked as unconfirmed if it does not answer.
     async fn compute_totals(
         &self,
         draining: &[v1::Node],
@@ -238,7 +242,8 @@ impl ProgressInner {
         Ok(totals)
     }
 
-    /// Returns the totals according to the directory alone.
+    /// Counts the missing replicas and the remaining blocks of draining nodes in the directory, without asking these
+    /// nodes for unreported blocks.
     async fn scan_directory(&self, deadline: Instant) -> Result<DirectoryTotals, ProgressError> {
         let scanned = self.cluster.replica_totals(deadline).await?;
         let mut only_on_draining = FxHashMap::default();

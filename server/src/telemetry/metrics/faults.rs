@@ -63,7 +63,8 @@ impl FaultHistory {
         }
     }
 
-    /// Records the faults that are a present state of the cluster.
+    /// Sets the time of each fault that is a lasting state (not ready, a node down, a full directory) to now, if that
+    /// state is present. Nothing counts as a fault before this node has been ready once.
     fn observe_cluster(&mut self, cluster: &Cluster, is_node_down: bool, now_s: f64) {
         let is_ready = cluster.is_ready();
         if is_ready {

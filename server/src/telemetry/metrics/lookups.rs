@@ -84,7 +84,7 @@ pub(super) fn describe_metrics() {
     );
 }
 
-/// Converts the reason why a block store evicted a block.
+/// Maps the store's detailed reason for an eviction to the coarser reason that metrics and explanations of misses show.
 pub(crate) fn miss_reason(reason: EvictionReason) -> MissReason {
     match reason {
         EvictionReason::LowestRank(_)

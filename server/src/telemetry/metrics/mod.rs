@@ -98,7 +98,8 @@ impl NodeMetrics {
         }
     }
 
-    /// Counts the nodes only after a change, because the list grows with the cluster.
+    /// Returns the number of nodes in each state. The result is cached until the list of nodes changes, because reading
+    /// that list is expensive in a large cluster.
     fn node_counts(&self) -> NodeCounts {
         let mut latest = self.node_counts.lock();
         let revision = self.cluster.nodes_revision();

@@ -83,7 +83,8 @@ impl TransferMetrics {
         histogram.time_from(started_at)
     }
 
-    /// Records a block that was stored.
+    /// Records the bytes and the duration of a successful put. A durable put counts for the tier `nvme`, because it has
+    /// waited for the disk.
     pub(crate) fn record_put(&self, ack: AckLevel, len: usize, started_at: Instant) {
         self.put_bytes.increment(len as u64);
         let histogram = match ack {
