@@ -66,7 +66,10 @@ impl ServerState {
         Self { gateway, prometheus, is_stopping: Arc::default(), hosts, value_memory }
     }
 
-    /// Counts a request for its tenant, reads its body, and reserves the memory for parsing it.
+    /// Admits a request under its tenant's rate limits, receives its body, and waits until memory for parsing the body is
+    /// free. The result holds these reservations until it is dropped.
+    ///
+    /// Fails if the tenant has reached a limit, or if the body is too large or arrives too slowly.
     async fn read(&self, tenant: &Tenant, body: Body) -> Result<ReadBody, ApiError> {
         tenant.admit()?;
         let Ok(received) = tokio::time::timeout(BODY_TIMEOUT, receive_body(tenant, body)).await else {
@@ -105,7 +108,8 @@ impl ServerState {
     }
 }
 
-/// Returns the bytes of a body, and the part of the tenant's memory that is reserved for them.
+/// Receives the body of a request, and reserves the tenant's memory for it as it arrives. Returns the bytes and the
+/// reservation. Fails if the body is too large, or if the tenant's memory for bodies is used up.
 async fn receive_body(tenant: &Tenant, body: Body) -> Result<(Vec<u8>, OwnedSemaphorePermit), ApiError> {
     let mut bytes = Vec::new();
     let mut memory = reserve_body_memory(tenant, 1)?;
@@ -181,7 +185,8 @@ fn counting(protocol: Protocol) -> MethodRouter<ServerState> {
     post(move |client: Client, body: Body| count_tokens(client, protocol, body))
 }
 
-/// Writes the access log, and adds the id of the request to its response. Probes and scrapes are left out.
+/// Middleware that creates the access log record of a request, and adds the request's id to the response. The line is
+/// written when the record is dropped. Health checks and requests for the metrics are not logged.
 async fn log_access(mut request: Request, next: Next) -> Response {
     if matches!(request.uri().path(), "/health" | "/ready" | "/metrics") {
         return next.run(request).await;
@@ -197,7 +202,8 @@ async fn log_access(mut request: Request, next: Next) -> Response {
     response
 }
 
-/// Adds an error in the client's protocol to the empty responses with which the libraries refuse a request.
+/// Middleware that adds an error body in the client's protocol to the statuses 404, 405 and 415. The HTTP libraries
+/// return these statuses without a body.
 async fn add_error_body(request: Request, next: Next) -> Response {
     let method = request.method().clone();
     let uri = request.uri().clone();
@@ -228,7 +234,8 @@ async fn add_error_body(request: Request, next: Next) -> Response {
     (parts, Json(error.to_body(protocol))).into_response()
 }
 
-/// Returns the protocol for the errors of a request that has not reached its handler.
+/// Guesses from the path and the headers whether a client expects errors in Anthropic's or in OpenAI's form. It serves
+/// requests whose protocol is not known from their handler.
 fn error_protocol(path: &str, headers: &HeaderMap) -> Protocol {
     let is_messages = path.starts_with("/v1/messages") || is_anthropic_client(headers);
     if is_messages { Protocol::Messages } else { Protocol::Chat }
@@ -261,7 +268,8 @@ async fn show_metrics(State(state): State<ServerState>, headers: HeaderMap) -> S
     if may_read_names { metrics } else { without_names(&metrics) }
 }
 
-/// Adds the tenant to a request, or refuses the request if its key belongs to none.
+/// Middleware that finds the tenant of a request by its API key, and attaches the tenant to the request. Refuses an
+/// unknown key, and on a gateway without keys a request from a foreign web page.
 async fn check_key(State(state): State<ServerState>, mut request: Request, next: Next) -> Response {
     let tenants = &state.gateway.policy().tenants;
     let protocol = error_protocol(request.uri().path(), request.headers());
@@ -317,7 +325,8 @@ impl FromRequestParts<ServerState> for Client {
     }
 }
 
-/// Answers a request for a model, with events or with one body.
+/// Handles a request that a model answers, and returns a stream of events or one body. A header of the response names the
+/// part of the prompt that has changed since the session's previous request, if any.
 async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     let gateway = Arc::clone(&client.state.gateway);
     let record = Arc::clone(&client.record);
@@ -331,7 +340,8 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     let mut response = if prepared.request.is_streamed {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
         let writer = EventWriter::new(prepared.request.encoder(), sender.clone());
-        // The request ends when the client closes the connection.
+        // The request runs in a task of its own, because this handler returns after the first event. The task ends early
+        // if the client closes the connection.
         tokio::spawn(async move {
             tokio::select! {
                 _answer = gateway.serve(prepared, trace, &record, Some(writer)) => {}
@@ -379,7 +389,8 @@ fn panic_error(error: tokio::task::JoinError) -> ApiError {
     }
 }
 
-/// Answers with events, or with the status of an error that precedes all events.
+/// Waits for the first of the `events`, and returns the response that streams all of them. If an error comes first, the
+/// response is a plain error with its own HTTP status.
 async fn stream(mut events: mpsc::Receiver<Result<Event, ApiError>>, protocol: Protocol) -> Response {
     let first = events.recv().await;
     if let Some(Err(error)) = &first {
@@ -395,6 +406,7 @@ async fn stream(mut events: mpsc::Receiver<Result<Event, ApiError>>, protocol: P
     Sse::new(events.map(Ok::<Event, Infallible>)).into_response()
 }
 
+/// Handles a request for the number of tokens in a prompt. No answer is generated.
 async fn count_tokens(client: Client, protocol: Protocol, body: Body) -> Response {
     match count_prompt_tokens(client, protocol, body).await {
         Ok(tokens) => Json(protocol.token_count_body(tokens)).into_response(),
@@ -416,10 +428,12 @@ async fn count_prompt_tokens(client: Client, protocol: Protocol, body: Body) -> 
     counting.await.map_err(panic_error)?
 }
 
+/// Handles `GET /v1/responses/{id}`, which returns a stored response of the client's tenant.
 async fn read_response(client: Client, Path(id): Path<String>) -> Response {
     json_response(client.tenant.memory().stored.read(&id), Protocol::Responses)
 }
 
+/// Handles `DELETE /v1/responses/{id}`, which removes a stored response of the client's tenant.
 async fn delete_response(client: Client, Path(id): Path<String>) -> Response {
     match client.tenant.memory().stored.remove(&id) {
         Ok(()) => Json(json!({ "id": id, "object": "response", "deleted": true })).into_response(),
@@ -427,7 +441,7 @@ async fn delete_response(client: Client, Path(id): Path<String>) -> Response {
     }
 }
 
-/// After the status 426, Codex repeats its request without WebSockets.
+/// Refuses a WebSocket connection with the status 426, after which Codex repeats its request over plain HTTP.
 async fn refuse_web_socket() -> Response {
     let error =
         ApiError::invalid("WebSockets are not supported; send the request with POST and `stream: true`");
@@ -439,6 +453,7 @@ async fn refuse_compaction() -> Response {
     error_response(&ApiError::invalid(message), Protocol::Responses)
 }
 
+/// Handles `GET /v1/models`, which lists the tenant's models in Anthropic's or OpenAI's form, depending on the headers.
 async fn list_models(Client { state, tenant, headers, .. }: Client) -> Response {
     let models: Vec<Value> =
         state.gateway.models(&tenant).iter().map(|served| model_to_json(served, &headers)).collect();
@@ -452,6 +467,7 @@ async fn list_models(Client { state, tenant, headers, .. }: Client) -> Response 
     Json(list).into_response()
 }
 
+/// Handles `GET /v1/models/{name}`, which describes the model with this name or alias.
 async fn show_model(Client { state, tenant, headers, .. }: Client, Path(name): Path<String>) -> Response {
     let model = state.gateway.model(&name, &tenant).map(|served| model_to_json(&served, &headers));
     json_response(model, error_protocol("", &headers))

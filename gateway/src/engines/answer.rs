@@ -63,6 +63,8 @@ pub struct AnswerStream {
 }
 
 impl AnswerStream {
+    /// Wraps the successful `response` to the request with this `body`, without reading from it. The `request` counts as
+    /// in flight on its engine until the stream is dropped.
     pub(super) fn new(request: PendingRequest, response: Response<Incoming>, body: &EngineBody<'_>) -> Self {
         let data = response.into_data_stream().map_err(std::io::Error::other);
         let reader: Pin<Box<dyn AsyncRead + Send>> = Box::pin(StreamReader::new(data));
@@ -80,8 +82,11 @@ impl AnswerStream {
         }
     }
 
-    /// Returns the first chunk; `None` if the answer is empty. If that chunk has no output, the call first waits briefly for
-    /// one that has, so that an abort right after the start is an error of this call.
+    /// Returns the first chunk; `None` if the answer is empty.
+    ///
+    /// If the first chunk has no output, such as text, the call reads ahead for a moment until a chunk has output, and
+    /// stores the further chunks for [`next`](Self::next). An engine that aborts right after the start thus fails this
+    /// call, before the client has received a part of the answer.
     ///
     /// # Errors
     /// As [`next`](Self::next). Another engine can still serve the request.
@@ -110,7 +115,8 @@ impl AnswerStream {
         }
     }
 
-    /// Reads the next chunk from the engine; `None` at the end of the answer.
+    /// Reads the next chunk from the engine; `None` at the end of the answer. Each chunk is recorded as progress of the
+    /// engine, so that the engine does not count as stalled.
     async fn read_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         let chunk = if self.is_streamed {
             self.read_streamed_chunk().await?
@@ -127,7 +133,8 @@ impl AnswerStream {
         Ok(Some(chunk))
     }
 
-    /// Reads events until one is a chunk of the answer; `None` at the end of the answer.
+    /// Returns the next server-sent event that is a chunk of the answer, and skips other events; `None` at the end of the
+    /// answer. Fails if an event reports an error.
     async fn read_streamed_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         while let Some(event) = self.read_event().await? {
             self.check_outcome(&event)?;
@@ -141,7 +148,8 @@ impl AnswerStream {
         Ok(None)
     }
 
-    /// Reads the body of an answer that is not streamed; `None` if it was read already.
+    /// Returns the whole body of an answer that is not streamed, as its only chunk; `None` if the body was read already.
+    /// Fails if the body reports an error, or if a generated answer lacks its output or its `finish_reason`.
     async fn read_unstreamed_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         if self.has_finished {
             return Ok(None);
@@ -184,7 +192,8 @@ impl AnswerStream {
         Ok(())
     }
 
-    /// Reads the next event; `None` at the end of the answer.
+    /// Returns the JSON in the next `data:` line of the stream, and skips other lines; `None` at the final `[DONE]`.
+    /// Fails if the engine sends `[DONE]` before a `finish_reason`, or too many lines without output.
     async fn read_event(&mut self) -> Result<Option<Value>, ApiError> {
         loop {
             let line = self.read_line().await?;
@@ -256,7 +265,8 @@ impl AnswerStream {
         self.request.engine.failed(format_args!("sent an invalid answer: {problem}"))
     }
 
-    /// Reads the next line of a stream. The end of the connection is an error, because a complete stream ends with `[DONE]`.
+    /// Reads the next line of a streamed answer. Fails if the engine has been stalled for too long, or has sent no chunk
+    /// for [`SILENCE_MAX`]. The end of the connection is an error too, because a complete stream ends with `[DONE]`.
     async fn read_line(&mut self) -> Result<String, ApiError> {
         let engine = &self.request.engine;
         let silence_end = self.last_part_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
@@ -289,7 +299,8 @@ fn chunk_has_output(chunk: &Value) -> bool {
     choices_of(chunk).iter().any(has_output)
 }
 
-/// Whether the choice of a chunk adds something to the answer.
+/// Whether the choice of a chunk contains generated output: text, reasoning, arguments of a tool call, or tokens. A chunk
+/// that only announces the role of the answer has none.
 fn has_output(choice: &Value) -> bool {
     let delta = &choice["delta"];
     let call = &delta["tool_calls"][0]["function"];

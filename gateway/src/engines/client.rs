@@ -25,8 +25,9 @@ const IDLE_MAX: Duration = Duration::from_secs(3);
 pub struct EngineClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
 
 impl EngineClient {
-    /// Returns a client that trusts these `authorities`, or the public ones if there are none. The engine's certificate must
-    /// have `server_name`, or else the host of its address.
+    /// Returns a client that trusts these certificate `authorities`, or the public ones if the list is empty. The
+    /// engine's certificate must be valid for `server_name`. Without a `server_name`, it must be valid for the host in
+    /// the engine's URL.
     pub fn new(authorities: &[CertificateDer<'static>], server_name: Option<ServerName<'static>>) -> Self {
         let mut tls = HttpsConnectorBuilder::new().with_tls_config(tls_config(authorities)).https_or_http();
         if let Some(name) = server_name {
@@ -37,8 +38,9 @@ impl EngineClient {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        // A connection is silent until an answer that is not streamed is complete. Probes keep it open in firewalls, and end
-        // it if its host has gone, or if another host has the address.
+        // For an answer that is not streamed, the connection is silent until the answer is complete. TCP keepalive probes
+        // keep such a connection open in firewalls. They also end it if the engine's host has failed, or if another host
+        // has taken over its address.
         tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
         tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
 
@@ -87,7 +89,8 @@ pub(crate) fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Reads a body up to its end, or until more than `bytes_max` have arrived.
+/// Returns the body of a response, or only its start if the body has more than `bytes_max` bytes. In that case the result
+/// is longer than `bytes_max`, so the caller can detect that the body is too long.
 pub(super) async fn read_start(mut response: Response<Incoming>, bytes_max: usize) -> hyper::Result<Vec<u8>> {
     let mut body = Vec::new();
     while body.len() <= bytes_max {

@@ -82,7 +82,7 @@ struct SglangEvents {
 }
 
 impl SglangEvents {
-    /// Returns the sockets of a rank, which adds its number to the base ports.
+    /// Returns the addresses at which a rank publishes its KV events. Each rank adds its number to the base ports.
     fn publisher(&self, rank: u32) -> EventPublisher {
         EventPublisher {
             endpoint: self.address(self.endpoint_port_base, rank),
@@ -104,14 +104,17 @@ pub(super) struct SglangLoad {
 }
 
 impl SglangLoad {
-    /// Returns a text that changes while the rank computes.
+    /// Returns the rank's token counts as a text. The health check compares two such texts to find out whether the rank
+    /// has computed in between.
     pub(super) fn describe_work(&self) -> String {
         format!("{} {};", self.num_used_tokens, self.total_prefill_uncached_tokens)
     }
 }
 
 impl Engine {
-    /// Requests the engine's description, and updates the list of its ranks. Call [`models`](Self::models) first.
+    /// Requests the engine's description, and stores its ranks, its traits and whether it sleeps for later requests.
+    ///
+    /// Call [`models`](Self::models) first, because the list of models shows whether the engine is SGLang or vLLM.
     ///
     /// # Errors
     /// The engine does not answer, or its answer is invalid.
@@ -137,12 +140,15 @@ impl Engine {
         Ok(description)
     }
 
+    /// Requests the description of an SGLang engine. An engine without the path `/server_info` gets the defaults.
     async fn describe_sglang(&self) -> anyhow::Result<EngineDescription> {
         let info = self.get_if_served("/server_info").await?;
         let info = serde_json::from_str(info.as_deref().unwrap_or("{}"))?;
         Ok(EngineDescription::of_sglang(info))
     }
 
+    /// Requests the description of a vLLM engine. If the engine lacks one of the two paths, the facts from that path stay
+    /// unknown.
     async fn describe_vllm(&self) -> anyhow::Result<EngineDescription> {
         let sources = self.get_if_served("/kv_event_sources").await?;
         let metrics = self.get_if_served("/metrics").await?.unwrap_or_default();
@@ -160,7 +166,8 @@ impl Engine {
         }
     }
 
-    /// Returns the load of each rank of SGLang. SGLang always serves these figures, whereas `/metrics` needs a flag.
+    /// Requests the load of each rank of SGLang; `None` if the request fails. The health check reads `/v1/loads`, because
+    /// SGLang always serves that path, whereas `/metrics` needs a flag.
     pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangLoad>> {
         #[derive(Deserialize)]
         struct Loads {
@@ -184,7 +191,8 @@ impl Engine {
 }
 
 impl EngineDescription {
-    /// The bytes of a block, once Hearth's connector has reported those of a token.
+    /// Returns the bytes that a block of the engine occupies in Hearth; `None` until the engine has reported the tokens
+    /// of a block, and Hearth's connector the bytes of a token.
     pub fn block_bytes(&self) -> Option<u64> {
         let token_bytes = self.traits.token_bytes?;
         let block_tokens = self.block_tokens?;
@@ -277,10 +285,12 @@ fn series_of<'a>(metrics: &'a str, start: &str) -> impl Iterator<Item = &'a str>
     metrics.lines().filter(move |line| line.starts_with(start))
 }
 
+/// Returns the number at the end of a Prometheus line of the form `NAME{LABELS} VALUE`.
 fn value_of(series: &str) -> Option<f64> {
     series.rsplit(' ').next()?.parse().ok()
 }
 
+/// Returns the value of the label `engine_id` in a line of Prometheus metrics.
 fn engine_id_label(series: &str) -> Option<&str> {
     let (_, rest) = series.split_once("engine_id=\"")?;
     rest.split('"').next()

@@ -85,12 +85,13 @@ impl Engine {
         self.is_usable() && self.state().health.is_up
     }
 
-    /// Whether a request may be sent to the engine if none is [available](Self::is_available).
+    /// Whether the engine is neither stalled nor failing its probes. Such an engine may still fail its health checks, and
+    /// then gets requests only if no other engine is [available](Self::is_available).
     pub fn is_usable(&self) -> bool {
         !self.is_stalled() && !self.state().health.is_failing
     }
 
-    /// Whether the engine does not work on its requests.
+    /// Whether the engine computes nothing, because it hangs or has been put to sleep.
     pub fn is_stalled(&self) -> bool {
         let health = &self.state().health;
         health.is_stalled || health.is_asleep
@@ -101,8 +102,10 @@ impl Engine {
         self.state().health.silent_since.elapsed()
     }
 
-    /// Whether the engine wants new requests. Only SGLang is asked, because it lists its models also while it warms up
-    /// or waits to shut down, which it does only once it has no request.
+    /// Asks the engine whether it accepts new requests. Only the status 503 of SGLang's `/ready` counts as a refusal.
+    ///
+    /// SGLang needs this question, because it also lists its models while it warms up or waits to shut down. It shuts
+    /// down only once it has no request. Other engines are not asked.
     pub async fn reports_ready(&self) -> bool {
         if !self.lists_sglang_models() {
             return true;
@@ -116,7 +119,7 @@ impl Engine {
         self.state().health.is_up = is_up;
     }
 
-    /// Records that the engine works.
+    /// Records that the engine has just computed something. This restarts the time of its silence, and ends a stall.
     pub(super) fn record_progress(&self) {
         let health = &mut self.state().health;
         health.silent_since = Instant::now();
@@ -126,7 +129,10 @@ impl Engine {
         }
     }
 
-    /// Probes the engine. If it fails, it gets no requests until a probe has another outcome.
+    /// Sends a probe, which is the gateway's own request for one token, to find out whether the engine works.
+    ///
+    /// If the probe fails, the engine is marked as failing and gets no requests. A later probe that is answered or times
+    /// out removes the mark.
     pub async fn check_by_probe(self: &Arc<Self>) -> ProbeOutcome {
         let result = timeout(PROBE_TIMEOUT, self.probe()).await;
         if let Ok(Err(error)) = &result
@@ -150,7 +156,8 @@ impl Engine {
         }
     }
 
-    /// Records that the engine gets a request while it has none.
+    /// Records that an idle engine gets a request. This usually restarts its silence, which is the time without progress
+    /// by which a stall is detected.
     pub(super) fn record_end_of_idleness(&self) {
         // The time without requests does not count as silence, so the silence starts again. It continues if the engine
         // is stalled, or if the request may be the retry of a client that has given up.
@@ -162,7 +169,10 @@ impl Engine {
         }
     }
 
-    /// Finds out when the engine stalls and when it recovers, until the future is dropped.
+    /// Detects when the engine stalls or recovers, until the future is dropped. Also repeats the probe of a failing
+    /// engine, and ends the requests of an engine that has been stalled for too long.
+    ///
+    /// `current_limits` is called in each round, because the settings can change.
     pub async fn watch_progress(self: Arc<Self>, current_limits: impl Fn() -> SilenceLimits) {
         loop {
             sleep(TICK).await;
@@ -187,9 +197,13 @@ impl Engine {
         }
     }
 
-    /// Looks for progress during the rest of `stall_limit`, and records the result.
+    /// Decides whether an engine that sends no output has stalled, and marks it as stalled or as working.
+    ///
+    /// Samples the engine's metrics, and waits until the silence has lasted for `stall_limit`. The engine has stalled if
+    /// it then neither answers a probe nor has other metrics.
     async fn examine_silence(self: &Arc<Self>, stall_limit: Duration) {
         let silent_since = self.state().health.silent_since;
+        // A busy engine answers slowly, so the timeout of each query grows with the limit.
         let query_timeout = PROBE_TIMEOUT.max(stall_limit / 4);
         let metrics_before = self.work_metrics(query_timeout).await;
 
@@ -213,7 +227,8 @@ impl Engine {
         }
     }
 
-    /// Whether an engine that has sent nothing answers a probe, or its [metrics](Self::work_metrics) have changed.
+    /// Whether a silent engine still computes: it answers a probe, or its [metrics](Self::work_metrics) differ from
+    /// `metrics_before`. The probe and the query of the metrics each get `query_timeout`.
     async fn shows_progress(
         self: &Arc<Self>,
         metrics_before: Option<String>,
@@ -248,7 +263,8 @@ impl Engine {
         if work.is_empty() { None } else { Some(work) }
     }
 
-    /// Requests one token, or an embedding if the engine refuses that.
+    /// Sends the smallest request that makes the engine compute: a completion of one token. If the engine refuses that as
+    /// invalid, as it does for an embedding model, the probe is repeated as a request for an embedding.
     async fn probe(self: &Arc<Self>) -> Result<(), ApiError> {
         match self.send_probe(Protocol::Completions, "prompt").await {
             Err(error) if error.kind == ErrorKind::InvalidRequest => {

@@ -106,7 +106,7 @@ struct EngineState {
     /// The numbers of the engine's data-parallel ranks; empty if it reports none.
     ranks: Vec<u32>,
     traits: EngineTraits,
-    /// The advice that the log has about the engine.
+    /// The advice about the engine that was logged already, and is not repeated.
     advice: Vec<String>,
     /// Whether an answer has had another number of prompt tokens than the gateway predicted.
     has_misprediction: bool,
@@ -122,6 +122,7 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
+    /// Counts a request as in flight on the rank at `rank_index`, until the result is dropped.
     fn new(engine: &Arc<Engine>, rank_index: usize) -> Self {
         if engine.request_count() == 0 {
             engine.record_end_of_idleness();
@@ -140,8 +141,8 @@ impl Drop for PendingRequest {
     }
 }
 
-/// Whether `name` selects the engine `engine`: the names are equal, or `engine` is one of the engines behind the host
-/// `name`, which are called `NAME-ADDRESS`.
+/// Whether a `name` from the settings or from a client selects the engine with the name `engine`. That is the case if the
+/// names are equal, or if `name` is a `dns+` host and `engine` is one of its engines, which are called `NAME-ADDRESS`.
 pub fn is_called(engine: &str, name: &str) -> bool {
     let Some(suffix) = engine.strip_prefix(name) else { return false };
     match suffix.strip_prefix('-') {
@@ -206,12 +207,14 @@ impl Engine {
         }
     }
 
-    /// Records that a prediction of the engine's prompts was wrong.
+    /// Records that the engine has counted another number of prompt tokens than the gateway predicted, so that the
+    /// engine's chat template is examined again.
     pub fn record_misprediction(&self) {
         self.state().has_misprediction = true;
     }
 
-    /// Returns whether a prediction of the engine's prompts was wrong since the last call.
+    /// Returns whether a [wrong prediction](Self::record_misprediction) was recorded since the last call, and clears the
+    /// record.
     pub fn take_misprediction(&self) -> bool {
         std::mem::take(&mut self.state().has_misprediction)
     }
@@ -260,7 +263,8 @@ impl Engine {
         self.state().ranks.len().max(1)
     }
 
-    /// Returns the text at a path; `None` if the engine has no such path.
+    /// Sends a GET request for `path` to the engine, and returns the body; `None` for the status 404. Other error
+    /// statuses are errors.
     async fn get_if_served(&self, path: &str) -> anyhow::Result<Option<String>> {
         let (status, body) = self.ask(Method::GET, path, Vec::new()).await?;
         if status == StatusCode::NOT_FOUND {
@@ -298,7 +302,9 @@ impl Engine {
         }
     }
 
-    /// Starts a request. Without `rank_index`, the engine chooses the rank. Dropping the result stops its work on the request.
+    /// Sends a request to the engine, and returns the stream of its answer once the response headers have arrived.
+    /// Without `rank_index`, the engine chooses the data-parallel rank. Dropping the stream stops the engine's work on
+    /// the request.
     ///
     /// # Errors
     /// After an [engine failure](ErrorKind::is_engine_failure), another engine may serve the request.
@@ -354,7 +360,8 @@ impl Engine {
         self.error(kind, format_args!("cannot be reached: {error:#}"))
     }
 
-    /// Reads and converts a response with an error status to a request for `path`.
+    /// Reads the body of the engine's error response to a request for `path`, and returns the error for the client. A
+    /// body that cannot be read in time counts as empty.
     async fn read_refusal(&self, response: Response<Incoming>, path: &str) -> ApiError {
         let status = response.status();
         let text = match tokio::time::timeout(QUERY_TIMEOUT, read_start(response, ERROR_BYTES_MAX)).await {
@@ -370,7 +377,9 @@ impl Engine {
         self.refused(status.as_u16().into(), &String::from_utf8_lossy(&text))
     }
 
-    /// Converts an error of the engine: a body or an event, and its status code.
+    /// Converts an error that the engine has reported, in a response body or in an event, to the gateway's error. The
+    /// kind of the result shows whether the request is at fault, or whether another engine may serve it. Logs advice if
+    /// the engine lacks a parser for tool calls.
     fn refused(&self, status: u64, text: &str) -> ApiError {
         let message = error_message(text);
         if message.contains("--tool-call-parser") {
@@ -388,7 +397,8 @@ impl Engine {
         }
     }
 
-    /// Returns the error for a request on which the engine does not work.
+    /// Returns the error with which a request leaves a stalled engine. Its kind is [`ErrorKind::Overloaded`], so that the
+    /// request may be sent again.
     pub fn stall_error(&self) -> ApiError {
         self.error(ErrorKind::Overloaded, "computes nothing")
     }
@@ -413,7 +423,8 @@ fn add_trace_headers(request: request::Builder, trace: TraceParent) -> request::
     if trace.has_span() { request.header(TraceParent::HEADER, trace.to_string()) } else { request }
 }
 
-/// Returns the message in an engine's error. It is passed on unchanged, because clients recognise errors by their text.
+/// Extracts the message from the JSON of an engine's error, or returns the whole `text` if it has none. A long message is
+/// shortened. The wording stays unchanged, because clients recognise errors by their text.
 fn error_message(text: &str) -> String {
     let parsed: Value = serde_json::from_str(text).unwrap_or_default();
     let candidates = [&parsed["error"]["message"], &parsed["message"], &parsed["error"]];

@@ -20,7 +20,8 @@ pub struct EngineRank {
 }
 
 impl EngineRank {
-    /// Returns the rank with the router's number `dp_rank`; `None` if this engine does not run that rank.
+    /// Returns the rank of an engine that the router calls `dp_rank`; `None` if the engine has several ranks, and none
+    /// with that number. For an engine with a single rank, `dp_rank` is ignored.
     pub fn by_number(engine: &Arc<Engine>, dp_rank: u32) -> Option<Self> {
         let ranks = &engine.state().ranks;
         let index = if ranks.len() > 1 { ranks.binary_search(&dp_rank).ok()? } else { 0 };
@@ -42,7 +43,7 @@ impl EngineRank {
         self.engine.state().pending.get(&self.index).copied().unwrap_or(0)
     }
 
-    /// Starts a request, as [`Engine::generate`] does.
+    /// Sends a request to this rank, and returns the stream of its answer, as [`Engine::generate`] does.
     ///
     /// # Errors
     /// As [`Engine::generate`].
@@ -53,7 +54,8 @@ impl EngineRank {
         self.engine.generate(rank_index, body).await
     }
 
-    /// Records a prompt that no request will continue.
+    /// Records the id of a prompt that no request will continue. The next request to this rank carries a hint that
+    /// demotes the prompt's blocks. The id is dropped if too many ids wait for that request.
     pub fn record_ended_prompt(&self, id: Uuid) {
         let mut state = self.engine.state();
         let ended = state.ended_prompts.entry(self.index).or_default();
@@ -62,7 +64,7 @@ impl EngineRank {
         }
     }
 
-    /// Returns the prompts that have ended since the last call.
+    /// Removes and returns the ids that [`record_ended_prompt`](Self::record_ended_prompt) has collected for this rank.
     pub fn take_ended_prompts(&self) -> Vec<Uuid> {
         self.engine.state().ended_prompts.remove(&self.index).unwrap_or_default()
     }

@@ -24,7 +24,9 @@ const PROMPT_FIELDS: [&str; 7] = [
 ];
 
 impl Engine {
-    /// Returns the tokens of a prompt. `conversation` is as in [`EngineBody`], and `fields` are the other fields of the request.
+    /// Asks the engine for the tokens of a prompt. `conversation` is the JSON of the tools and messages, as in
+    /// [`EngineBody`], and `fields` are the other fields of the client's request. Only fields that affect the prompt are
+    /// sent.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: the engine does not answer in time. [`ErrorKind::InvalidRequest`]: it refuses the prompt.

@@ -34,7 +34,8 @@ impl StoreCapacity {
         capacity_bytes.checked_div(token_bytes)
     }
 
-    /// Asks the nodes again. The previous figures stay if they do not answer.
+    /// Reads the capacity of the nodes that are up, and the average size of a stored block, and stores both figures. The
+    /// previous figures stay if the nodes do not answer.
     pub(super) async fn refresh(&self, hearth: &Client) {
         let mut nodes = match hearth.nodes().await {
             Ok(listed) => listed.nodes,

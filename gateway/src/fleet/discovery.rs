@@ -64,7 +64,8 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    /// Returns all engines. If a name cannot be resolved, its engines remain those of the last answer.
+    /// Returns the `engines` of the settings, with each `dns+` host replaced by one engine for each of its addresses. If
+    /// a host name cannot be resolved, the addresses from its last successful resolution are used.
     pub(super) async fn resolve(&mut self, engines: &[NamedEngine]) -> Vec<NamedEngine> {
         self.last_answers.retain(|url, _| engines.iter().any(|engine| engine.url == *url));
         let mut all_engines = Vec::new();

@@ -85,7 +85,7 @@ pub struct Fleet {
     files: ModelFiles,
 }
 
-/// An engine whose health is checked regularly.
+/// The state of the task that checks one engine regularly, and updates the models that the engine serves.
 struct FollowedEngine {
     fleet: Arc<Fleet>,
     engine: Arc<Engine>,
@@ -117,7 +117,8 @@ struct CheckedModel {
 }
 
 impl Fleet {
-    /// Returns a fleet without engines. `hearth` places the requests.
+    /// Returns a fleet without engines. `hearth` is the client for Hearth's nodes; without it, requests are placed
+    /// without the router.
     pub fn new(hearth: Option<Client>) -> Self {
         Self {
             capacity: StoreCapacity::default(),
@@ -141,7 +142,8 @@ impl Fleet {
         names
     }
 
-    /// Whether one of the `allowed` engines has never reported its models. An empty list allows all.
+    /// Whether one of the `allowed` engines serves no model yet, usually because it is still starting. Such an engine may
+    /// later serve a model that is unknown now. An empty list allows all engines.
     pub fn has_starting_engine(&self, allowed: &[String]) -> bool {
         let engines = self.engines.lock().clone();
         let models = self.models.read();
@@ -154,7 +156,8 @@ impl Fleet {
         false
     }
 
-    /// Copies the numbers of engines and of requests into the exporter.
+    /// Updates the gauges of the engines that are up or down, and of the requests that run or wait. Call it before the
+    /// metrics are rendered.
     pub fn refresh_metrics(&self) {
         let engines = self.engines.lock().clone();
         let up = engines.iter().filter(|engine| engine.is_available()).count();
@@ -172,7 +175,11 @@ impl Fleet {
         metrics::gauge!("hearth_gateway_open_requests", "state" => "waiting").set(waiting as f64);
     }
 
-    /// Follows the engines of the settings until the future is dropped.
+    /// Runs one task of health checks for each engine in the `settings`, until the future is dropped or the settings'
+    /// sender is closed.
+    ///
+    /// The list of engines is updated when the settings change, and at regular intervals, because host names may resolve
+    /// to other addresses. The task of a removed engine ends after the engine's last request.
     pub async fn follow(self: Arc<Self>, mut settings: watch::Receiver<Arc<FleetSettings>>) {
         let mut resolver = Resolver::default();
         let mut followed: HashMap<NamedEngine, EngineHandle> = HashMap::new();
@@ -207,7 +214,8 @@ impl Fleet {
         }
     }
 
-    /// Returns a new engine with the state of its checks.
+    /// Creates the [`Engine`] for an address from the settings, and the state of the task that checks it. The caller
+    /// starts that task.
     fn prepare_following(
         self: &Arc<Self>,
         named: &NamedEngine,
@@ -226,7 +234,8 @@ impl Fleet {
         }
     }
 
-    /// Follows the capacity of Hearth's nodes until the future is dropped.
+    /// Refreshes the capacity of Hearth's nodes regularly, until the future is dropped. Returns at once if the gateway
+    /// has no nodes.
     pub async fn follow_capacity(self: Arc<Self>) {
         let Some(hearth) = &self.hearth else { return };
         loop {
@@ -240,7 +249,11 @@ impl Fleet {
         self.hearth.as_ref()?.config().tls.as_ref()
     }
 
-    /// Makes an engine serve exactly these models. A model that no engine lists any more is removed.
+    /// Records that an engine now serves exactly the models in `served`, and updates the placements and queues of all
+    /// models. Each rank serves `requests_max` requests at a time.
+    ///
+    /// A model that loses its last engine is removed, unless an engine of the model has recently left the settings and
+    /// may be replaced.
     fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], requests_max: usize) {
         // The lock makes changes of several engines wait for each other.
         let mut models = self.models.write();
@@ -268,8 +281,11 @@ impl Fleet {
         share_queues(models.values().filter(|model| model.has_engines()).collect());
     }
 
-    /// Returns the `old` model with other engines, and passes them to its placement. Returns `None` if the model has no
-    /// engines, and expects no successors.
+    /// Builds the entry of the model `name` for a new list of `engines`, and passes these engines to the model's
+    /// placement. `old` is the previous entry, if the model had one.
+    ///
+    /// Without engines, the model stays only if one of its engines has recently left the settings, so that requests can
+    /// wait for a successor. Otherwise the result is `None`.
     fn with_engines(
         &self,
         name: &str,
@@ -296,6 +312,8 @@ impl Fleet {
         Some(ServedModel { engines, ..old?.clone() })
     }
 
+    /// Returns the placement of the model `name`, and creates it on first use. `base` differs from `name` only for a LoRA
+    /// adapter, whose base model it names.
     fn find_or_create_placement(&self, name: &str, base: &str) -> Arc<Placement> {
         let mut placements = self.placements.lock();
         let placement = placements.entry((name.to_owned(), base.to_owned())).or_insert_with(|| {
@@ -305,7 +323,8 @@ impl Fleet {
         Arc::clone(placement)
     }
 
-    /// Takes an engine from its models, which stay for its successor.
+    /// Removes an engine that has left the settings from all its models. The models record the engine's name and the
+    /// time, and stay known for a while, so that their requests can wait for an engine that replaces it.
     fn remove_engine(&self, engine: &Arc<Engine>, requests_max: usize) {
         for model in self.models.write().values_mut() {
             if model.has_engine(engine) {
@@ -317,7 +336,8 @@ impl Fleet {
         self.assign(engine, &[], requests_max);
     }
 
-    /// Removes the models whose engines were not replaced, and the placements that nothing uses (INV-LEAK).
+    /// Stops expecting successors for engines that left the settings long ago. Then removes the models that neither have
+    /// nor expect an engine, and the placements that no model or request uses (INV-LEAK).
     fn forget_departed_engines(&self) {
         let mut models = self.models.write();
         for model in models.values_mut() {
@@ -329,7 +349,8 @@ impl Fleet {
         self.placements.lock().retain(|_, placement| Arc::strong_count(placement) > 1);
     }
 
-    /// Ends the registration of an engine that has left, unless its successor has the same name.
+    /// Removes a former engine from the router, through the node at the HTTP address `node`. Does nothing if a current
+    /// engine has the same name, because the registration then belongs to that engine. A failure is only logged.
     async fn unregister(&self, node: &str, engine: &Arc<Engine>) {
         let is_replaced =
             self.engines.lock().iter().any(|other| other.name == engine.name && !Arc::ptr_eq(other, engine));
@@ -362,10 +383,12 @@ struct QueueOwner<'a> {
     engines: BTreeSet<*const Engine>,
 }
 
-/// Lets a model use the queue of another one if it runs on at least half of that model's engines, and on no other.
+/// Assigns a request queue to each model, so that models on the same engines share one limit of running requests. A model
+/// uses the queue of another model if it runs on at least half of that model's engines, and on no other engine.
 ///
-/// Adapters and further names of a model use the same memory. Half of the engines suffice, so that an adapter keeps its queue
-/// while a new engine loads it. With fewer, its requests could fill the queue while most engines are idle.
+/// LoRA adapters and further names of a model use the same memory as the model. Half of the engines suffice, so that an
+/// adapter keeps its queue while a new engine loads it. With fewer engines, the adapter's requests could fill the queue
+/// while most engines are idle.
 fn share_queues(mut models: Vec<&Arc<ServedModel>>) {
     // Of models with equally many engines, a base model owns the queue, so that it stays while adapters are loaded and
     // unloaded.
@@ -388,8 +411,9 @@ fn share_queues(mut models: Vec<&Arc<ServedModel>>) {
 }
 
 impl FollowedEngine {
-    /// Checks the engine until it is removed and its requests have ended. If the engine fails meanwhile, these requests
-    /// go to other engines.
+    /// Runs the health checks and the detection of stalls for the engine. Returns when the engine has left the settings,
+    /// has been unregistered, and has no request any more. The detection of stalls continues until then, so that the last
+    /// requests can still move to other engines.
     async fn run(mut self) {
         let fleet = Arc::clone(&self.fleet);
         let engine = Arc::clone(&self.engine);
@@ -416,8 +440,8 @@ impl FollowedEngine {
         }
     }
 
-    /// Repeats the health check until the engine is removed. Never returns, so that the engine's last requests are still
-    /// watched.
+    /// Repeats the health check, which is a request for the engine's models, until the engine leaves the settings. The
+    /// function never returns, because [`run`](Self::run) would then stop watching the engine's last requests.
     async fn check_until_removed(&mut self) {
         let mut failures = 0;
         while !self.removed.is_cancelled() {
@@ -449,7 +473,9 @@ impl FollowedEngine {
         std::future::pending::<()>().await;
     }
 
-    /// Updates the models that the engine serves, and registers it with the router.
+    /// Applies a successful health check in which the engine has listed its `models`: reads the engine's description,
+    /// checks the chat templates, makes the models available to clients, and registers the engine with the router.
+    /// Problems are only logged.
     async fn serve(&mut self, models: Vec<EngineModel>) {
         let settings = Arc::clone(&self.settings.borrow());
         let mut problem = None;
@@ -496,7 +522,11 @@ impl FollowedEngine {
         served
     }
 
-    /// Returns the check of a model's template. Repeats it if the files have changed, or if the engine's template may have.
+    /// Returns what is known about the chat template with which the engine serves a `model`. `folder` is the setting
+    /// `--model-folder`.
+    ///
+    /// The previous result is reused while it [is current](Self::is_current). Otherwise the template is examined again,
+    /// which takes about 40 requests to the engine.
     async fn check(&mut self, model: &EngineModel, folder: Option<&Path>) -> Arc<TemplateCheck> {
         let root = self.description.tokenizer.as_ref().or(model.root.as_ref()).unwrap_or(&model.id);
         let (candidates, files_error) = match self.fleet.files.find(&model.id, root, folder).await {
@@ -527,8 +557,12 @@ impl FollowedEngine {
         check
     }
 
-    /// Whether an earlier check still applies to a model whose files are now the `candidates`. If a wrong prediction is what
-    /// makes the check outdated, the engine's record of it is cleared.
+    /// Whether the earlier check of a chat template can be reused. `candidates` are the model's present tokenizer and
+    /// template files.
+    ///
+    /// A check is outdated if these files have changed, if the engine may have restarted, or after
+    /// [`RECHECK_INTERVAL_MAX`]. After [`RECHECK_INTERVAL_MIN`], a wrong prediction of a prompt makes it outdated too.
+    /// The call then clears the engine's record of that prediction.
     fn is_current(&self, checked: &CheckedModel, candidates: &[Arc<Model>]) -> bool {
         let Some(checked_at) = checked.checked_at else { return false };
         let has_same_files =
@@ -553,7 +587,9 @@ impl FollowedEngine {
         checking.await.unwrap_or_default()
     }
 
-    /// Logs why no files predict the prompts of a `model`. `files_error` is set if there are no valid files at all.
+    /// Logs that the gateway has no tokenizer and template files that predict the engine's prompts for a `model`, and
+    /// what it does instead. `files_error` is set if no valid files were found. Otherwise the files yield other tokens
+    /// than the engine.
     fn advise_model_folder(&self, model: &str, check: &TemplateCheck, files_error: Option<anyhow::Error>) {
         let problem = match files_error {
             Some(error) => format!("{error:#}"),
@@ -567,7 +603,10 @@ impl FollowedEngine {
         ));
     }
 
-    /// Registers the engine's KV events at `node`, if there is one, and reports the engine to the router.
+    /// Makes the engine known to the router for one `model`. If there is a `node` (the setting `--register-at`), the
+    /// engine's KV events are registered at that address. The engine's ranks and cache sizes are reported in either case.
+    ///
+    /// Only a failed registration is an error. A failed report is logged, and the next health check repeats it.
     async fn register(&self, node: Option<&str>, model: &str) -> anyhow::Result<()> {
         let engine = &self.engine.name;
         let registered = match node {
@@ -584,7 +623,8 @@ impl FollowedEngine {
         registered
     }
 
-    /// Logs the engine's problem, or that it has none any more, unless nothing has changed.
+    /// Logs the `problem` that a health check has found, or the engine's recovery if it is `None`. Logs nothing if the
+    /// previous health check had the same result.
     fn report(&mut self, problem: Option<String>) {
         if self.problem == problem {
             return;

@@ -28,8 +28,11 @@ pub(super) struct ModelFiles {
 }
 
 impl ModelFiles {
-    /// Returns the files that may belong to the model `name`, with the most probable ones last. `root` is the folder or the
-    /// name on a model hub that its engine reports, and `folder` is the operator's setting.
+    /// Loads the tokenizers and chat templates that may belong to the model `name`, and returns them with the most
+    /// probable one last.
+    ///
+    /// Three places are tried in this order: the operator's `folder`, the place `root` that the engine reports (a folder,
+    /// or a name on a model hub), and the subfolder `name` of `folder`.
     ///
     /// # Errors
     /// No folder has valid files.
@@ -53,7 +56,8 @@ impl ModelFiles {
         if models.is_empty() { Err(last_error) } else { Ok(models) }
     }
 
-    /// Returns the model in a folder. It is loaded unless this version of its files is in memory.
+    /// Returns the tokenizer and the chat template in a folder. They are read from disk only if they are not in memory,
+    /// or if a file's modification time has changed.
     async fn read(&self, folder: PathBuf) -> anyhow::Result<Arc<Model>> {
         let modified_at = FILES.map(|file| modification_time(&folder.join(file)));
         let version = FolderVersion { folder: folder.clone(), modified_at };

@@ -25,10 +25,11 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Timeout of reporting an engine. It is short, because the next health check of the engine waits for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Makes the router follow the KV events of each rank of an engine, unless it does already: a second registration would
-/// discard what it knows about the rank. `node` is the HTTP address of the node.
+/// Makes the router subscribe to the KV events of each rank of an engine. `node` is the HTTP address of a node.
 ///
-/// The registration expires with its publisher, so it does not depend on this gateway to end.
+/// A rank that is registered correctly is skipped, because a second registration would discard what the router knows
+/// about its blocks. Registrations with an old block size, or of ranks that no longer exist, are removed. A registration
+/// expires when the engine stops publishing, so it ends even if this gateway has stopped.
 ///
 /// # Errors
 /// The engine publishes no events, or the router refuses it.
@@ -75,15 +76,18 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// Whether a listener in the router's list of workers has both addresses of a publisher.
+/// Whether the router's `listener`, an entry in its list of workers, uses the `publisher`'s current addresses for events
+/// and for replays.
 fn listens_to(listener: &Value, publisher: &EventPublisher) -> bool {
     listener["endpoint"] == publisher.endpoint
         && listener["replay_endpoint"].as_str() == publisher.replay_endpoint.as_deref()
 }
 
-/// Reports the name of each rank, and the sizes of its cache and blocks. With the name, the router knows the layout and
-/// the node of the rank, and can place requests on it without KV events. A new router lacks all this, so the caller
-/// repeats the report.
+/// Reports each rank of an engine to the router: the id under which the engine's connector is known, and the sizes of its
+/// cache and blocks.
+///
+/// With that id, the router finds the layout and the node of the rank, and can place requests on it without KV events. A
+/// new router lacks these facts, so the caller repeats the report.
 ///
 /// # Errors
 /// The router does not know the engine, or does not answer.
@@ -114,6 +118,7 @@ pub(super) async fn report_engine(
 /// The router does not answer.
 pub(super) async fn unregister(tls: Option<&Tls>, node: &str, engine: &str) -> anyhow::Result<()> {
     for worker in list_workers(tls, node, engine).await? {
+        // The gateway registers engines without a tenant, so the registrations of other tenants are not its own.
         if worker["tenant_id"] != "default" {
             continue;
         }
@@ -133,7 +138,9 @@ async fn list_workers(tls: Option<&Tls>, node: &str, engine: &str) -> anyhow::Re
     Ok(workers)
 }
 
-/// Gets a path of the node, or posts `body` to it. With certificates the connection uses TLS, whatever the scheme of `node` is.
+/// Sends one HTTP request for `path` to the node at the URL `node`, and returns the body of a successful answer. The
+/// request is a POST if it has a `body`, and otherwise a GET. With `tls`, the connection uses TLS, whatever the scheme of
+/// `node` is.
 async fn call(tls: Option<&Tls>, node: &str, path: &str, body: Option<Value>) -> anyhow::Result<Bytes> {
     let url = format!("{}/{path}", node.trim_end_matches('/'));
     let url: Uri = url.parse().with_context(|| invalid_address_message(node))?;

@@ -73,7 +73,8 @@ impl EngineServing {
 }
 
 impl ServedModel {
-    /// Combines what the `engines` of a model have reported, of which there must be at least one.
+    /// Builds the entry of a model from what its `engines` have reported. The list must not be empty. The model gets the
+    /// rewrites that any engine needs, and the smallest context window. Differences between the engines are logged.
     pub(super) fn new(
         engines: Vec<EngineServing>,
         departed: Vec<DepartedEngine>,
@@ -121,7 +122,8 @@ impl ServedModel {
         current_names.chain(departed_names).any(|engine| allowed.iter().any(|name| is_called(engine, name)))
     }
 
-    /// Returns the least busy one of the `allowed` engines that serve `/tokenize`. An empty list allows all.
+    /// Chooses the engine that tokenizes a prompt for the gateway: the least busy of the `allowed` engines that are
+    /// available and serve `/tokenize`. An empty list allows all engines.
     pub fn tokenizing_engine(&self, allowed: &[String]) -> Option<&Arc<Engine>> {
         self.engines
             .iter()
@@ -136,8 +138,8 @@ impl ServedModel {
         self.engines.iter().all(|serving| serving.check.always_reasons)
     }
 
-    /// Whether an engine of the model passes hints to Hearth, or the model has no engines at the moment. The log reports each
-    /// engine that passes none.
+    /// Whether hints about the retention of blocks can have an effect: at least one engine of the model is not SGLang, or
+    /// the model has no engines at the moment. Logs once for each SGLang engine that it accepts no hints.
     pub fn accepts_hints(&self) -> bool {
         let mut has_accepting_engine = false;
         for serving in &self.engines {
@@ -152,7 +154,8 @@ impl ServedModel {
         has_accepting_engine || self.engines.is_empty()
     }
 
-    /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown.
+    /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown. If the engines report
+    /// different sizes of a token, the largest size applies.
     pub fn capacity_tokens(&self, capacity: &super::StoreCapacity) -> Option<u64> {
         let all_traits = self.engines.iter().map(|serving| serving.engine.traits());
         let with_largest_tokens = all_traits.max_by_key(|traits| traits.token_bytes)?;

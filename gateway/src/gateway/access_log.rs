@@ -39,7 +39,8 @@ pub struct AccessDetails {
 }
 
 impl AccessRecord {
-    /// Begins the record of a request.
+    /// Begins the log record of a request, and starts to measure its duration. The request keeps a valid `x-request-id`
+    /// of its client, and otherwise gets a new id.
     pub fn new<B>(request: &Request<B>) -> Self {
         let id = match request.headers().get("x-request-id") {
             Some(id) if is_valid_id(id) => id.clone(),
@@ -53,7 +54,7 @@ impl AccessRecord {
         }
     }
 
-    /// Returns the details, to change them.
+    /// Locks and returns the details, so that each stage of the request can add what it knows.
     pub fn details(&self) -> MutexGuard<'_, AccessDetails> {
         self.details.lock()
     }

@@ -67,7 +67,10 @@ impl Attempts {
         }
     }
 
-    /// Sends the request to engines until one begins to answer.
+    /// Sends the request to one engine after another, until an engine returns the first chunk of an answer.
+    ///
+    /// `clock` limits the total time that the request waits. `writer` is present for a streamed answer, and sends pings
+    /// to the client meanwhile.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`] at the limit of the wait, and otherwise the error of the last engine.
@@ -79,8 +82,9 @@ impl Attempts {
         mut writer: Option<&mut EventWriter>,
     ) -> Result<StartedAnswer, ApiError> {
         loop {
-            // The response does not begin during a wait, so that its end has a status and `Retry-After`, and the client's own
-            // timeout works.
+            // While the request waits for an engine, pings are sent only if the response has begun already. A first ping
+            // would send the status 200. The request could then no longer end with an error status and `Retry-After`, and
+            // the client's own timeout would not expire.
             let open_writer = writer.as_deref_mut().filter(|writer| writer.has_responded());
             let placing = self.wait_for_engine(prepared, clock.deadline());
             let placed = EventWriter::with_pings(open_writer, answer, placing).await?;
@@ -105,8 +109,13 @@ impl Attempts {
         }
     }
 
-    /// Waits for a usable engine, for the request's turn in the queue and for a shared prefix, and then places the request.
-    /// A later attempt keeps the turn and the registration of the prompt.
+    /// Waits until the request may be sent, and returns the rank that is chosen for it.
+    ///
+    /// The request waits for a usable engine, then for its turn in the queue, and then for other requests that compute a
+    /// prefix of its prompt. The turn and the registration of the prompt are stored in `self`, so a later attempt does
+    /// not wait for them again. The turn is released while no engine is usable.
+    ///
+    /// Fails if no engine or no turn is available by the `deadline`, or if the tenant has reached a limit.
     async fn wait_for_engine(
         &mut self,
         prepared: &EngineRequest,
@@ -147,7 +156,11 @@ impl Attempts {
         }
     }
 
-    /// Makes one attempt. `wait_max` is the rest of the request's limit.
+    /// Sends the request to the rank in `placed`, and waits for the first chunk of the answer. Reports the first token to
+    /// the placement, so that requests that wait for this prompt continue.
+    ///
+    /// `wait_max` is the time that the request may still wait. It applies if the engine stalls and no other engine is
+    /// available.
     async fn send(
         &mut self,
         prepared: &mut EngineRequest,
@@ -193,10 +206,12 @@ impl Attempts {
         Ok(StartedAnswer { turn, placed, usage, stream, first })
     }
 
-    /// Decides which engines may get the request after one has not served it.
+    /// Decides whether and where the request is sent again after an `engine` has returned an `error`. Depending on the
+    /// error, the engine is avoided for a moment or excluded for this request. An engine that has failed after it
+    /// received the request is probed first, to find out whether the engine or the request is the cause.
     ///
     /// # Errors
-    /// `error`, if no further attempt should be made.
+    /// Returns `error` if no further attempt should be made.
     async fn record_failure(&mut self, engine: &Arc<Engine>, error: ApiError) -> Result<(), ApiError> {
         let engines = self.served.placement.engines();
         match error.kind {
@@ -252,7 +267,8 @@ impl Attempts {
     }
 }
 
-/// Returns how much of an attempt that has failed with `error` counts as waiting.
+/// Returns how much of a failed attempt counts against the request's limit of waiting. That is the whole time since
+/// `sent_at` if the engine has not accepted the request, and otherwise only the time since the engine's last progress.
 fn wasted_time(engine: &Engine, error: &ApiError, sent_at: Instant) -> Duration {
     let attempt_time = sent_at.elapsed();
     let is_unaccepted = matches!(error.kind, ErrorKind::Overloaded | ErrorKind::EngineUnreachable);
@@ -264,8 +280,11 @@ fn wasted_time(engine: &Engine, error: &ApiError, sent_at: Instant) -> Duration 
     attempt_time.min(engine.silence())
 }
 
-/// Returns when a request should leave an engine that does not work on it: at once if another engine is available, and
-/// otherwise after `wait_max`, because the engine may continue.
+/// Waits until a request should leave its `engine` because the engine has stalled, and returns the error that ends the
+/// attempt. Never returns while the engine works.
+///
+/// The request leaves at once if another engine is available. Otherwise it stays for up to `wait_max` of silence, because
+/// the engine may recover.
 async fn leave_stalled_engine(
     served: &ServedModel,
     filter: &EngineFilter,

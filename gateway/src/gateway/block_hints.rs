@@ -56,8 +56,11 @@ pub(super) struct ContinuedPrompt {
     own_from: usize,
 }
 
-/// Returns the prefixes of a prompt that should be retained. `prefix_tokens` returns the number of tokens up to a
-/// [`MarkerPosition::Items`].
+/// Returns the prefixes of a prompt whose blocks should be evicted later than others: those that the client has marked,
+/// the tools with the instructions, and the whole prompt if a tool call may continue it. The tenant's budget is not
+/// applied yet.
+///
+/// `prefix_tokens(item_count, part_count)` returns the number of tokens up to that [`MarkerPosition::Items`].
 pub(super) fn prefixes_to_retain(
     request: &GenerateRequest,
     prompt_tokens: usize,
@@ -68,6 +71,7 @@ pub(super) fn prefixes_to_retain(
     let mut prefixes = Vec::new();
 
     let mut item_marker_count = 0;
+    // The markers are visited from the last to the first, so that the last ones count if there are too many.
     for marker in request.hints.markers.iter().rev() {
         if let MarkerPosition::Items { .. } = marker.end {
             item_marker_count += 1;
@@ -79,7 +83,8 @@ pub(super) fn prefixes_to_retain(
             MarkerPosition::Items { item_count: 0, .. } => prefix_tokens(instruction_count, ALL),
             MarkerPosition::Items { item_count, part_count } => prefix_tokens(item_count, part_count),
             MarkerPosition::Tokens(end) => end.min(prompt_tokens),
-            // The call remembers the length of this prompt, whose end the next request may mark.
+            // The result is always `prompt_tokens`. `prefix_tokens` is called because it caches the length of this
+            // prompt, whose end the next request may mark.
             MarkerPosition::Prompt => prefix_tokens(ALL, ALL).max(prompt_tokens),
         };
         prefixes.push(RetainedPrefix { tokens, duration: marker.duration, is_marked: true });
@@ -102,7 +107,12 @@ pub(super) fn prefixes_to_retain(
 }
 
 impl BlockHints {
-    /// Returns the hints other than retention. `prefix_tokens` returns the number of tokens up to a [`MarkerPosition::Items`].
+    /// Decides the urgency of a request's loads, and which of its blocks are demoted, that is, evicted early. The caller
+    /// adds the retention.
+    ///
+    /// If the request ends its conversation, the blocks that only this session uses are demoted. Otherwise the prompt
+    /// gets an id, by which a later request can demote them. `prefix_tokens(item_count, part_count)` returns the number
+    /// of tokens up to that [`MarkerPosition::Items`].
     pub(super) fn new(
         request: &GenerateRequest,
         turn: &SessionTurn,
@@ -129,8 +139,9 @@ impl BlockHints {
         hints
     }
 
-    /// Returns the envelope `kv_hints` that Hearth's connectors in engines obey; `None` without hints. It also demotes the
-    /// `ended` prompts.
+    /// Returns the hints as the JSON object `kv_hints`, which Hearth's connector in the engine reads from a request;
+    /// `None` if there are no hints. `ended` are the ids of earlier prompts that no request will continue, and whose
+    /// blocks are demoted too.
     pub(super) fn to_envelope(&self, prompt: &Prompt, ended: &[Uuid]) -> Option<Value> {
         let mut actions = Vec::new();
         for range in self.retained_ranges(prompt) {
@@ -197,7 +208,7 @@ fn retained_range(token_start: usize, token_end: Option<usize>, duration: Durati
     })
 }
 
-/// Appends an action to those of an envelope. Its id is its index.
+/// Appends an action to the list `actions` of a `kv_hints` object. The action's id is its index in the list.
 fn push_action(actions: &mut Vec<Value>, action_type: &str, payload: Value) {
     let id = actions.len().to_string();
     actions.push(

@@ -58,11 +58,12 @@ pub(super) fn omitted_media(_: &Value) -> String {
 }
 
 impl EngineRequest {
-    /// Sends the request, and returns the answer with its first chunk.
+    /// Sends the request to a `rank`, and returns the stream of the answer with its first chunk.
     ///
-    /// If the limit of the answer does not fit into the context window, the request is repeated without it. The engine then
-    /// limits the answer by its own count. If the engine refuses a request with media, it is repeated with fewer of them,
-    /// because a client would send them again with every later request.
+    /// After three kinds of refusals, the request is changed and sent to the rank again. If the limit of the answer does
+    /// not fit into the context window, the limit is removed, and the engine applies its own. If the model cannot turn
+    /// reasoning off, the effort becomes `low`. If the engine refuses media, some are replaced by a text, because the
+    /// client would send them again with every later request.
     pub(super) async fn begin(
         &mut self,
         rank: &EngineRank,
@@ -95,7 +96,8 @@ impl EngineRequest {
         }
     }
 
-    /// Decides whether an engine with this context `window` receives the client's limit of the answer.
+    /// Decides whether an engine receives the client's `max_tokens`. `window` is the engine's context window in tokens. A
+    /// limit that fills the whole window is removed in advance, because it leaves no space for the prompt.
     fn answer_limit(&self, window: Option<usize>) -> AnswerLimit {
         if !self.request.protocol.has_conversation() {
             return AnswerLimit::LeftToEngine;
@@ -107,7 +109,8 @@ impl EngineRequest {
         }
     }
 
-    /// Returns the body for an engine. It also demotes the `ended` prompts of other sessions.
+    /// Builds the request that an `engine` receives: the client's fields with the cache salt, the priority and the hints
+    /// for Hearth's connector. `ended` are the ids of earlier prompts whose blocks the hints demote.
     pub(super) fn body(&self, engine: &Engine, ended: &[Uuid]) -> EngineBody<'_> {
         let request = &self.request;
         let mut fields = request.fields.clone();
@@ -132,7 +135,8 @@ impl EngineRequest {
         EngineBody { protocol: request.protocol, fields, conversation: &self.conversation }
     }
 
-    /// Returns the priority in the engine's order; `None` if the engine needs none.
+    /// Returns the value of the field `priority` for an engine; `None` if the field is omitted. In the gateway a higher
+    /// priority is served first, so the sign is inverted for an engine that serves lower numbers first.
     fn priority(&self, engine: &Engine) -> Option<i64> {
         let priority = self.request.hints.precedence.priority;
         let sign = match self.policy.priority_order {
@@ -144,21 +148,29 @@ impl EngineRequest {
         Some(priority.saturating_mul(sign))
     }
 
-    /// Whether an engine has refused the effort that stands for `thinking: disabled`. The check of the template cannot find
-    /// all such models: vLLM renders the requests of gpt-oss without the template, but `/tokenize` with it.
+    /// Whether a `refusal` concerns the reasoning effort `none`, which the gateway sends for `thinking: disabled`.
+    ///
+    /// The check of the chat template cannot find all models that refuse this effort: vLLM renders the requests of
+    /// gpt-oss without the template, but `/tokenize` with it.
     fn is_effort_refused(&self, refusal: &ApiError) -> bool {
         self.request.disables_thinking && refusal.message.contains("effort")
     }
 
-    /// Replaces `thinking: disabled` in this request and in the later ones of its session, whose predictions are then right.
+    /// Requests the reasoning effort `low` in place of `thinking: disabled`, which the engine has refused. The session
+    /// remembers the refusal, so that its later requests are changed before their prompts are predicted. The prediction
+    /// for this request is no longer exact.
     fn use_low_effort(&mut self) {
         self.request.replace_disabled_thinking();
         self.turn.update_findings(|findings| findings.refuses_effort_none = true);
         self.prompt.is_exact = false;
     }
 
-    /// Replaces media by a text, and returns whether there were any. An engine does not report which one it has refused, so
-    /// the older half is omitted first. A model that reads only text loses all.
+    /// Replaces images and files by a short text after an engine has refused the request. Returns whether any were
+    /// replaced, so that another attempt may succeed.
+    ///
+    /// An engine does not report which image or file it has refused, so each call replaces the media in the older half of
+    /// the items that have any. If the `refusal` shows that the model reads only text, all are replaced, also in the
+    /// session's later requests.
     fn omit_media(&mut self, refusal: &ApiError) -> bool {
         if !self.policy.rewrites {
             return false;
@@ -183,7 +195,8 @@ impl EngineRequest {
         true
     }
 
-    /// Writes the conversation again after it has changed. The prediction stays that of the original one.
+    /// Updates the JSON that the engine receives after the conversation has changed. The predicted tokens stay those of
+    /// the original conversation, and are marked as not exact.
     pub(super) fn encode_conversation(&mut self) {
         let Self { served, tenant, request, policy, .. } = &*self;
         let predictor = Predictor { served, tenant, request, rewrites: policy.rewrites };
@@ -191,7 +204,8 @@ impl EngineRequest {
         self.prompt.is_exact = false;
     }
 
-    /// Returns an engine's error for a full context window with the wording by which clients of the protocol recognise it.
+    /// Adapts an engine's `error` about a full context window to the client's protocol. Clients of Messages recognise
+    /// this error by the words "prompt is too long". For other protocols, the error is returned unchanged.
     fn context_error(&self, error: ApiError, window: Option<usize>) -> ApiError {
         if self.request.protocol != Protocol::Messages {
             return error;
@@ -207,7 +221,7 @@ impl EngineRequest {
         ApiError { message, ..error }
     }
 
-    /// Returns what a placement needs to know.
+    /// Returns the facts about the request by which its engine is chosen.
     pub(super) fn to_placement(&self) -> PlacementRequest<'_> {
         let items = &self.request.conversation.items;
         let is_first_turn =
@@ -223,8 +237,9 @@ impl EngineRequest {
         }
     }
 
-    /// Compares the prediction with the count of an answer, and reports the flags that its engine seems to lack. `usage` is
-    /// the engine's JSON.
+    /// Checks a complete `answer` for signs of a wrong setup: compares the predicted length of the prompt with the
+    /// engine's count, and logs advice if the engine seems to lack a flag. `usage` is the object `usage` in the engine's
+    /// JSON.
     pub(super) fn examine(&self, engine: &Engine, answer: &Answer, usage: &Value) {
         if self.prompt.is_exact && usage["prompt_tokens"].is_u64() {
             self.check_prediction(engine, answer.usage.prompt_tokens);
@@ -243,7 +258,9 @@ impl EngineRequest {
         }
     }
 
-    /// Counts whether the prediction had the `reported_tokens` of the engine. If not, the session uses the next source.
+    /// Compares the predicted length of the prompt with the `reported_tokens` of the engine, and counts the result in the
+    /// metrics. After a wrong prediction, the session uses the next [`PromptSource`] for its prompts, and the engine's
+    /// chat template is examined again.
     fn check_prediction(&self, engine: &Engine, reported_tokens: usize) {
         let is_right = reported_tokens == self.prompt.tokens.len();
         let result = if is_right { "right" } else { "wrong" };
@@ -264,7 +281,9 @@ impl EngineRequest {
         );
     }
 
-    /// Records the times and the tokens of an answer under the names of OpenTelemetry.
+    /// Records the durations and the token counts of a complete answer in the metrics and in the current span, under the
+    /// names that OpenTelemetry defines. `first_token_s` and `total_s` are the seconds until the first and the last
+    /// chunk.
     pub(super) fn measure(&self, answer: &Answer, first_token_s: f64, total_s: f64) {
         let Usage { prompt_tokens, cached_tokens, output_tokens, .. } = answer.usage;
         let operation = match self.request.protocol {
@@ -309,8 +328,9 @@ async fn begin_answer(
     Ok((stream, first))
 }
 
-/// Returns the sign that converts a `priority` to the engine's order, by what the engine reports; `None` if the engine should
-/// receive no priority.
+/// Returns the factor, 1 or -1, that converts a request's `priority` to the order of an engine, for
+/// `--engine-priority auto`; `None` if the engine should receive no priority. Logs advice if the engine may ignore a
+/// priority other than 0.
 fn detect_priority_sign(engine: &Engine, priority: i64) -> Option<i64> {
     let traits = engine.traits();
     // SGLang serves a request without a priority last, so it receives 0 too.

@@ -24,7 +24,8 @@ const _: () = assert!(
     "the first ping is due after the timeout, so a longer one would exceed the interval"
 );
 
-/// Receives the events of an answer. A closed channel means that the client has disconnected.
+/// Encodes an answer as server-sent events, and puts them into the channel to the client. A closed channel means that the
+/// client has disconnected.
 pub struct EventWriter {
     encoder: Box<dyn EventEncoder>,
     events: mpsc::Sender<Result<Event, ApiError>>,
@@ -51,12 +52,14 @@ impl EventWriter {
         }
     }
 
-    /// Whether an error can only be an event.
+    /// Whether an event or a ping was sent. The client then has the HTTP status 200, and an error can reach it only as an
+    /// event.
     pub(super) const fn has_responded(&self) -> bool {
         self.has_responded
     }
 
-    /// Records that the request is sent to an engine, whose refusal may still determine the status.
+    /// Postpones the first ping, because the request is about to be sent to an engine. A ping would send the status 200,
+    /// so an immediate refusal by the engine could no longer determine the HTTP status. The call does not wait.
     pub(super) fn await_acceptance(&mut self) {
         if !self.has_responded {
             self.next_ping = Instant::now() + ACCEPT_TIMEOUT;
@@ -75,7 +78,8 @@ impl EventWriter {
         Ok(())
     }
 
-    /// Waits for space in the client's buffer, and subtracts the time from `remaining_wait`.
+    /// Sends an event as soon as the client's buffer has space. The wait is subtracted from `remaining_wait`, and the
+    /// call fails when that time is used up or the client has disconnected.
     async fn send_when_free(&mut self, event: Result<Event, ApiError>) -> Result<(), ApiError> {
         let began = Instant::now();
         let sent = tokio::time::timeout(self.remaining_wait, self.events.send(event)).await;
@@ -87,7 +91,8 @@ impl EventWriter {
         }
     }
 
-    /// Waits for `work`, and sends pings meanwhile if there is a `writer`.
+    /// Returns the result of `work`. If there is a `writer`, pings are sent meanwhile, so that the client does not end a
+    /// silent stream. If a ping cannot be sent, `work` is dropped and that error is returned.
     pub(super) async fn with_pings<T>(
         writer: Option<&mut Self>,
         answer: &Answer,
@@ -133,8 +138,9 @@ impl EventWriter {
         self.send(events).await
     }
 
-    /// Reports an error to the client. If `answer` has not started, the error is sent before any event, so that it
-    /// determines the HTTP status.
+    /// Reports an error to the client, and ends the stream. If the answer has not started, the error itself is put into
+    /// the channel first, so that the HTTP handler can still choose the status. The error always follows as an event too,
+    /// for a response that has the status 200.
     pub(super) async fn fail(mut self, error: &ApiError, answer: &Answer) {
         self.remaining_wait = ENDING_WAIT_MAX;
         if !self.has_started {

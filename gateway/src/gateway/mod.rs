@@ -73,7 +73,8 @@ impl Gateway {
         *self.policy.write() = Arc::new(policy);
     }
 
-    /// The models that a tenant's engines serve, in alphabetical order.
+    /// Returns the models that a tenant may use, in alphabetical order. Models that currently have no engine are listed
+    /// only if no model has one.
     pub fn models(&self, tenant: &Tenant) -> Vec<Arc<ServedModel>> {
         let mut models: Vec<_> =
             self.fleet.names().iter().filter_map(|name| self.find_model(name, tenant)).collect();
@@ -124,7 +125,8 @@ impl Gateway {
         Err(self.unknown_model_error(name, tenant, &models))
     }
 
-    /// Returns the error for a name that is none of the tenant's `models`.
+    /// Returns the error for a request whose model `name` is not among the tenant's `models`. While one of the tenant's
+    /// engines is still starting, the error asks the client to retry, because that engine may serve the model.
     fn unknown_model_error(&self, name: &str, tenant: &Tenant, models: &[Arc<ServedModel>]) -> ApiError {
         let names: Vec<&str> = models.iter().map(|served| served.name.as_str()).collect();
         let names = names.join(", ");
@@ -157,6 +159,14 @@ impl Gateway {
         gen_ai.usage.input_tokens, gen_ai.usage.cache_read.input_tokens, gen_ai.usage.output_tokens,
         hearth.engine, error.r#type,
     ))]
+    /// Sends a prepared request to an engine, passes the answer on, and records the outcome in the metrics and in the
+    /// access log `record`. `trace` is the trace of the client, if it has sent one.
+    ///
+    /// With a `writer`, the answer or the error is streamed to the client, and the returned body is empty. Without a
+    /// `writer`, the result is the body of the answer. If the client has asked for it, a background task then computes
+    /// the start of the next prompt.
+    ///
+    /// Dropping the future stops the engine's work on the request.
     pub async fn serve(
         self: &Arc<Self>,
         mut prepared: EngineRequest,
@@ -209,8 +219,9 @@ impl Gateway {
         }
     }
 
-    /// Finds an engine for a request and passes its answer on. Returns the body of the answer, which is empty for a stream,
-    /// and the rank that has computed it.
+    /// Finds an engine for a request, collects the engine's output in `answer`, streams it if there is a `writer`, and
+    /// charges the tenant. Returns the body for the client, which is empty for a stream, and the rank that has computed
+    /// the answer.
     async fn run(
         &self,
         prepared: &mut EngineRequest,
@@ -254,7 +265,9 @@ impl Gateway {
         Ok((body, rank))
     }
 
-    /// Stores what later requests need of a complete answer, and restarts the retention of its prompt.
+    /// Stores what the tenant's later requests need of a complete answer: the exact arguments of its tool calls, the
+    /// response if it may be continued by its id, and its session. Also restarts the retention of the prompt in the
+    /// tenant's budget.
     fn remember(&self, prepared: &EngineRequest, answer: &Answer, rank: &EngineRank) {
         let request = &prepared.request;
         let memory = prepared.tenant.memory();
@@ -267,7 +280,8 @@ impl Gateway {
         memory.sessions.record_response(request, &answer.id, &prepared.session);
         self.budgets.renew(&prepared.hints.retention);
 
-        // A subagent has finished when it calls no further tool.
+        // A subagent has finished when it calls no further tool. The next request to the rank then demotes the subagent's
+        // blocks.
         if let Some(prompt) = prepared.hints.continued
             && request.hints.parent.is_some()
             && answer.stop == StopReason::EndOfTurn
@@ -286,7 +300,9 @@ struct EngineOutput {
     usage: Value,
 }
 
-/// Adds the `first` chunk and the rest of the `stream` to the `answer`, and writes their events if there is a `writer`.
+/// Reads an engine's answer to its end, beginning with the chunk `first`, and collects the output in `answer`. With a
+/// `writer`, the output is also streamed to the client. `usage` grows with each chunk, so that the tenant is charged even
+/// if the answer ends early.
 async fn relay_chunks(
     prepared: &EngineRequest,
     first: Option<Value>,
@@ -329,7 +345,8 @@ fn record_stage(stage: &'static str, time: Duration) {
     metrics::histogram!("hearth_gateway_stage_seconds", "stage" => stage).record(time);
 }
 
-/// Makes the current span a child of the client's, and returns the trace for calls to the router and engines.
+/// Makes the current span a child of the client's span, and returns the trace context for calls to the router and to
+/// engines. If the gateway exports no traces, that is the client's own context, or a new one.
 fn continue_trace(client_trace: Option<TraceParent>) -> TraceParent {
     let span = tracing::Span::current();
     // Setting the parent fails if the export of traces is off, which is harmless.

@@ -32,7 +32,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Whether the owner of a key may read the names in metrics.
+    /// Whether `/metrics` shows the names of models and engines to a caller with this API key. On a gateway that requires
+    /// no keys, every caller sees them.
     pub fn may_read_names(&self, key: &str) -> bool {
         !self.tenants.have_keys() || self.metrics_keys.contains(&blake3::hash(key.as_bytes()))
     }
@@ -65,6 +66,7 @@ impl ModelAlias {
         if self.matches(name) { Some(&self.model) } else { None }
     }
 
+    /// Whether the whole `name` matches the pattern, in which each `*` stands for any text.
     fn matches(&self, name: &str) -> bool {
         let Some((prefix, after_first_star)) = self.pattern.split_once('*') else {
             return name == self.pattern;

@@ -53,7 +53,9 @@ impl Prompt {
         Self { tokens, source, is_exact: source != PromptSource::Estimate, is_late: false, tokenization }
     }
 
-    /// Converts a position in `tokens` to one in the engine's prompt. For an estimate, it errs towards a later position.
+    /// Converts a position in the predicted `tokens` to a position in the engine's prompt, for use in hints. The
+    /// positions are equal unless the tokens are estimated. An estimate is increased by a margin, so that the result is
+    /// rather too late than too early.
     pub(super) fn engine_position(&self, position: usize) -> usize {
         if self.source == PromptSource::Estimate { position * ESTIMATE_MARGIN } else { position }
     }
@@ -76,7 +78,10 @@ impl Predictor<'_> {
         if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 
-    /// Returns the conversation as JSON for the engine, and its tokens from `first_source` or a later source.
+    /// Returns the conversation as JSON for the engine, and the tokens that the engine is expected to render from it. The
+    /// JSON is empty for completions and embeddings.
+    ///
+    /// The sources of tokens are tried in the order of [`PromptSource`], beginning with `first_source`.
     pub(super) fn predict(&self, first_source: PromptSource) -> (Vec<u8>, Prompt) {
         let GenerateRequest { conversation, fields, .. } = self.request;
         if !self.request.protocol.has_conversation() {
@@ -97,9 +102,13 @@ impl Predictor<'_> {
         (json, prompt)
     }
 
-    /// Returns how many tokens of the `prompt` come from the tools and the first `item_count` items, of which the last one
-    /// counts with its first `part_count` parts. `digests` are those of the request's turn. Returns the length of the prompt
-    /// if the number is unknown, so that no shared block counts as the session's own.
+    /// Returns the length in tokens of a prefix of the `prompt`, so that hints can refer to it. The prefix consists of
+    /// the tools and the first `item_count` items of the conversation. Of the last of these items, only the first
+    /// `part_count` parts count.
+    ///
+    /// The result is cached under the `digests` of the tools and items, which come from the request's `SessionTurn`. If
+    /// the length is unknown, the length of the whole prompt is returned, so that no block that other sessions share is
+    /// demoted.
     pub(super) fn prefix_tokens(
         &self,
         prompt: &Prompt,
@@ -129,9 +138,11 @@ impl Predictor<'_> {
         }
     }
 
-    /// Predicts the tools and the `items` alone, and returns how many first tokens they have in common with the `prompt`.
-    /// `shortened_last` replaces the content of the last item. Returns `None` if the source of the `prompt` has failed, because
-    /// the tokens of two sources cannot be compared.
+    /// Measures a prefix of the `prompt`: tokenizes a conversation with only the tools and the `items`, and returns how
+    /// many of its first tokens equal those of the `prompt`. `shortened_last` replaces the content of the last item.
+    ///
+    /// Returns `None` if the prefix could not be tokenized by the same source as the `prompt`, because the tokens of two
+    /// sources cannot be compared.
     fn count_prefix_tokens(
         &self,
         prompt: &Prompt,
@@ -151,6 +162,7 @@ impl Predictor<'_> {
         }
 
         let mut fields = self.request.fields.clone();
+        // The prefix is rendered without the start of an answer, because the prompt has further messages there.
         fields.shift_remove("continue_final_message");
         fields.insert("add_generation_prompt".into(), false.into());
         let predicted = self.predict_without_media(prefix, &fields, prompt.source);
@@ -160,7 +172,9 @@ impl Predictor<'_> {
         Some(predicted.tokens.iter().zip(prompt.tokens.iter()).take_while(|(a, b)| a == b).count())
     }
 
-    /// Predicts a conversation after replacing its media by texts.
+    /// Predicts the tokens of a conversation in which a text stands in for each image or file, because only the engine
+    /// can tokenize media. The text repeats a digest of the medium, so that equal media yield equal tokens and different
+    /// media do not.
     fn predict_without_media(
         &self,
         mut conversation: Conversation,
@@ -180,7 +194,8 @@ impl Predictor<'_> {
         self.tokenize(Some(input), &json, fields, first_source)
     }
 
-    /// Predicts the prompt of a completion or of embeddings.
+    /// Predicts the tokens for a request without a conversation, that is, a completion or embeddings. A prompt that
+    /// consists of token ids is used as it is. The result never counts as exact.
     fn predict_plain(&self, first_source: PromptSource) -> Prompt {
         let fields = &self.request.fields;
         let prompt =
@@ -196,8 +211,12 @@ impl Predictor<'_> {
         Prompt { is_exact: false, ..predicted }
     }
 
-    /// Returns the tokens from the first source that has them, beginning with `first_source`. `json` is the conversation in
-    /// `input`, or else the plain prompt.
+    /// Returns the tokens of a prompt from the first source that succeeds: the gateway's copy of the model's files, the
+    /// engine's `/tokenize`, or an estimate from the bytes. Sources before `first_source` are skipped, and a very long
+    /// prompt is always estimated.
+    ///
+    /// For a conversation, `input` has its messages and tools, and `json` is their encoding. For a plain prompt, `input`
+    /// is `None` and `json` is the prompt.
     fn tokenize(
         &self,
         input: Option<ChatInput>,
@@ -214,6 +233,7 @@ impl Predictor<'_> {
             && let Some(files) = &self.served.files
         {
             let is_long = json.len() > LONG_PROMPT_BYTES;
+            // A tenant's long prompts are tokenized one at a time, because the tokenizer needs much memory for each.
             let _long_prompt_turn =
                 if is_long { Some(self.tenant.memory().long_prompt.lock()) } else { None };
             let text = input.and_then(|input| render(files, input, fields));
@@ -242,7 +262,8 @@ impl Predictor<'_> {
         Prompt { is_late, ..Prompt::new(tokens, PromptSource::Estimate, began.elapsed()) }
     }
 
-    /// Asks the least busy of the tenant's engines for the tokens of a prompt.
+    /// Asks the least busy of the tenant's engines for the tokens of a prompt, and blocks the thread until that engine
+    /// answers or the request times out.
     fn tokenize_on_engine(&self, conversation: &[u8], fields: &Map<String, Value>) -> EngineTokens {
         // The limit keeps a tenant from occupying all threads while an engine is slow.
         let Ok(_permit) = self.tenant.memory().tokenizing.try_acquire() else {
@@ -281,7 +302,8 @@ fn token_ids(prompt: &Value) -> Option<Arc<[u32]>> {
     ids.iter().map(|id| u32::try_from(id.as_u64()?).ok()).collect()
 }
 
-/// Makes a token of every four bytes, so that prompts with a common prefix also have common first tokens.
+/// Returns substitute tokens for a prompt that was not tokenized: each group of four bytes becomes one token. Prompts
+/// with a common prefix thus still have common first tokens.
 fn estimate_tokens(json: &[u8]) -> Arc<[u32]> {
     let (groups, _remainder) = json.as_chunks();
     groups.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect()

@@ -25,7 +25,8 @@ const ARGUMENT_VALUES_MAX: usize = 1 << 19;
 const IGNORED_FIELDS_MAX: usize = 64;
 
 impl Gateway {
-    /// Parses the body of a request.
+    /// Parses the JSON body of a client's request. In the Responses protocol, references to the tenant's stored items are
+    /// replaced by these items. Unknown fields are logged and ignored.
     ///
     /// # Errors
     /// [`ApiError`]: the request is invalid.
@@ -66,7 +67,11 @@ impl Gateway {
         }
     }
 
-    /// Prepares a request. Blocks the thread for some milliseconds, or until an engine has tokenized the prompt.
+    /// Turns a parsed request into the request for an engine: restores its conversation, records it in its session,
+    /// predicts the tokens of its prompt, and decides which blocks are retained or demoted. Retained prefixes are charged
+    /// to the tenant's budget.
+    ///
+    /// Blocks the thread for some milliseconds, or until an engine has tokenized the prompt.
     ///
     /// # Errors
     /// [`ApiError`]: the request is invalid.
@@ -152,8 +157,11 @@ impl Gateway {
         Ok(prompt.tokens.len())
     }
 
-    /// Returns the model of a request, and restores the parts of the conversation that the client omitted or serialised
-    /// differently. Also applies the tenant's cache salt and its limit of priorities.
+    /// Finds the model of a request, and completes and checks the request before its prompt is predicted.
+    ///
+    /// The conversation of a previous response is inserted. If rewrites are on, tool calls get back the arguments that
+    /// the model generated, and Claude Code's billing line is removed, so that the prompt keeps its cached prefix. The
+    /// tenant's cache salt and its limit of priorities are applied too.
     fn restore(
         &self,
         request: &mut GenerateRequest,
@@ -190,7 +198,8 @@ impl Gateway {
         Ok(served)
     }
 
-    /// Returns how many tokens of a model a tenant may retain.
+    /// Returns how many tokens of a model a tenant may retain, and publishes that number as a metric. Unless the tenant's
+    /// settings give a number, it is the tenant's weighted share of `retained_percent` of Hearth's capacity.
     fn count_budget_tokens(&self, tenant: &Tenant, served: &ServedModel, policy: &Policy) -> usize {
         let share = policy.retained_percent / 100.0 * tenant.weight_share;
         let default_tokens = match served.capacity_tokens(&self.fleet.capacity) {

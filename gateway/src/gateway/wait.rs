@@ -21,6 +21,7 @@ pub(super) struct WaitClock<'a> {
 }
 
 impl<'a> WaitClock<'a> {
+    /// Starts the clock of a request that waits from now on, and may wait for `limit` in total.
     pub(super) fn start(record: &'a AccessRecord, limit: Duration) -> Self {
         Self { record, limit, waited: Duration::ZERO, waiting_since: Some(Instant::now()), has_result: false }
     }
@@ -35,23 +36,26 @@ impl<'a> WaitClock<'a> {
         Instant::now() + self.remaining()
     }
 
-    /// Records that the request is sent to an engine.
+    /// Stops the clock, because the request is sent to an engine. The time for which an engine works on it is no wait.
     pub(super) fn pause(&mut self) {
         self.waited = self.total();
         self.waiting_since = None;
     }
 
-    /// Records that an engine has not served the request, and that `wasted` of that attempt counts as waiting.
+    /// Restarts the clock after a failed attempt on an engine. `wasted` is the part of that attempt that counts as
+    /// waiting.
     pub(super) fn resume(&mut self, wasted: Duration) {
         self.waited += wasted;
         self.waiting_since = Some(Instant::now());
     }
 
-    /// Records that the client gets an answer or an error.
+    /// Ends the measurement for a request that has an answer or an error. A clock that is dropped without this call
+    /// counts its request as abandoned by the client.
     pub(super) fn finish(mut self) {
         self.has_result = true;
     }
 
+    /// Returns for how long the request has waited so far, including the current wait.
     fn total(&self) -> Duration {
         match self.waiting_since {
             Some(since) => self.waited + since.elapsed(),

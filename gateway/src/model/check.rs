@@ -74,8 +74,9 @@ impl TemplateCheck {
         Self { files, engine_tokens, rewrites, always_reasons, is_complete: !probe.has_timed_out }
     }
 
-    /// Returns the rewrites for an engine that cannot show its prompts: those that the template in `files` needs, and
-    /// those that any such engine may need.
+    /// Returns the rewrites of messages for an engine that cannot return the text of its prompts. The gateway renders the
+    /// test conversations itself, with the template in `files` if there is one. It adds the rewrites that any engine may
+    /// need, whatever its template is.
     fn probe_files(files: Option<&Model>) -> Rewrites {
         let mut rewrites = match files {
             Some(files) => {
@@ -163,7 +164,8 @@ impl EngineProbe<'_> {
     }
 }
 
-/// Returns the conversation of a script, with tools if the script has a call.
+/// Builds the test conversation that a `script` such as `user call result` describes (see [`probe::messages`]). The
+/// conversation defines a tool only if it calls one.
 fn compared_input(script: &str) -> ChatInput {
     let tools = if script.contains("call") { probe::tools() } else { Vec::new() };
     ChatInput { messages: probe::messages(script), tools }

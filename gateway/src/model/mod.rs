@@ -41,7 +41,8 @@ pub struct ChatInput {
 }
 
 impl ChatInput {
-    /// Returns the fields as JSON, without the braces of their object. The tools are first, as in a prompt.
+    /// Returns `"tools":[...],"messages":[...]` without enclosing braces, so that the text can be inserted into the JSON
+    /// of a request. An empty list is omitted. The tools come first, as in a prompt.
     pub fn to_json(&self) -> Vec<u8> {
         let mut json = Vec::new();
         for (name, list) in [("\"tools\":", &self.tools), ("\"messages\":", &self.messages)] {
@@ -75,7 +76,8 @@ impl Model {
         self.template.render(input, fields)
     }
 
-    /// Returns the tokens of a text. Texts with different values of `salt` share no entries of the cache.
+    /// Returns the tokens of a text. The tokenizer caches parts of earlier texts, but shares them only between texts with
+    /// the same `salt`, which is the cache salt of the request.
     ///
     /// # Errors
     /// The text is longer than 8 MiB, or the tokenizer fails.

@@ -32,9 +32,12 @@ pub(super) fn referred_tool(script: &str) -> Option<Value> {
     Some(tool)
 }
 
-/// Returns a conversation with an item for each word of `script`: `system`, `developer`, `user`, `text`, `part`, `call`,
-/// `result` or `reference`. Each item contains a marker of its own. A `part` is a second text in the message before it. The
-/// n-th result or reference belongs to the n-th call.
+/// Builds the messages of a test conversation, with one item for each word of `script`. Each item contains a unique
+/// [`marker`], by which it can be found in the rendered prompt.
+///
+/// The words `system`, `developer` and `user` are messages with that role. `text` is a text of the assistant, and `part`
+/// is a second text in the preceding message. `call` is a tool call, `result` is a tool's result, and `reference` is a
+/// result that names a deferred tool. The n-th result and the n-th reference belong to the n-th call.
 pub(super) fn messages(script: &str) -> Vec<Value> {
     let kinds: Vec<&str> = script.split(' ').collect();
     let mut messages = Vec::new();
@@ -62,7 +65,8 @@ pub(super) fn messages(script: &str) -> Vec<Value> {
     messages
 }
 
-/// Appends a call whose arguments contain a marker. Consecutive calls share one message.
+/// Appends a tool call of the assistant whose arguments contain the text `marker`. If the last message has calls already,
+/// the call is added to that message.
 fn push_call(messages: &mut Vec<Value>, id: &str, marker: &str) {
     let arguments = json!({ "name": marker, "size": 1 }).to_string();
     let function = json!({ "name": "probe", "arguments": arguments });
@@ -73,7 +77,8 @@ fn push_call(messages: &mut Vec<Value>, id: &str, marker: &str) {
     }
 }
 
-/// Whether a prompt contains all items of a probe, with instructions and user messages in their order.
+/// Whether a template has rendered the test conversation `script` completely: the `prompt` contains the [`marker`] of
+/// every item, and the system, developer and user messages are in their original order.
 pub(super) fn is_shown(script: &str, prompt: &str) -> bool {
     let mut last_input_position = 0;
     let mut previous_position = 0;
@@ -93,7 +98,8 @@ pub(super) fn is_shown(script: &str, prompt: &str) -> bool {
     true
 }
 
-/// Returns a text that only the item at `index` contains.
+/// Returns the unique text of the item at `index` in a test conversation, by which the item is found in a rendered
+/// prompt.
 fn marker(kind: &str, index: usize) -> String {
     format!("Probe{index}{kind}")
 }

@@ -77,8 +77,8 @@ impl Rewrites {
         Self([Rewrite::OneSystem].into())
     }
 
-    /// Returns the rewrites for an engine that cannot show its prompts. Whether such an engine accepts these kinds of
-    /// messages does not depend on its template alone.
+    /// Returns the rewrites that are applied as a precaution if an engine cannot return the text of its prompts. The
+    /// engine's own code handles these kinds of messages, so the template alone does not show whether they are accepted.
     pub(super) fn for_unknown_engine() -> Self {
         Self(
             [Rewrite::ReferencesAsText, Rewrite::JoinTexts, Rewrite::JoinAnswers, Rewrite::DeveloperAsSystem]
@@ -86,8 +86,12 @@ impl Rewrites {
         )
     }
 
-    /// Returns the rewrites with which a template shows more of the [`PROBES`]. `render` returns the prompt of a
-    /// conversation, or `None` if the template refuses it.
+    /// Finds the rewrites that a chat template needs, by rendering the test conversations in [`PROBES`]. A rewrite is
+    /// needed if the template refuses a conversation or renders it incompletely, and renders it completely after the
+    /// rewrite.
+    ///
+    /// `render` returns the prompt of a conversation, or `None` if the template refuses it. `renderer` states whether
+    /// `render` asks the engine or uses the gateway's files.
     pub(super) fn by_probing(
         renderer: ProbeRenderer,
         mut render: impl FnMut(ChatInput) -> Option<String>,
@@ -116,7 +120,8 @@ impl Rewrites {
         needed
     }
 
-    /// Returns the prompt of one of the [`PROBES`] after these rewrites; `None` unless the prompt shows all its items.
+    /// Applies these rewrites to the test conversation `script`, and returns its rendered prompt; `None` if the template
+    /// refuses the conversation, or omits or reorders its items. `probed` is the rewrite that the conversation tests.
     fn render_probe(
         &self,
         script: &str,
@@ -124,6 +129,7 @@ impl Rewrites {
         render: &mut impl FnMut(ChatInput) -> Option<String>,
     ) -> Option<String> {
         let mut tools = probe::tools();
+        // This rewrite matters only for a tool without a description and without parameters.
         if probed == Rewrite::CompleteTools {
             tools.push(json!({ "type": "function", "function": { "name": "bare" } }));
         }
@@ -148,6 +154,7 @@ impl Rewrites {
 }
 
 impl Rewrite {
+    /// Returns the messages and tools after this one rewrite. The variants of [`Rewrite`] describe the changes.
     fn apply(self, ChatInput { mut messages, mut tools }: ChatInput) -> ChatInput {
         match self {
             Self::ReferencesAsText => {
@@ -202,15 +209,17 @@ fn is_result(message: &Value) -> bool {
     message["role"] == "tool"
 }
 
-/// Gives a `role` to each message that `is_changed`.
+/// Sets the `role` of each message for which `is_changed` returns true.
 fn change_role(messages: &mut [Value], is_changed: impl Fn(&Value) -> bool, role: &str) {
     for message in messages.iter_mut().filter(|message| is_changed(message)) {
         message["role"] = role.into();
     }
 }
 
-/// Joins the first `leading_count` messages, which are system messages, and turns later system messages into input of the
-/// user or of a tool.
+/// Rewrites a conversation for a template that accepts at most one system message, at the start.
+///
+/// The first `leading_count` messages, which must be system or developer messages, are joined into one. A later system
+/// message is appended to the tool result before it, if there is one, and otherwise becomes a user message.
 fn replace_system_messages(messages: &mut Vec<Value>, leading_count: usize) {
     // The leading messages may include developer messages. They become system messages, because the last step joins
     // only to that role.
@@ -224,7 +233,8 @@ fn replace_system_messages(messages: &mut Vec<Value>, leading_count: usize) {
     join_messages(messages, "system", is_system);
 }
 
-/// Appends the content of each message that `is_joined` to the message before it, if that has the role `previous_role`.
+/// Merges each message for which `is_joined` returns true into the preceding message, if the preceding message has the
+/// role `previous_role`. The content is appended, and the merged message is removed.
 fn join_messages(messages: &mut Vec<Value>, previous_role: &str, is_joined: impl Fn(&Value) -> bool) {
     // `dedup_by` removes `message` in place if the closure returns true.
     messages.dedup_by(|message, previous| {
@@ -236,7 +246,8 @@ fn join_messages(messages: &mut Vec<Value>, previous_role: &str, is_joined: impl
     });
 }
 
-/// Returns the names in a message that has only references to tools, one in each line; `None` for other messages.
+/// Returns the names of the tools to which a message refers, one name in each line; `None` unless all parts of the
+/// message have the type `tool_reference`.
 pub(super) fn referred_names(message: &Value) -> Option<String> {
     join_parts(message, "tool_reference", "name")
 }
@@ -256,7 +267,8 @@ fn join_parts(message: &Value, kind: &str, field: &str) -> Option<String> {
     Some(lines.join("\n"))
 }
 
-/// Replaces references to tools by their names, and joins them to the earlier message of their result.
+/// Replaces each message that only refers to tools by the names of these tools. If the preceding message is a result of
+/// the same tool call, the names are appended to that result.
 fn join_references(messages: &mut Vec<Value>) {
     for mut message in take(messages) {
         let Some(names) = referred_names(&message) else {
@@ -275,7 +287,7 @@ fn join_references(messages: &mut Vec<Value>) {
     }
 }
 
-/// Joins each message of the assistant to a directly preceding one without calls.
+/// Merges consecutive messages of the assistant. A message with tool calls gets no later message appended.
 fn join_answers(messages: Vec<Value>) -> Vec<Value> {
     let mut joined: Vec<Value> = Vec::new();
     for message in messages {
@@ -307,7 +319,8 @@ fn append_answer(previous: &mut Value, mut message: Value) {
     }
 }
 
-/// Appends to the content of a message. A content is a string or a list of parts.
+/// Appends `added` to the `content` of a message. Two strings are joined with an empty line between them. If either value
+/// is a list of parts, the result is a list of parts.
 fn append(content: &mut Value, added: Value) {
     match (content, added) {
         (Value::String(text), Value::String(added)) => {
@@ -332,7 +345,9 @@ fn into_parts(content: Value) -> Vec<Value> {
     }
 }
 
-/// Replaces the ids in calls and results by the numbers of the calls, unless they are short already.
+/// Gives each tool call an id of nine digits, as Mistral's templates require, and updates the ids in the results. The new
+/// id is the number of the call in the conversation, so it is the same in later requests. Ids of nine letters or digits
+/// stay unchanged.
 fn shorten_ids(messages: &mut [Value]) {
     let mut short_ids = HashMap::new();
     let mut call_index = 0;
@@ -355,7 +370,9 @@ fn shorten_ids(messages: &mut [Value]) {
     }
 }
 
-/// Gives each call a message of its own, which its result follows. The first call keeps the reasoning and the text.
+/// Rewrites a conversation for a template that accepts only one tool call in a message. Each call gets a message of its
+/// own, followed by the next result, so the results must be in the order of their calls. The message of the first call
+/// keeps the reasoning and the text.
 fn split_calls(messages: Vec<Value>) -> Vec<Value> {
     let mut remaining = messages.into_iter().peekable();
     let mut split = Vec::new();

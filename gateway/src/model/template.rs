@@ -27,7 +27,8 @@ pub(super) struct Template {
 }
 
 impl Template {
-    /// Reads the template of the model in a folder.
+    /// Reads the chat template of the model in a folder. A formatter that is built into the renderer library takes
+    /// precedence, followed by `chat_template.jinja` and then the template in `tokenizer_config.json`.
     pub(super) fn load(folder: &Path) -> anyhow::Result<Self> {
         if let Some(formatter) = native_formatter(folder) {
             return Ok(Self { formatter, source: String::new() });
@@ -48,7 +49,8 @@ impl Template {
         Ok(Self { formatter, source })
     }
 
-    /// Renders a prompt. `fields` are the other fields of the request.
+    /// Returns the text of the prompt for a conversation, as vLLM would render it. `fields` are the other fields of the
+    /// request. Fails if the template refuses the conversation, or if the request brings its own template.
     pub(super) fn render(&self, mut input: ChatInput, fields: &Map<String, Value>) -> anyhow::Result<String> {
         ensure!(
             fields.get("chat_template").is_none_or(Value::is_null),
@@ -56,7 +58,8 @@ impl Template {
         );
         self.prepare_like_vllm(&mut input);
 
-        // A prompt that continues its last message ends with that text, without what the template appends to it.
+        // If the model continues the last message, the prompt must end with that message's text. The end of the text is
+        // marked here, so that whatever the template appends to the message can be cut off after the rendering.
         let is_continued = fields.get("continue_final_message") == Some(&true.into());
         if is_continued
             && let Some(last) = input.messages.last_mut()
@@ -82,7 +85,8 @@ impl Template {
         Ok(text)
     }
 
-    /// Changes messages and tools as vLLM does before it renders them.
+    /// Changes messages and tools as vLLM does before it renders them, so that the predicted prompt equals the engine's.
+    /// What the template supports is guessed from the words in its source text.
     fn prepare_like_vllm(&self, input: &mut ChatInput) {
         for message in &mut input.messages {
             if let Some(names) = referred_names(message)
@@ -118,12 +122,13 @@ impl Template {
         }
     }
 
-    /// Whether the template is code of the renderer, and has no text.
+    /// Whether the prompt is formatted by code that is built into the renderer library, and not by a Jinja template.
     fn is_native(&self) -> bool {
         self.source.is_empty()
     }
 
-    /// Whether the template contains a word. A native formatter may use any word.
+    /// Whether the template may support a field or role, because its source text contains the `word`. A built-in
+    /// formatter has no source text, and is assumed to support everything.
     fn may_use(&self, word: &str) -> bool {
         self.is_native() || self.source.contains(word)
     }
@@ -162,7 +167,8 @@ fn adapt_templates(chat_template: &mut Value) -> Option<String> {
     Some(joined)
 }
 
-/// Replaces the text of the arguments in each call of a message by its JSON value. Invalid text becomes an empty object.
+/// Parses the `arguments` of each tool call in a message, because Jinja templates expect an object and not JSON text.
+/// Invalid JSON becomes an empty object.
 fn parse_arguments(message: &mut Map<String, Value>) {
     let Some(Value::Array(calls)) = message.get_mut("tool_calls") else { return };
     for call in calls {
@@ -175,7 +181,8 @@ fn parse_arguments(message: &mut Map<String, Value>) {
     }
 }
 
-/// Gives the definition of a function the fields that vLLM passes to a template, in vLLM's order.
+/// Reduces the definition of a tool to the fields that vLLM passes to a template, in vLLM's order. Templates print the
+/// definition as JSON, so the order affects the tokens.
 fn normalize_function(function: &mut Map<String, Value>) {
     let mut original = std::mem::take(function);
     for name in ["name", "description", "parameters"] {
@@ -188,7 +195,8 @@ fn normalize_function(function: &mut Map<String, Value>) {
     }
 }
 
-/// Replaces `append` and `pop(0)` on the lists of namespaces by assignments, because MiniJinja's lists are immutable.
+/// Returns the source of a Jinja template with the calls `append` and `pop(0)` replaced by assignments, because lists are
+/// immutable in MiniJinja. Only lists that are attributes of a Jinja `namespace` are handled.
 fn replace_list_methods(source: &str) -> String {
     let mut replaced = String::new();
     for piece in source.split_inclusive("%}") {

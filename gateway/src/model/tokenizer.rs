@@ -76,7 +76,10 @@ impl CachedTokenizer {
         Ok(Self { tokenizer, finder, markers, segments })
     }
 
-    /// Returns the tokens of a text. Texts with different salts share no entries, because the duration of a request would
+    /// Returns the tokens of a text. The text is cut into segments, and only segments that are not in the cache are
+    /// tokenized.
+    ///
+    /// Texts with different values of `salt` share no cached segments, because the duration of a request would otherwise
     /// reveal the prompts of other tenants (INV-TENANT).
     pub(super) fn encode(&self, text: &str, salt: &str) -> anyhow::Result<Arc<[u32]>> {
         let salt = blake3::hash(salt.as_bytes());
@@ -94,7 +97,9 @@ impl CachedTokenizer {
         Ok(self.tokenizer.encode(segment)?.token_ids().into())
     }
 
-    /// Cuts a text into segments. Text that is appended changes only the last one.
+    /// Cuts a text into segments that can be tokenized separately, each cut being before a special token such as
+    /// `<|im_start|>`. Appending to the text changes only the last segment, so a growing prompt finds the others in the
+    /// cache.
     fn split<'a>(&self, text: &'a str) -> Vec<&'a str> {
         let mut segments = Vec::new();
         let mut start = 0;
@@ -128,7 +133,9 @@ fn read_tokenizer(file: &Path, folder: &Path) -> anyhow::Result<Arc<dyn traits::
     Ok(Arc::new(HuggingFaceTokenizer::from_tokenizer_with_model_dir(tokenizer, folder)))
 }
 
-/// Returns the markers that the tokenizer searches in the unchanged text.
+/// Reads the special tokens of the tokenizer in a folder, as candidates for the places at which a text is cut. Tokens
+/// that the tokenizer matches only after normalising the text are left out. The list is empty if the files cannot be
+/// read.
 fn read_markers(folder: &Path) -> Vec<Marker> {
     let added_tokens = read_added_tokens(folder).unwrap_or_default();
     let markers = added_tokens.into_iter().filter_map(|token| serde_json::from_value::<Marker>(token).ok());

@@ -22,12 +22,13 @@ pub struct EngineFilter {
 }
 
 impl EngineFilter {
-    /// Returns the filter of a new request of a tenant that may use the `allowed` engines.
+    /// Returns the filter for a new request. `allowed` are the names of the tenant's engines, and an empty list allows
+    /// all engines. `choice` has the names that the client requires.
     pub fn new(allowed: &[String], choice: &EngineChoice) -> Self {
         Self { allowed: allowed.to_vec(), required: choice.required.clone(), ..Self::default() }
     }
 
-    /// Keeps the request away from an engine.
+    /// Prevents all further attempts of the request on an engine.
     pub fn exclude(&mut self, engine: &Arc<Engine>) {
         self.excluded.push(Arc::clone(engine));
     }
@@ -52,7 +53,8 @@ impl EngineFilter {
             && !self.excluded.iter().any(|other| Arc::ptr_eq(other, engine))
     }
 
-    /// Whether an earlier attempt of the request has failed on an engine.
+    /// Whether an engine was ever [paused](Self::pause) for this request after a failed attempt, also if that pause has
+    /// ended.
     pub(super) fn has_tried(&self, engine: &Arc<Engine>) -> bool {
         self.paused.iter().any(|(other, _)| Arc::ptr_eq(other, engine))
     }

@@ -159,7 +159,8 @@ impl Placement {
         }
     }
 
-    /// Changes the engines. Each of their ranks serves `requests_max` requests at a time; others wait.
+    /// Replaces the engines of the model, and sets the capacity of its queue to `requests_max` running requests for each
+    /// rank of the available engines. Further requests wait in the queue.
     pub fn set_engines(&self, engines: Vec<Arc<Engine>>, requests_max: usize) {
         self.rank_requests.store(requests_max, Ordering::Relaxed);
         let available = engines.iter().filter(|engine| engine.is_available());
@@ -180,6 +181,8 @@ impl Placement {
         *self.router_timeout.write() = timeout;
     }
 
+    /// Returns how long a request waits for the router's answer. The time grows with the prompt, because the router has
+    /// to receive and hash its tokens.
     fn router_timeout(&self, chain: &router::Chain) -> Duration {
         let token_count = chain.token_ids.len() as u32;
         *self.router_timeout.read() + PLAN_TIME_PER_TOKEN * token_count
@@ -210,7 +213,7 @@ impl Placement {
         self.without_engine.load(Ordering::Relaxed)
     }
 
-    /// Counts a request in [`without_engine_count`](Self::without_engine_count).
+    /// Counts a request in [`without_engine_count`](Self::without_engine_count) until the returned guard is dropped.
     pub fn count_wait_for_engine(&self) -> WaitForEngine<'_> {
         self.without_engine.fetch_add(1, Ordering::Relaxed);
         WaitForEngine(&self.without_engine)
@@ -221,8 +224,11 @@ impl Placement {
         self.hearth.is_some()
     }
 
-    /// Waits until a request may start. Tenants take turns, and a tenant runs at most as many requests as its own
-    /// engines serve at a time.
+    /// Waits in the model's queue until a request may run, and returns its turn. The request counts as running until the
+    /// turn is dropped.
+    ///
+    /// Tenants take turns. A tenant that is restricted to some engines runs at most as many requests as these engines
+    /// serve at a time.
     ///
     /// # Errors
     /// [`Overloaded`](crate::protocols::ErrorKind::Overloaded): too many requests wait, or the `deadline` has passed.
@@ -253,8 +259,11 @@ impl Placement {
         engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
     }
 
-    /// Registers the prompt of a request. Waits first until other requests have computed the new prefix that they share
-    /// with it, but not beyond the `deadline`.
+    /// Registers the prompt of a request as being computed, so that later requests with the same new prefix wait for it.
+    /// If other requests are computing a prefix of this prompt, the call first waits for them, but not beyond the
+    /// `deadline`.
+    ///
+    /// A later turn of a conversation neither waits nor is registered while the router does not know the model's engines.
     pub async fn begin_prefill(
         &self,
         request: &PlacementRequest<'_>,
@@ -267,7 +276,11 @@ impl Placement {
         if request.is_first_turn || is_routed { prefill.register(deadline.into_std()).await } else { prefill }
     }
 
-    /// Chooses an engine; `None` if no engine can take the request now.
+    /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now.
+    ///
+    /// The router chooses among the most suitable engines. If it does not answer in time, the session and the load
+    /// decide. A request that has waited for a shared prefix prefers the rank that computed the prefix. The choice and
+    /// the expected time are recorded in `prefill`, for the requests that wait for this prompt.
     pub async fn place(
         &self,
         request: &PlacementRequest<'_>,
@@ -316,8 +329,10 @@ impl Placement {
         Some(PlacedRequest { rank, by, computed_tokens, first_token_after, reservation })
     }
 
-    /// Returns the most suitable of the `engines` for a request; empty only if none is usable. An earlier preference
-    /// outweighs all later ones.
+    /// Returns those `engines` among which a request is placed; empty only if the `filter` allows no usable engine.
+    ///
+    /// Several preferences narrow the list in turn, so an earlier preference outweighs all later ones. A preference that
+    /// no remaining engine satisfies is skipped.
     fn find_candidates<'a>(
         &self,
         engines: &'a [Arc<Engine>],
@@ -352,7 +367,11 @@ impl Placement {
         }
     }
 
-    /// Returns the rank among the `candidates` that probably has the blocks of a request.
+    /// Returns the rank among the `candidates` that probably has the blocks of a request, without asking the router.
+    ///
+    /// The first choice is the rank of the prompt for which the request has waited, then the last rank of the session,
+    /// and then the last rank of a new subagent's parent. If none of these is a candidate, a hash of the session's name
+    /// decides.
     fn rank_of_session(
         &self,
         request: &PlacementRequest<'_>,
@@ -375,7 +394,8 @@ impl Placement {
         rank_by_name(session, candidates)
     }
 
-    /// Reports prompts that no request will continue to the rank that has served their session last.
+    /// Records that no request will continue these `prompts` of a session. The next request to the session's last rank
+    /// carries a hint that demotes their blocks. Does nothing if that rank is unknown.
     pub fn end_prompts(&self, session: &str, prompts: &[uuid::Uuid]) {
         // Without nodes, the engines have no connector that uses the report.
         if prompts.is_empty() || !self.has_router() {
@@ -387,7 +407,8 @@ impl Placement {
         }
     }
 
-    /// Reports the first token of an answer.
+    /// Records that the engine has computed the prompt of a request. The router is notified in the background, the
+    /// session remembers its rank, and the requests that wait for this prompt continue.
     pub fn report_first_token(&self, session: &str, placed: &PlacedRequest, prefill: Prefill) {
         if let Some(reservation) = &placed.reservation {
             reservation.report(Stage::PrefillDone);
@@ -401,7 +422,11 @@ impl Placement {
         self.last_ranks.insert(session.to_owned(), placed.rank.clone());
     }
 
-    /// Lets the router choose among the `candidates`; `None` if it is not asked, or chooses none of them in time.
+    /// Lets the router choose a rank among the `candidates`, and returns the choice with the reservation that counts the
+    /// request as load of that rank. Also records whether the router knows the model's engines.
+    ///
+    /// Returns `None` if the gateway has no router, if the router chooses no candidate in time, or if a running session
+    /// has only estimated tokens.
     async fn ask_router(
         &self,
         request: &PlacementRequest<'_>,
@@ -459,7 +484,8 @@ impl Placement {
         }
     }
 
-    /// Returns the prompt for the router, which needs the tokens to compute the keys of stored blocks.
+    /// Describes the prompt for the router, which computes the keys of its blocks from the tokens and the cache salt.
+    /// Estimated tokens are left out, because they match no stored block.
     fn chain(&self, request: &PlacementRequest<'_>) -> router::Chain {
         let mut chain = router::Chain {
             model: self.model.clone(),
@@ -478,8 +504,11 @@ fn time_until(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
-/// Returns the plan in the router's answer, if it has one. `prefix_tokens` are known to be cached, even if the router has not
-/// received their events yet.
+/// Extracts from the router's answer how many tokens of the prompt are cached, and how long the engine needs until the
+/// first token; `None` if the answer has no valid estimate.
+///
+/// At least `prefix_tokens` count as cached. Another request has just computed them, and the router may not have received
+/// their KV events yet.
 fn routed_plan(response: &router::PlacePromptResponse, prefix_tokens: usize) -> Option<PrefillPlan> {
     let plan = response.plan.as_ref()?;
     let terms = response.terms.as_ref()?;
@@ -515,7 +544,7 @@ impl PlacementRequest<'_> {
     }
 }
 
-/// Keeps only the engines with a property, unless none has it.
+/// Keeps only the `engines` for which `is_preferred` returns true. If there is no such engine, the list stays unchanged.
 fn prefer(engines: &mut Vec<&Arc<Engine>>, is_preferred: impl Fn(&Arc<Engine>) -> bool) {
     let preferred: Vec<_> = engines.iter().copied().filter(|engine| is_preferred(engine)).collect();
     if !preferred.is_empty() {
@@ -530,7 +559,8 @@ fn prefer_client_choice(engines: &mut Vec<&Arc<Engine>>, choice: &EngineChoice) 
     engines.retain(|engine| client_weight(engine, choice) >= highest_weight);
 }
 
-/// Returns how much a client prefers an engine. The engine that it names outweighs all others.
+/// Returns how much a client prefers an engine: the sum of the weights that the client gives to the engine's names. The
+/// weight is infinite if the client requests this engine by name.
 fn client_weight(engine: &Engine, choice: &EngineChoice) -> f64 {
     if choice.named.as_ref().is_some_and(|name| is_called(&engine.name, name)) {
         return f64::INFINITY;
@@ -543,7 +573,8 @@ fn is_on_candidate(rank: &EngineRank, candidates: &[&Arc<Engine>]) -> bool {
     candidates.iter().any(|engine| Arc::ptr_eq(engine, &rank.engine))
 }
 
-/// Returns the least busy rank of the `candidates`, if a request should leave the rank of its session for it.
+/// Returns the least busy rank of the `candidates` if a request should move there from `session_rank`; otherwise `None`.
+/// Only a large difference in load (see [`IMBALANCE_REQUESTS`]) is worth the loss of the session's cached blocks.
 fn find_less_busy(session_rank: &EngineRank, candidates: &[&Arc<Engine>]) -> Option<EngineRank> {
     let ranks = candidates.iter().flat_map(|engine| EngineRank::all(engine));
     let least_busy = ranks.min_by_key(EngineRank::request_count)?;
@@ -588,8 +619,8 @@ impl Drop for WaitForEngine<'_> {
 }
 
 impl Reservation {
-    /// Reports to the router, in the background, that the request has reached a stage. If all attempts fail, the reservation
-    /// expires.
+    /// Starts a background task that reports to the router that the request has reached a `stage`. The task retries while
+    /// the router does not answer. If all attempts fail, the router's reservation expires by itself.
     fn report(&self, stage: Stage) {
         let hearth = self.hearth.clone();
         let request_id = self.request_id.clone();

@@ -129,8 +129,11 @@ impl Prefills {
 }
 
 impl Prefill {
-    /// Registers the prompt. Before that, waits while others compute a part of it, as long as that saves time: the blocks of
-    /// that part can then be used or loaded. The wait lasts until the `deadline` at most.
+    /// Adds the prompt to those that are being computed, so that later prompts with the same new prefix wait for it.
+    ///
+    /// If another request is computing a long prefix of this prompt, the call first waits for that request, so that the
+    /// prefix is computed only once. The wait ends when the expected time has passed, and at the latest at the
+    /// `deadline`.
     pub(super) async fn register(mut self, deadline: Instant) -> Self {
         while let Err((other, wait)) = self.try_register(deadline) {
             let timeout = wait.timeout.min(deadline.saturating_duration_since(Instant::now()));
@@ -147,8 +150,12 @@ impl Prefill {
         self
     }
 
-    /// Registers the prompt, or returns the prompt for which it should wait longest. Both happen under one lock, so that of
-    /// two prompts that arrive together, one waits for the other.
+    /// Registers the prompt, unless it should first wait for another prompt and the `deadline` has not passed. The error
+    /// is the other prompt with the longest wait, and that wait. If the list of prompts is full, the call succeeds
+    /// without registering.
+    ///
+    /// The check and the registration happen under one lock, so that of two prompts that arrive together, one waits for
+    /// the other.
     fn try_register(&self, deadline: Instant) -> Result<(), (Arc<RunningPrefill>, PrefixWait)> {
         let mut running = self.prefills.running.lock();
         let waits = running.iter().filter_map(|other| Some((other, other.wait_of(&self.prefill)?)));
@@ -165,7 +172,9 @@ impl Prefill {
         Ok(())
     }
 
-    /// Remembers the rank of a prompt for which this one has waited, unless that prompt has enough followers.
+    /// After a wait for the `other` prompt, remembers its rank and the length of the common prefix, so that this request
+    /// can be placed where the prefix is cached. The length is 0 if `other` is not computed yet. Does nothing if
+    /// [`FOLLOWERS_MAX`] requests have followed `other` already.
     fn follow(&mut self, other: &RunningPrefill) {
         let earlier_followers = other.followers.fetch_add(1, Ordering::Relaxed);
         if earlier_followers >= FOLLOWERS_MAX {
@@ -189,18 +198,20 @@ impl Prefill {
         self.followed.as_ref()
     }
 
-    /// Reports the rank that computes the prompt.
+    /// Records the rank that computes the prompt, so that the requests that wait for the prompt can be placed there too.
     pub(super) fn set_rank(&self, rank: &EngineRank) {
         *self.prefill.rank.lock() = Some(rank.clone());
     }
 
-    /// Records the router's plan for the prompt, or an estimate if there is none. Only the first call has an effect.
+    /// Records how much of the prompt is cached and how long the rest takes, and wakes the requests that need this plan
+    /// to decide whether to wait. Without the router's `plan`, an estimate is used. Only the first call has an effect.
     pub(super) fn set_plan(&self, plan: Option<PrefillPlan>) {
         self.prefill.plan.get_or_init(|| plan.unwrap_or_else(|| self.estimate_plan()));
         self.prefill.planned.cancel();
     }
 
-    /// Reports that the prompt is computed.
+    /// Records that the engine has computed the prompt, and wakes the waiting requests by dropping `self`. The prefixes
+    /// of a first turn are remembered, so that later estimates count them as cached.
     pub(super) fn complete(self) {
         self.prefill.is_computed.store(true, Ordering::Relaxed);
         if self.prefill.is_first_turn {
@@ -210,8 +221,9 @@ impl Prefill {
         }
     }
 
-    /// Returns a plan without the router. A later turn counts as cached, and a first turn as far as an earlier one had the same
-    /// prefix.
+    /// Estimates the cached tokens and the compute time of the prompt when the router has given no plan. A later turn of
+    /// a conversation counts as fully cached. For a first turn, the longest prefix that an earlier first turn has
+    /// computed counts as cached.
     fn estimate_plan(&self) -> PrefillPlan {
         let prompt_tokens = self.prefill.tokens.len();
         let cached_tokens = if self.prefill.is_first_turn {
@@ -238,7 +250,11 @@ impl Drop for Prefill {
 }
 
 impl RunningPrefill {
-    /// Returns how a `newcomer` should wait for the prefix that it has in common with this prompt; `None` if it need not.
+    /// Returns for which event of this running prompt, and for how long, the prompt `newcomer` should wait. Until this
+    /// prompt has a plan, the `newcomer` waits for the plan, and after that for the computation.
+    ///
+    /// Returns `None` if the prompts have different salts or too few new tokens in common, if this prompt is done, or if
+    /// its expected time has passed.
     fn wait_of(&self, newcomer: &Self) -> Option<PrefixWait> {
         let plan = self.plan.get();
         if self.cache_salt != newcomer.cache_salt || self.done.is_cancelled() {
@@ -278,6 +294,7 @@ impl RunningPrefill {
         Some((2 * plan.compute_time).mul_f64(common_share))
     }
 
+    /// Returns the length in tokens of the prefix that both prompts share.
     fn common_tokens(&self, other: &Self) -> usize {
         self.tokens.iter().zip(other.tokens.iter()).take_while(|(a, b)| a == b).count()
     }

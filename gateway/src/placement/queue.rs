@@ -70,14 +70,15 @@ impl FairQueue {
         Self { state: Arc::default() }
     }
 
-    /// Changes the limit of running requests. Those that run continue.
+    /// Changes the limit of running requests, and starts waiting requests that now fit. A lower limit ends no running
+    /// request.
     pub(super) fn set_capacity(&self, running_max: usize) {
         let mut state = self.state.lock();
         state.running_max = running_max;
         state.start_requests();
     }
 
-    /// Waits until a request may run.
+    /// Queues a request, and waits until it may run. The request counts as running until the returned turn is dropped.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: too many requests wait, or the `deadline` has passed.
@@ -135,7 +136,7 @@ impl QueueState {
         Ok(position)
     }
 
-    /// Removes a request that waits or runs.
+    /// Removes a waiting or running request of a `tenant`, and starts the requests that may run in its place.
     fn remove(&mut self, tenant: &str, position: QueuePosition) {
         let queue = self.tenants.get_mut(tenant).expect("a tenant is listed while it has requests");
         let was_waiting = queue.waiting.remove(&position).is_some();
@@ -153,7 +154,8 @@ impl QueueState {
         self.start_requests();
     }
 
-    /// Starts all requests that may start.
+    /// Starts waiting requests until the limit of running ones is reached, or no tenant may start another. Each time, the
+    /// tenant with the fewest running requests for its weight is next.
     fn start_requests(&mut self) {
         while self.running < self.running_max {
             let candidates = self.tenants.values_mut().filter(|queue| queue.can_start());
@@ -180,12 +182,14 @@ impl TenantQueue {
         !self.waiting.is_empty() && self.running < self.share.running_max
     }
 
-    /// Orders tenants so that the least one is next: by their usage, and then by the arrival of their next requests.
+    /// Compares two tenants so that the lesser one starts a request first. That is the tenant with fewer running requests
+    /// for its weight, or, if these are equal, the tenant whose next request arrived earlier.
     fn compare_turn(&self, other: &Self) -> Ordering {
         let by_usage = self.usage().total_cmp(&other.usage());
         by_usage.then_with(|| self.next_arrival().cmp(&other.next_arrival()))
     }
 
+    /// Returns the arrival number of the tenant's request that starts next; `None` if no request waits.
     fn next_arrival(&self) -> Option<u64> {
         self.waiting.keys().next().map(|position| position.arrival)
     }

@@ -11,7 +11,8 @@ use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, TOOLS_MAX, ToolCall, ToolDefinition, text_of,
 };
 
-/// Reads the fields of a request that contain its prompt.
+/// Moves the prompt and the `stream_options` of a chat completion, a completion or an embedding from the client's
+/// `fields` into the `request`.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     let stream_options = fields.take("stream_options");
     if request.is_streamed
@@ -28,7 +29,8 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     }
 }
 
-/// Gives the engine the first of the fields `names` that the request has, without reading it.
+/// Moves the prompt of a completion or an embedding unchanged into the fields that the engine receives. The prompt is the
+/// first of the fields `names` that the client has sent. Fails if the client has sent none of them.
 fn pass_on_prompt(
     names: &[&str],
     fields: &mut Fields,
@@ -61,6 +63,7 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
         return Err(ApiError::invalid("`messages` is empty"));
     }
 
+    // The gateway translates the calls of tools that take free text only in the first choice of an answer.
     let has_free_text = request.conversation.tools.iter().any(|tool| tool.takes_free_text);
     if has_free_text
         && let Some(answer_count) = fields.take("n")
@@ -73,13 +76,16 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
     read_tool_choice(fields.take("tool_choice"), request)
 }
 
-/// Returns the items of the message at `index`. The first item has the fields that the engine receives unchanged.
+/// Converts the message at `index` in a chat completion to items of the conversation. A message of the assistant may
+/// yield several items: its reasoning, its text and each tool call. The first item also stores the message's other
+/// fields, which the engine receives unchanged.
 fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     let mut fields = Fields::new(message, "a message")?;
     let role: String = fields.required("role")?;
     let content = fields.take("content").unwrap_or_default();
 
-    // Items do not record this role, nor that the content of an answer is null or a list.
+    // The items cannot represent the role `developer`, nor an assistant's content that is null or a list. These values
+    // are stored separately, so that the engine receives them as the client sent them.
     let mut unchanged = Map::new();
     if role == "developer" {
         unchanged.insert("role".into(), role.clone().into());
@@ -113,7 +119,8 @@ fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     Ok(items)
 }
 
-/// Returns the parts of a message. Those that are not plain text stay unchanged, and the engine decides about them.
+/// Converts the `content` of a message to parts. An object that is not plain text becomes [`Part::Media`] unchanged, so
+/// that the engine decides whether it is valid.
 fn parse_content(content: Value) -> Result<Vec<Part>, ApiError> {
     let Value::Array(values) = content else { return parse_parts(content) };
     let mut parts = Vec::new();
@@ -158,7 +165,8 @@ fn read_answer(
     Ok(contents)
 }
 
-/// Parses the call of a function, or of a tool that takes free text.
+/// Parses an element of `tool_calls`. The call of a `custom` tool, which takes free text, becomes a function call with
+/// that text as its only argument.
 fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
     let mut fields = Fields::new(call, "a tool call")?;
     let id = fields.optional("id")?.unwrap_or_default();
@@ -182,7 +190,8 @@ fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
     Ok(ToolCall { id, name, arguments })
 }
 
-/// Parses the definition of a function, or of a tool that takes free text.
+/// Parses the definition of a tool in chat completions or Responses. A `custom` tool, which takes free text, becomes a
+/// function with one string parameter. Types other than `function` and `custom` are refused.
 pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     let mut fields = Fields::new(tool, "a tool")?;
     let kind: String = fields.optional("type")?.unwrap_or_else(|| "function".into());
@@ -213,7 +222,9 @@ pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     Ok(ToolDefinition { name, namespace: None, function, takes_free_text })
 }
 
-/// The parameters of a tool that takes free text, which models generate as the only argument.
+/// Returns the JSON schema of the parameters with which a tool that takes free text is presented as a function. It has
+/// one string parameter. If the tool's `format` has a grammar, the parameter's description shows that grammar to the
+/// model.
 fn free_text_schema(format: &Value) -> Value {
     // The schema is that of vLLM's own Responses.
     let mut argument = json!({ "type": "string", "description": "The freeform text payload for this tool." });
@@ -228,7 +239,8 @@ fn free_text_schema(format: &Value) -> Value {
     })
 }
 
-/// Returns the model's name for the tool that a choice names. The namespace is optional.
+/// Returns the name under which the model knows the tool that a `tool_choice` selects; `None` if the `choice` names no
+/// tool. If the `choice` gives no namespace, the namespace is looked up in the tools of the `conversation`.
 fn chosen_name(choice: &Value, conversation: &Conversation) -> Option<String> {
     let places = [choice, &choice["function"], &choice["custom"]];
     let name = places.into_iter().find_map(|place| place["name"].as_str())?;
@@ -244,7 +256,9 @@ fn chosen_name(choice: &Value, conversation: &Conversation) -> Option<String> {
     }
 }
 
-/// Sets the engine's `tool_choice`. Engines have no list of allowed tools, so the other tools are removed.
+/// Translates the client's `tool_choice` to the form of chat completions, and sets it in the engine's fields. Engines do
+/// not support the choice `allowed_tools`, so the tools that it does not list are removed from the conversation. Fails if
+/// the choice is invalid, or requires a call although there is no tool.
 pub(super) fn read_tool_choice(choice: Option<Value>, request: &mut GenerateRequest) -> Result<(), ApiError> {
     let Some(choice) = choice else { return Ok(()) };
     let conversation = &mut request.conversation;
@@ -294,7 +308,9 @@ pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
     arguments
 }
 
-/// Returns the engine's body or chunk with the gateway's id and counts, and with the calls of tools that take free text.
+/// Adapts the body or a chunk of an engine's answer for the client. It gets the gateway's id, model name and counts of
+/// cached tokens, and loses the fields for KV transfers. In a whole body, the calls of those `tools` that take free text
+/// get back the form `custom`.
 pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) -> Value {
     let Some(fields) = body.as_object_mut() else { return body };
     fields.insert("id".into(), answer.id.as_str().into());
@@ -328,7 +344,8 @@ fn write_cache_counts(usage: &mut Map<String, Value>, answer: &Answer) {
     usage.insert("prompt_tokens_details".into(), details.into());
 }
 
-/// Gives the reasoning of a message both of its names. Clients of vLLM read the first, and those of SGLang the second.
+/// Writes the reasoning of a message to both `reasoning` and `reasoning_content`. Clients of vLLM read the first field,
+/// and clients of SGLang the second.
 fn write_both_reasoning_fields(message: &mut Map<String, Value>) {
     let names = ["reasoning", "reasoning_content"];
     let Some(text) = names.iter().find_map(|name| message.get(*name)?.as_str()) else { return };
@@ -347,14 +364,15 @@ fn messages_in(body: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>
         .filter_map(|(_, value)| value.as_object_mut())
 }
 
-/// Returns the call of a tool that takes free text; `None` for other tools.
+/// Returns a `call` as the JSON of the type `custom`, if its tool in `tools` takes free text; `None` for other tools.
 fn custom_call(call: &ToolCall, tools: &Conversation) -> Option<Value> {
     let input = free_text_of(call, tools)?;
     let custom = json!({ "name": call.name, "input": input });
     Some(json!({ "id": call.id, "type": "custom", "custom": custom }))
 }
 
-/// Returns the text that a call passes to a tool that takes free text; `None` for other tools.
+/// Returns the text that a call passes to a tool that takes free text; `None` for other tools. If the model has not
+/// generated the expected JSON object, the raw arguments count as the text.
 pub(super) fn free_text_of(call: &ToolCall, conversation: &Conversation) -> Option<String> {
     let tool = conversation.tool(&call.name)?;
     if !tool.takes_free_text {
@@ -384,8 +402,9 @@ impl ChatEncoder {
         }
     }
 
-    /// Removes the pieces of calls with free text from a delta. In the last chunk, the `finished` answer provides the
-    /// complete calls instead.
+    /// Removes the streamed pieces of calls to tools that take free text from the `delta` of a chunk, because the text
+    /// can be extracted only from complete arguments. `finished` is the whole answer if this is the last chunk. The
+    /// complete calls are then added to the `delta`.
     fn replace_free_text_calls(&mut self, delta: &mut Map<String, Value>, finished: Option<&Answer>) {
         let mut calls = Vec::new();
         if let Some(Value::Array(pieces)) = delta.shift_remove("tool_calls") {

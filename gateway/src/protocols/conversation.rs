@@ -106,7 +106,8 @@ pub struct ToolDefinition {
 pub const FREE_TEXT_ARGUMENT: &str = "input";
 
 impl ToolCall {
-    /// Returns the arguments as an object. Other text becomes the value of `INVALID_JSON`, so that the model sees its mistake.
+    /// Parses the arguments as a JSON object. Empty or null arguments yield an empty object. Any other text that is no
+    /// object is wrapped as `{"INVALID_JSON": text}`, so that the model sees its mistake.
     pub fn arguments_object(&self) -> Value {
         let parsed = match parse_json(self.arguments.as_bytes()) {
             // Some models encode the object twice.
@@ -151,7 +152,7 @@ impl ToolDefinition {
 }
 
 impl Conversation {
-    /// Returns a conversation with only the tools, on which the form of an answer depends.
+    /// Returns a copy of the conversation without its items. The encoders of answers need only the tools.
     pub fn only_tools(&self) -> Self {
         Self { tools: self.tools.clone(), items: Vec::new() }
     }
@@ -161,7 +162,8 @@ impl Conversation {
         self.tools.iter().find(|tool| tool.model_name() == model_name)
     }
 
-    /// Sorts the results of each turn in the order of their calls, because many templates do not show ids.
+    /// Sorts the tool results that follow an answer into the order of their calls. Many templates do not show the ids of
+    /// calls, so the model can match results to calls only by their order.
     ///
     /// Ids may repeat, and a call may have several results.
     ///
@@ -226,7 +228,8 @@ impl Conversation {
         Ok(results)
     }
 
-    /// Replaces the arguments of calls by their [`ToolCall::arguments_object`], because engines refuse or drop others.
+    /// Replaces the arguments of each tool call that are no JSON object by [`ToolCall::arguments_object`], because
+    /// engines refuse or drop such arguments. Valid arguments keep their exact text.
     pub fn repair_arguments(&mut self) {
         for item in &mut self.items {
             if let ItemContent::ToolCall(call) = &mut item.content
@@ -242,15 +245,18 @@ impl Conversation {
         self.items.iter().take_while(|item| matches!(item.content, ItemContent::System(_))).count()
     }
 
-    /// Returns the number of first items whose media may be omitted if an engine refuses them. A user who has just sent an
-    /// image receives the refusal, except in an agent, which would keep the image in its conversation.
+    /// Returns the number of items, from the start, in which the gateway may replace media that an engine refuses.
+    ///
+    /// In a conversation without tools, a final user message is excluded, so that the user who has just sent an image
+    /// receives the refusal. With tools, all items count, because an agent would keep the image and fail in every later
+    /// request.
     pub fn count_omissible_items(&self) -> usize {
         let is_question = matches!(self.items.last(), Some(Item { content: ItemContent::User(_), .. }));
         let is_agent = !self.tools.is_empty();
         if is_question && !is_agent { self.items.len() - 1 } else { self.items.len() }
     }
 
-    /// Replaces the media in the first `item_count` items by texts.
+    /// Replaces each image or file in the first `item_count` items by the text that `text_for` returns for its JSON.
     pub fn replace_media(&mut self, item_count: usize, mut text_for: impl FnMut(&Value) -> String) {
         for item in self.items.iter_mut().take(item_count) {
             let Some(parts) = item.content.parts_mut() else { continue };
@@ -262,8 +268,12 @@ impl Conversation {
         }
     }
 
-    /// Divides the adjacent items that the model generated into the messages that vLLM makes of them. In Responses, a message
-    /// has one reasoning and one text. A message with a call is never divided, because the results must follow it.
+    /// Marks where a new message of the assistant begins within consecutive generated items, so that the engine receives
+    /// the messages that vLLM would make of the client's request.
+    ///
+    /// In the protocol Messages, the client's own messages are kept. In Responses, a second reasoning or a second text
+    /// begins a new message. A message with a tool call is never ended early, because the results must follow it
+    /// directly.
     pub(super) fn separate_answers(&mut self, protocol: Protocol) {
         /// The content of the message so far.
         #[derive(Default)]
@@ -350,7 +360,8 @@ impl ItemContent {
         }
     }
 
-    /// Returns the item with only its first `count` parts; `None` if it has no more than these.
+    /// Returns a copy of the content with only its first `count` parts; `None` if it has at most `count` parts, so that
+    /// nothing would be removed.
     pub fn shortened(&self, count: usize) -> Option<Self> {
         if count >= self.parts().len() {
             return None;
@@ -386,7 +397,8 @@ fn are_in_one_message(previous: &Item, item: &Item) -> bool {
     previous.content.is_generated() && item.content.is_generated() && item.fields.is_none()
 }
 
-/// Returns the message of chat completions for one input, or for the items of one answer.
+/// Converts the `items` of one message to a message of chat completions. `items` is either a single input (instructions,
+/// a user's message or a tool's result), or the generated items of one answer. It must not be empty.
 fn to_message(items: &[Item], protocol: Protocol) -> Value {
     let first = &items[0];
     let role = ("role", first.content.role().into());
@@ -437,12 +449,14 @@ fn text_part(text: &str) -> Value {
     object([("type", "text".into()), ("text", text.into())])
 }
 
-/// Returns the content of a system message of Messages, whose blocks vLLM joins without a separator.
+/// Returns the `content` of a system message in the protocol Messages. The texts are joined without a separator, as vLLM
+/// does. If a part is no text, the parts stay separate.
 fn join_instructions(parts: &[Part]) -> Value {
     let mut joined = String::new();
     for part in parts {
         match part {
-            // vLLM removes the line of the attribution, which would include the start of the next block.
+            // Claude Code's billing line is left out. vLLM removes that line up to the line break, so after joining it
+            // would also remove the start of the next block.
             Part::Text(text) if parts.len() > 1 && text.starts_with(ATTRIBUTION) => {}
             Part::Text(text) => joined.push_str(text),
             _ => return content_of(parts),
@@ -451,7 +465,8 @@ fn join_instructions(parts: &[Part]) -> Value {
     joined.into()
 }
 
-/// Returns the second message of a result, with its references to tools; `None` if the result has none.
+/// Returns the additional `tool` message that lists the deferred tools to which a tool's result refers; `None` if the
+/// `content` is no result, or has no references. The message follows that of the result itself.
 fn references_message(content: &ItemContent) -> Option<Value> {
     let ItemContent::ToolResult { call_id, parts } = content else { return None };
     let mut references = Vec::new();
@@ -499,7 +514,8 @@ fn assistant_message(turn: &[Item]) -> Value {
     message
 }
 
-/// Returns the text of a content, for places where engines accept no media.
+/// Joins the texts among the `parts` with line breaks, and drops all other parts. It serves messages in which engines
+/// accept no media.
 pub(crate) fn text_of(parts: &[Part]) -> String {
     let texts = parts.iter().filter_map(|part| match part {
         Part::Text(text) => Some(text.as_str()),

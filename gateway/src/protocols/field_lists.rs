@@ -27,9 +27,11 @@ pub fn is_own_field(name: &str) -> bool {
     LISTS.own.contains(name)
 }
 
-/// Moves the fields that a protocol has not read to those of the engine. `also_passed` are the operator's additions.
+/// Decides about the `unread` fields of a request, which the protocol's parser has left over. Fields that engines
+/// understand are moved to `engine_fields`, unless they are set there already. `also_passed` names further such fields,
+/// from `--pass-fields`.
 ///
-/// Returns the names of the fields that the protocol and the known engines lack. They are ignored, as engines do.
+/// Returns the names of unknown fields. The gateway ignores them, as engines do.
 ///
 /// # Errors
 /// [`ApiError`]: a field would change the answer, and cannot be passed on.

@@ -40,8 +40,11 @@ impl Fields {
         self.optional(name)?.ok_or_else(|| ApiError::invalid(format!("`{name}` is missing")))
     }
 
-    /// Converts the remaining fields to a type of the library. `name` is their place in the request, and `defaults` are
-    /// fields that the type requires and clients omit.
+    /// Deserialises the remaining fields as a type of the library `dynamo-protocols`. Null fields and those in [`UNUSED`]
+    /// are dropped first.
+    ///
+    /// `name` is the path of the object in the request, for error messages. `defaults` has names and values for the
+    /// fields that the type requires, but clients may omit.
     pub(crate) fn read<T: DeserializeOwned>(
         mut self,
         name: &str,
@@ -82,8 +85,8 @@ impl Fields {
         Value::Object(self.0)
     }
 
-    /// Adds the names in the nested `object` at `path` to the remaining fields, so that they count as ignored. The names
-    /// that were `read` are left out.
+    /// Adds an entry `PATH.NAME` to the remaining fields for each field of the nested `object` that is not listed in
+    /// `read`. Unknown nested fields are thus reported as ignored, like unknown fields at the top of a request.
     pub(crate) fn keep_unread(&mut self, path: &str, object: &Value, read: &[&str]) {
         let Value::Object(nested) = object else { return };
         for (name, value) in nested {
@@ -98,7 +101,8 @@ impl Fields {
         self.0
     }
 
-    /// Refuses the remaining fields of the object at `path`, except for those that are `harmless`.
+    /// Fails if a field that is neither null nor listed as `harmless` has not been taken. `path` names the object in the
+    /// error.
     pub(crate) fn refuse_rest(self, path: &str, harmless: &[&str]) -> Result<(), ApiError> {
         for (name, value) in &self.0 {
             if !value.is_null() && !harmless.contains(&name.as_str()) {
@@ -110,7 +114,8 @@ impl Fields {
     }
 }
 
-/// Returns the error for a field that does not have its type.
+/// Returns the client's error for the field `name`, whose value could not be deserialised. Serde's message "FOUND,
+/// expected TYPE" is reworded as advice.
 fn invalid(name: &str, error: &serde_json::Error) -> ApiError {
     ApiError::invalid(match error.to_string().rsplit_once(", expected ") {
         Some((found, expected)) => format!("`{name}` has an {}; send {expected}", shorten(found)),
@@ -139,8 +144,9 @@ pub(crate) fn parse_bounded<T: DeserializeOwned>(json: &[u8], values_max: usize)
     serde_json::from_slice(json)
 }
 
-/// Parses JSON. Text that is no valid Unicode becomes U+FFFD: clients cut long outputs of tools within a character, and
-/// would repeat the invalid text in every later request.
+/// Parses JSON with a bounded number of values. Invalid UTF-8 and unpaired surrogates are replaced by U+FFFD and not
+/// refused. Clients cut long outputs of tools within a character, and would repeat the invalid text in every later
+/// request.
 pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
     if let Ok(value) = parse_bounded(json, JSON_VALUES_MAX) {
         return Ok(value);
@@ -149,7 +155,8 @@ pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
     parse_bounded(repaired.as_bytes(), JSON_VALUES_MAX)
 }
 
-/// Replaces the escapes `\uD800` to `\uDFFF` that are not part of a pair.
+/// Returns a JSON text in which each escape from `\uD800` to `\uDFFF` that is not part of a surrogate pair is replaced by
+/// U+FFFD. The JSON parser refuses such escapes.
 fn replace_lone_surrogates(json: &str) -> String {
     const ESCAPE_BYTES: usize = r"\uD800".len();
 

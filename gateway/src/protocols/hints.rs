@@ -128,7 +128,8 @@ pub struct EngineChoice {
 }
 
 impl EngineChoice {
-    /// Reads the choice from the request extension of Dynamo.
+    /// Reads which engines a request requires or prefers from `nvext`, Dynamo's extension of the request body. The
+    /// gateway treats Dynamo's "taints" as names of engines.
     fn read(nvext: &Value) -> Self {
         // Dynamo can name a prefill and a decode worker. Here one engine does both, so the first name counts.
         let worker = first_field(nvext, &["backend_instance_id", "decode_worker_id", "prefill_worker_id"]);
@@ -207,9 +208,11 @@ impl CacheMarker {
         Self { end, duration: duration.min(CACHE_DURATION_MAX) }
     }
 
-    /// Returns the marker for a range of tokens; `None` if the range is invalid, or does not raise the priority.
+    /// Converts a client's JSON `range`, which asks to retain some tokens with a priority, to a cache marker. `format`
+    /// gives the names of its fields. Returns `None` if the range is invalid, or its priority is not above the default.
     ///
-    /// The marker covers the whole prefix up to the end of the range, because a block is useless without the earlier ones.
+    /// The marker covers the whole prefix up to the end of the range, because a block is useless without the earlier
+    /// ones.
     fn from_range(range: &Value, format: &RangeFormat) -> Option<Self> {
         let priority = range["priority"].as_u64()?;
         if priority <= DEFAULT_PRIORITY || priority > PRIORITY_MAX {
@@ -261,7 +264,8 @@ fn number_of(value: &Value) -> Option<u32> {
     u32::try_from(value.as_u64()?).ok()
 }
 
-/// Takes the fields that can name a session out of a request, and returns the first name that it has.
+/// Removes all fields that can name a session from the `fields` of a request, and returns the name with the highest
+/// precedence; `None` if no field has a name. `nvext` is Dynamo's extension of the request.
 fn take_session_name(fields: &mut Fields, nvext: &Value) -> Option<String> {
     let client_metadata = fields.take("client_metadata").unwrap_or_default();
     let metadata = fields.take("metadata").unwrap_or_default();
@@ -280,7 +284,8 @@ fn take_session_name(fields: &mut Fields, nvext: &Value) -> Option<String> {
 }
 
 impl RequestHints {
-    /// Takes the hints out of the fields of a request.
+    /// Removes the fields with hints, such as the priority, the cache salt and the session, from the `fields` of a
+    /// request body, and returns the hints. [`read_headers`](Self::read_headers) adds those in headers later.
     pub(crate) fn take_from(fields: &mut Fields) -> Self {
         let nvext = fields.take("nvext").unwrap_or_default();
         fields.keep_unread("nvext", &nvext, NVEXT_FIELDS);
@@ -310,7 +315,8 @@ impl RequestHints {
         hints
     }
 
-    /// Takes the fields that mark the whole prompt out of a request.
+    /// Removes the fields that ask to cache the whole prompt from a request, and adds a cache marker for each of them.
+    /// `nvext` is Dynamo's extension of the request.
     fn take_prompt_markers(&mut self, fields: &mut Fields, nvext: &Value) {
         let cache_control = fields.take("cache_control").unwrap_or_default();
         let options = fields.take("prompt_cache_options").unwrap_or_default();
@@ -346,8 +352,11 @@ impl RequestHints {
         }
     }
 
-    /// Takes the cache markers out of a tool, a message or a block, and out of the parts of its content. They mark the
-    /// first `item_count` items of the conversation.
+    /// Removes the cache markers from the JSON of a tool, a message or a content block, including those in its parts, and
+    /// adds them to `self.markers`.
+    ///
+    /// The marked prefix ends after `item_count` items of the conversation. A caller that does not know this number yet
+    /// corrects it with [`move_markers`](Self::move_markers).
     pub(super) fn take_markers(&mut self, value: &mut Value, item_count: usize) {
         let Value::Object(fields) = value else { return };
         for (name, default) in
@@ -374,8 +383,9 @@ impl RequestHints {
         }
     }
 
-    /// Makes the markers from the index `first_marker` on end after `item_count` items, and after `part_count` parts of
-    /// the last item. Without a `part_count`, each marker keeps its own.
+    /// Corrects the position of the markers that were added since `self.markers` had the length `first_marker`. Their
+    /// prefix then ends after `item_count` items, and after `part_count` parts of the last of these items. Without a
+    /// `part_count`, each marker keeps its number of parts.
     pub(super) fn move_markers(&mut self, first_marker: usize, item_count: usize, part_count: Option<usize>) {
         for marker in &mut self.markers[first_marker..] {
             if let MarkerPosition::Items { part_count: previous, .. } = marker.end {
@@ -384,7 +394,7 @@ impl RequestHints {
         }
     }
 
-    /// Moves the markers of items behind `count` items that are inserted before them.
+    /// Adjusts the cache markers after `count` items were inserted before the marked items of the conversation.
     pub fn shift_markers(&mut self, count: usize) {
         for marker in &mut self.markers {
             if let MarkerPosition::Items { item_count, .. } = &mut marker.end {
@@ -393,7 +403,8 @@ impl RequestHints {
         }
     }
 
-    /// Reads the request extension of Dynamo.
+    /// Returns the hints in `nvext`, Dynamo's extension of the request body. Missing or invalid values yield the
+    /// defaults.
     fn from_nvext(nvext: &Value) -> Self {
         let agent = &nvext["agent_hints"];
         let control = &nvext["session_control"];
@@ -424,7 +435,8 @@ impl RequestHints {
         hints
     }
 
-    /// Reads the headers of agents and of other gateways.
+    /// Adds the hints from the HTTP headers that Claude Code, Codex, Dynamo and other clients send. A header replaces the
+    /// corresponding value from the body.
     pub fn read_headers(&mut self, headers: &HeaderMap) {
         self.read_session_headers(headers);
         self.class = request_class(headers);
@@ -490,7 +502,8 @@ impl RequestHints {
         }
     }
 
-    /// The urgency for the router and for reads from the store.
+    /// Returns the urgency for the router and for reads from the store. A positive priority or tier is urgent. Otherwise
+    /// a negative priority, a compaction or an auxiliary request counts as background work.
     pub const fn urgency(&self) -> Urgency {
         let Precedence { tier, priority, .. } = self.precedence;
         if tier > 0 || priority > 0 {

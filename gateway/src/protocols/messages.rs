@@ -16,7 +16,8 @@ use super::{
 };
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolCall, ToolDefinition};
 
-/// Reads the fields of a request that chat completions do not have, and translates them.
+/// Translates a request of Anthropic's Messages API to the form of chat completions: moves its conversation and its
+/// options from `fields` into the `request`. Fields that need no translation stay in `fields`.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     read_conversation(fields, request)?;
 
@@ -45,7 +46,8 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     read_tool_choice(Some(translate_tool_choice(choice)?), request)
 }
 
-/// Reads `tools`, `system` and `messages`.
+/// Moves `tools`, `system` and `messages` into the conversation of the `request`, and records their cache markers. If the
+/// last message is a text of the assistant, the engine is asked to continue that text.
 fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     for mut tool in fields.list("tools")? {
         request.hints.take_markers(&mut tool, 0);
@@ -82,7 +84,8 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
     Ok(())
 }
 
-/// Translates the effort and the schema of the answer to fields of the `engine`.
+/// Translates `output_config` and `output_format`, which have the reasoning effort and the JSON schema of the answer.
+/// `engine` is the map of the fields that the engine receives. Other fields of `output_config` are refused.
 fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut config = Fields::new(fields.take("output_config").unwrap_or(json!({})), "`output_config`")?;
     if let Some(effort) = config.take("effort") {
@@ -100,7 +103,8 @@ fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> R
     config.refuse_rest("output_config", &[])
 }
 
-/// Translates the field `thinking`. The engine's fields must have `max_tokens` already, if the request sets it.
+/// Translates the field `thinking`, which turns reasoning on or off, to fields for the engine. Call it after `max_tokens`
+/// has been moved into `request.fields`, because the budget for reasoning is compared with that limit.
 fn read_thinking(
     thinking: &Value,
     fields: &mut Fields,
@@ -135,7 +139,8 @@ fn read_thinking(
     Ok(())
 }
 
-/// Applies an edit of `context_management`. Only the one that removes earlier reasoning is supported.
+/// Applies one edit of the field `context_management` to the conversation. The only supported edit is `clear_thinking`,
+/// which empties the reasoning of all but the last turns. Its field `keep` gives the number of these turns, by default 1.
 fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiError> {
     if !edit["type"].as_str().is_some_and(|kind| kind.starts_with("clear_thinking")) {
         return Err(ApiError::unsupported("context_management", "shorten the conversation in the client"));
@@ -194,8 +199,9 @@ fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     Ok(ToolDefinition { name, namespace: None, function, takes_free_text: false })
 }
 
-/// Applies the blocks `tool_addition` and `tool_removal`. A template shows one list of tools, so the result is the list at
-/// the end of the conversation.
+/// Applies the `changes`, which are the blocks `tool_addition` and `tool_removal` of a conversation, to its `tools` in
+/// their order. A template shows only one list of tools, so the whole prompt uses the list that is valid at the end of
+/// the conversation.
 fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<(), ApiError> {
     if changes.is_empty() {
         return Ok(());
@@ -250,8 +256,11 @@ fn replace_unknown_references(conversation: &mut Conversation) {
     }
 }
 
-/// Appends the blocks of a message to the conversation. Adjacent inputs become one item. The blocks that add or remove a
-/// tool are appended to `tool_changes`.
+/// Appends the `content` of one message to the conversation of the `request`, and records its cache markers. `message` is
+/// the index of the message, or `None` for the field `system`.
+///
+/// Adjacent blocks of user input, or of instructions, become one item. Blocks that add or remove a tool are collected in
+/// `tool_changes`.
 fn read_content(
     request: &mut GenerateRequest,
     message: Option<usize>,
@@ -269,7 +278,8 @@ fn read_content(
         // The results must directly follow their calls.
         blocks.sort_by_key(|block| block["type"] != "tool_result");
     }
-    // vLLM leaves out empty texts. A message that has nothing else keeps its turn, except for instructions.
+    // Empty texts are left out, as vLLM does. A user or assistant message that has only empty texts keeps them, so that
+    // the message does not disappear.
     let omits_empty_texts = matches!(role, Role::System) || blocks.iter().any(|block| block["text"] != "");
 
     let items = &mut request.conversation.items;
@@ -292,7 +302,8 @@ fn read_content(
     Ok(())
 }
 
-/// Appends an item. An input that follows one of the same kind in its message adds its parts to that input instead.
+/// Appends an item to a conversation. If this item and the last one are both instructions or both user input, and come
+/// from the same message, the parts are added to the last item instead.
 fn push_item(items: &mut Vec<Item>, item: Item) {
     let previous = items.last_mut().filter(|last| last.message == item.message);
     match (previous.map(|previous| &mut previous.content), item.content) {
@@ -302,7 +313,8 @@ fn push_item(items: &mut Vec<Item>, item: Item) {
     }
 }
 
-/// Returns the content of a block in a message with this `role`; `None` if the prompt leaves the block out.
+/// Converts a content block in a message with this `role` to the content of an item; `None` if the block is left out of
+/// the prompt.
 fn read_block(role: &Role, block: Value) -> Result<Option<ItemContent>, ApiError> {
     let mut block = Fields::new(block, "a content block")?;
     match (role, block.kind()) {
@@ -366,7 +378,7 @@ fn parse_result(content: Value) -> Result<Vec<Part>, ApiError> {
     Ok(parts)
 }
 
-/// Returns a choice in the form of chat completions.
+/// Converts the `tool_choice` of Messages to a value that [`read_tool_choice`] accepts.
 fn translate_tool_choice(choice: Value) -> Result<Value, ApiError> {
     let api::AnthropicToolChoiceNamed { choice_type, name, .. } =
         Fields::new(choice, "`tool_choice`")?.read("tool_choice", &[("name", "")])?;
@@ -401,7 +413,8 @@ fn to_message(answer: &Answer) -> api::AnthropicMessageResponse {
     }
 }
 
-/// Returns the block of an item; `None` for a call that the limit of tokens has cut off.
+/// Converts an item of an answer to a content block of Messages. Returns `None` for a tool call whose arguments are
+/// incomplete because the answer has reached its limit of tokens.
 fn block_of(item: &AnswerItem, stop: &StopReason) -> Option<OutputBlock> {
     Some(match item.clone() {
         AnswerItem::Reasoning(thinking) => {
@@ -451,7 +464,8 @@ pub(super) struct MessagesEncoder {
 }
 
 impl MessagesEncoder {
-    /// Returns the event that begins a block. `event` is the first output for that block.
+    /// Counts a new content block, and returns the event that begins it. The kind of the block follows from `event`,
+    /// which is its first output. The block starts empty, and the caller sends the output as a delta.
     fn open(&mut self, event: &OutputEvent) -> StreamEvent {
         let content_block = match event {
             OutputEvent::Reasoning(_) => OutputBlock::Thinking { thinking: "".into(), signature: "".into() },
@@ -486,7 +500,8 @@ impl MessagesEncoder {
     }
 }
 
-/// Returns what an event of the model adds to the open block, which shows the last item of the `answer`.
+/// Converts an output `event` of the model to a delta for the open content block; `None` if there is nothing to send yet.
+/// The `answer` must contain the event already.
 fn to_delta(event: &OutputEvent, answer: &Answer) -> Option<Delta> {
     match event {
         OutputEvent::Reasoning(text) => Some(Delta::ThinkingDelta { thinking: text.clone() }),

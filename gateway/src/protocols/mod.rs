@@ -166,7 +166,8 @@ impl GenerateRequest {
         Ok(request)
     }
 
-    /// Adapts `thinking: disabled` to a model that always reasons: the model receives the effort `low`, as in vLLM.
+    /// If the client has sent `thinking: disabled`, requests the reasoning effort `low` in place of `none`, as vLLM does.
+    /// Call it for a model that cannot turn reasoning off.
     pub fn replace_disabled_thinking(&mut self) {
         if self.disables_thinking {
             self.fields.insert("reasoning_effort".into(), "low".into());
@@ -179,7 +180,8 @@ impl GenerateRequest {
         self.limit_field()?.as_u64()
     }
 
-    /// Removes the limit of the answer from a copy of the `fields`. The engine then limits it to the rest of the context.
+    /// Removes the limit of the answer's length from the `fields` for an engine. The engine then limits the answer to the
+    /// rest of its context window.
     pub fn remove_max_tokens(fields: &mut Map<String, Value>) {
         fields.retain(|name, _| !LIMIT_FIELDS.contains(&name.as_str()));
     }
@@ -189,7 +191,7 @@ impl GenerateRequest {
         LIMIT_FIELDS.iter().filter_map(|name| self.fields.get(*name)).find(|limit| !limit.is_null())
     }
 
-    /// Returns the writer of the events for this request.
+    /// Returns the encoder that writes a streamed answer in the protocol of this request.
     pub fn encoder(&self) -> Box<dyn EventEncoder> {
         match self.protocol {
             Protocol::Responses => Box::new(responses::ResponsesEncoder::new(self)),
@@ -198,7 +200,8 @@ impl GenerateRequest {
         }
     }
 
-    /// Returns the body of a complete answer. `engine_body` is the JSON from which the answer was read.
+    /// Returns the body of a complete answer in the client's protocol. `engine_body` is the engine's JSON from which the
+    /// `answer` was read. It is used only for the protocols whose clients receive the engine's JSON.
     pub fn to_body(&self, answer: &Answer, engine_body: Value) -> Value {
         match self.protocol {
             Protocol::Responses => responses::to_body(answer, &self.reply, &self.conversation),
@@ -356,7 +359,7 @@ impl ApiError {
         }
     }
 
-    /// The body in the form of the protocol.
+    /// Returns the JSON that reports this error in the client's `protocol`.
     pub fn to_body(&self, protocol: Protocol) -> Value {
         let message = self.message.clone();
         if protocol == Protocol::Messages {
@@ -389,7 +392,7 @@ pub(crate) fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
-/// An event with a JSON object, whose name is its field `type`.
+/// Returns a server-sent event with the JSON object `data`. The event is named after the object's field `type`.
 pub(crate) fn typed_event(data: &Value) -> Event {
     Event::default().event(data["type"].as_str().unwrap_or_default()).data(data.to_string())
 }
@@ -421,7 +424,9 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
     }
 }
 
-/// Parses a part without the field `text`. Images receive the form of chat completions.
+/// Converts a content part without the field `text`, according to its `type`. Images are translated to the form of chat
+/// completions, and other media and files stay unchanged. A part of an unknown type becomes a text with its JSON, so that
+/// the model sees it.
 fn parse_part_by_type(part: Map<String, Value>) -> Part {
     let kind = part.get("type").and_then(Value::as_str).unwrap_or_default();
     if kind == "refusal" {

@@ -24,7 +24,8 @@ use crate::protocols::conversation::{
 /// Other such tools are refused.
 const OMITTED_TOOLS: [&str; 3] = ["web_search", "tool_search", "image_generation"];
 
-/// Returns the fields of a request that the answer repeats, with the defaults that the schema of Open Responses requires.
+/// Returns the parameters of a request that a response has to echo, such as `temperature` and `tools`. Parameters that
+/// the client has omitted get the defaults that the schema of Open Responses requires.
 pub(super) fn repeated_fields(request: &Value) -> Map<String, Value> {
     let mut repeated = json!({
         "background": false, "frequency_penalty": 0.0, "instructions": null, "max_output_tokens": null,
@@ -65,7 +66,8 @@ fn add_defaults(object: &mut Value, defaults: Value) {
     }
 }
 
-/// Reads the fields of a request that chat completions do not have, and translates them.
+/// Translates a request of OpenAI's Responses API to the form of chat completions: moves its conversation and its options
+/// from `fields` into the `request`. Fields that need no translation stay in `fields`.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     for tool in fields.list("tools")? {
         read_tool(tool, None, &mut request.conversation.tools)?;
@@ -88,7 +90,8 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     read_tool_choice(fields.take("tool_choice"), request)
 }
 
-/// Appends the field `input` to the conversation. A request that continues a previous response needs none.
+/// Appends the field `input`, a text or a list of items, to the conversation. If the last item is unfinished, the engine
+/// is asked to continue it. Only a request that continues a previous response may omit `input`.
 fn read_input(input: Option<Value>, request: &mut GenerateRequest) -> Result<(), ApiError> {
     let conversation = &mut request.conversation;
     match input {
@@ -100,7 +103,7 @@ fn read_input(input: Option<Value>, request: &mut GenerateRequest) -> Result<(),
             let last_index = items.len().checked_sub(1);
             let is_continued = items.last().is_some_and(is_unfinished_text);
             read_items(items, conversation, &mut request.hints)?;
-            // The last item may have been left out.
+            // If the unfinished item was left out of the conversation, there is nothing to continue.
             if is_continued && conversation.items.last().is_some_and(|last| last.message == last_index) {
                 request.fields.insert("continue_final_message".into(), true.into());
                 request.fields.insert("add_generation_prompt".into(), false.into());
@@ -154,13 +157,15 @@ fn read_logprob_options(fields: &mut Fields, engine: &mut Map<String, Value>) ->
     Ok(())
 }
 
-/// Whether an item is a message or reasoning that the model continues if it is the last one.
+/// Whether an item of `input` is a message or reasoning with the status `in_progress` or `incomplete`. The model
+/// continues such an item if it is the last one.
 fn is_unfinished_text(item: &Value) -> bool {
     let is_text = matches!(item["type"].as_str(), None | Some("message" | "reasoning"));
     is_text && (item["status"] == "in_progress" || item["status"] == "incomplete")
 }
 
-/// Appends the items of `input` to the conversation.
+/// Appends the `items` of the field `input` to the conversation, and their cache markers to the `hints`. An item of the
+/// type `additional_tools` adds tools instead, or replaces tools of the same name.
 fn read_items(
     items: Vec<Value>,
     conversation: &mut Conversation,
@@ -192,7 +197,8 @@ fn read_items(
     Ok(())
 }
 
-/// Keeps the last definition of each tool, at the place of the first one.
+/// Removes duplicate definitions from `tools`. A tool that is defined several times gets its last definition, at the
+/// position of its first one.
 fn merge_definitions(tools: &mut Vec<ToolDefinition>) {
     let mut indexes: HashMap<String, usize> = HashMap::new();
     for tool in std::mem::take(tools) {
@@ -215,7 +221,8 @@ fn response_format(format: Value) -> Result<Value, ApiError> {
     Ok(json!({ "type": kind }))
 }
 
-/// Adds a tool, or all tools of a namespace.
+/// Parses the definition of a `tool` and appends it to `tools`. A definition of the type `namespace` adds each tool in
+/// it, with `namespace` set to its name. The tools in [`OMITTED_TOOLS`] are skipped.
 fn read_tool(
     mut tool: Value,
     namespace: Option<&str>,
@@ -236,7 +243,7 @@ fn read_tool(
     }
 
     let mut definition = parse_tool(tool)?;
-    // Without the tool for searching, the model can call only the tools that it sees.
+    // No tool is deferred, because the gateway omits `tool_search`, with which the model would find a deferred tool.
     definition.function.shift_remove("defer_loading");
     definition.namespace = namespace.map(str::to_owned);
     tools.push(definition);
@@ -312,7 +319,8 @@ fn to_call(id: String, namespace: Option<String>, name: String, arguments: Strin
     ItemContent::ToolCall(ToolCall { id, name, arguments })
 }
 
-/// Returns the text of a reasoning item, or else its summary; `None` if another provider has encrypted the text.
+/// Returns the text of a reasoning item in `input`: its content, or else the `encrypted_content` that this gateway has
+/// written, or else its summary. Returns `None` if the item is invalid or empty, or if another provider has encrypted it.
 fn parse_reasoning(mut item: Fields) -> Option<String> {
     let summary = item.list("summary").unwrap_or_default();
     let item: api::InputReasoningItem = item.read("input", &[]).ok()?;
@@ -340,8 +348,8 @@ fn parse_reasoning(mut item: Fields) -> Option<String> {
 /// Start of `encrypted_content` in answers of this gateway.
 const REASONING_PREFIX: &str = "hearth.";
 
-/// Returns the body of an answer that has no output yet. The library's `Response` would omit the fields that are null, and
-/// change the repeated ones.
+/// Returns the JSON of a response that is in progress and has no output yet. It is built by hand, because the library's
+/// type `Response` would omit null fields, and change the parameters that are echoed from the request.
 fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
     let mut response = json!({
         "id": answer.id, "object": "response", "created_at": answer.created_s, "completed_at": null,
@@ -382,7 +390,8 @@ fn to_usage(usage: Usage) -> api::ResponseUsage {
     }
 }
 
-/// Returns the id of an output item, which is the same in all events.
+/// Returns the id of the answer's output item at `index`. The id is derived from the answer's id, so that it is the same
+/// in all events. Its prefix shows the kind of the item.
 fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
     let prefix = match &answer.items[index] {
         AnswerItem::Reasoning(_) => "rs",
@@ -395,7 +404,8 @@ fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
     format!("{prefix}_{}{index}", answer.id.trim_start_matches("resp_"))
 }
 
-/// Returns an output item that has ended. The first text has the log probabilities of all tokens so far.
+/// Returns the JSON of the answer's output item at `index`, as a finished item. The first text item carries the log
+/// probabilities of all tokens so far.
 fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
     let mut item = json!(to_item(answer, index, tools));
     let first_text_index = answer.items.iter().position(|item| matches!(item, AnswerItem::Text(_)));
@@ -500,7 +510,8 @@ impl ResponsesEncoder {
         encoded
     }
 
-    /// Begins the last item of the answer, without its content.
+    /// Returns the events that begin the next output item of the `answer`, and makes that item the open one. The events
+    /// show the item without content, which follows in deltas.
     fn open(&mut self, answer: &Answer) -> Vec<Value> {
         let index = self.item_count;
         self.item_count += 1;
@@ -535,7 +546,7 @@ impl ResponsesEncoder {
         events
     }
 
-    /// Ends the open item, if there is one.
+    /// Returns the events that end the open output item and repeat its complete content; none if no item has begun.
     fn close(&self, answer: &Answer) -> Vec<Value> {
         let Some(index) = self.item_count.checked_sub(1) else { return Vec::new() };
         let item_id = item_id(answer, index, &self.tools);
@@ -575,7 +586,8 @@ impl ResponsesEncoder {
         events
     }
 
-    /// Returns what an event of the model adds to the open item; `None` if that item is not streamed, or has only begun.
+    /// Converts an output `event` of the model to the delta event for the open item. Returns `None` for the start of a
+    /// tool call, which has no content, and for a call with free text, which is sent only when it is complete.
     fn delta(&self, event: &OutputEvent) -> Option<Value> {
         let item_id = self.streamed_id.clone()?;
         let output_index = to_u32(self.item_count - 1);
@@ -595,7 +607,8 @@ impl ResponsesEncoder {
     }
 }
 
-/// Returns the event for the start or the end of the only part of an item.
+/// Returns the event `response.content_part.NAME` for the only content part of an output item. `name` is `added` or
+/// `done`.
 fn part_event(name: &str, item_id: &str, output_index: u32, part: &Value) -> Value {
     json!({
         "type": format!("response.content_part.{name}"), "item_id": item_id, "output_index": output_index,
@@ -603,7 +616,7 @@ fn part_event(name: &str, item_id: &str, output_index: u32, part: &Value) -> Val
     })
 }
 
-/// Returns an event with the whole response.
+/// Returns the event `response.NAME`, such as `response.created`, which contains the whole `response`.
 fn response_event(name: &str, response: &Value) -> Value {
     json!({ "type": format!("response.{name}"), "response": response })
 }
@@ -659,7 +672,8 @@ impl EventEncoder for ResponsesEncoder {
         self.encode(vec![response_event("failed", &response)])
     }
 
-    /// Comments do not reset the timeout of Codex, so a ping repeats the state of the response or adds nothing to its item.
+    /// Returns events that keep the stream alive without changing the answer. Before the first output, they repeat the
+    /// state of the response, and later they are an empty delta. A comment line would not reset the timeout of Codex.
     fn ping(&mut self, answer: &Answer) -> Vec<Event> {
         let empty_event = match answer.items.last() {
             None => return self.start(answer),

@@ -23,7 +23,7 @@ pub struct GeneratedCalls {
 }
 
 impl GeneratedCalls {
-    /// Returns a table with one of `shares` equal parts of the memory for calls.
+    /// Returns an empty table for one tenant. It may use the gateway's memory for tool calls divided by `shares`.
     pub fn new(shares: u64) -> Self {
         // LRU, because the library's default policy may refuse new entries when the cache is full.
         let arguments = Cache::builder()
@@ -34,12 +34,14 @@ impl GeneratedCalls {
         Self { arguments }
     }
 
-    /// Remembers a call.
+    /// Remembers the exact text of a generated call's arguments, for [`restore`](Self::restore).
     pub fn record(&self, call: &ToolCall) {
         self.arguments.insert(call.id.clone(), call.arguments.as_str().into());
     }
 
-    /// Gives each call in a conversation the text of its generated arguments, if the client has sent the same JSON value.
+    /// Replaces the arguments of each tool call in a conversation by the exact text that the model generated, so that the
+    /// prompt matches the cached blocks. A call stays unchanged if it is unknown, or if the client has changed the JSON
+    /// value.
     pub fn restore(&self, conversation: &mut Conversation) {
         for item in &mut conversation.items {
             let ItemContent::ToolCall(call) = &mut item.content else { continue };

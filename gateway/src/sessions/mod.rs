@@ -105,7 +105,7 @@ pub struct SessionTurn {
 }
 
 impl Sessions {
-    /// Returns a table with one of `shares` equal parts of the memory for sessions.
+    /// Returns an empty table for one tenant. It may use the gateway's memory for sessions divided by `shares`.
     pub fn new(shares: u64) -> Self {
         // LRU, because the library's default policy may refuse new entries when the cache is full.
         let sessions = Cache::builder()
@@ -121,8 +121,11 @@ impl Sessions {
         Self { sessions, responses }
     }
 
-    /// Returns the session of the previous response, if a request names no session. Its instructions may have changed, and
-    /// with them the [`session_name`].
+    /// Returns the session of the stored response that a request continues; `None` if the request names its own session,
+    /// or if that response's session is unknown.
+    ///
+    /// [`session_name`] would not find this session reliably, because it depends on the instructions, which may change
+    /// between requests.
     pub fn continued_by(&self, request: &GenerateRequest) -> Option<String> {
         if request.hints.session.is_some() {
             return None;
@@ -138,7 +141,12 @@ impl Sessions {
         }
     }
 
-    /// Records a request of the session `name`. With `orders_tools`, its tools receive the order of the earlier requests.
+    /// Records a request in the session `name`, which is created if it is new. Returns how the prompt relates to the
+    /// session's earlier prompts, and how many of its first items other conversations share. `parent` is the session that
+    /// has started this one as a subagent.
+    ///
+    /// With `orders_tools`, the tools in the `request` are sorted into the order of the session's earlier requests, so
+    /// that the prompt keeps its prefix.
     pub fn begin_turn(
         &self,
         name: &str,
@@ -204,7 +212,9 @@ impl Sessions {
     }
 }
 
-/// Returns [`SessionTurn::shared_items`] for a conversation whose first `common_items` are the prompt of another one.
+/// Returns how many first items of a conversation other conversations use too, so that their blocks must not be demoted.
+/// The instructions are always shared. `common_items` is the number of first items that equal a prompt of another
+/// conversation.
 fn count_shared_items(conversation: &Conversation, common_items: usize) -> usize {
     let instruction_count = conversation.count_instructions();
     if common_items == 0 {
@@ -241,7 +251,8 @@ impl SessionTurn {
     }
 }
 
-/// Returns the name of the session of a request. Clients that send none are recognised by the start of the prompt.
+/// Returns the name of the session of a request. If the client sends no name, the name is a digest of the start of the
+/// prompt, which is equal in all requests of a conversation.
 pub fn session_name(request: &GenerateRequest) -> String {
     if let Some(name) = &request.hints.session {
         return name.clone();
@@ -265,8 +276,8 @@ pub fn session_name(request: &GenerateRequest) -> String {
     hasher.finalize().to_hex()[..32].to_owned()
 }
 
-/// Removes the line of Claude Code that differs between sessions from the system messages. A message that has only this line
-/// is removed entirely.
+/// Removes Claude Code's billing line ([`ATTRIBUTION`]) from the system messages. The line differs between sessions,
+/// which could otherwise share no blocks after it. A message that has only this line is removed entirely.
 pub fn remove_attribution(conversation: &mut Conversation) {
     let mut kept_items = Vec::with_capacity(conversation.items.len());
     for mut item in conversation.items.drain(..) {
@@ -283,7 +294,8 @@ pub fn remove_attribution(conversation: &mut Conversation) {
     conversation.items = kept_items;
 }
 
-/// Returns a part without the attribution at its start; `None` if it has nothing else.
+/// Removes Claude Code's billing line from the start of a text part; `None` if no text remains. Other parts are returned
+/// unchanged.
 fn without_attribution(part: Part) -> Option<Part> {
     let Part::Text(text) = &part else { return Some(part) };
     match after_attribution(text) {
@@ -293,7 +305,7 @@ fn without_attribution(part: Part) -> Option<Part> {
     }
 }
 
-/// Returns the text after the attribution; `None` if it does not begin with one.
+/// Returns the text that follows Claude Code's billing line; `None` if `text` does not begin with that line.
 fn after_attribution(text: &str) -> Option<&str> {
     let rest = text.trim_start().strip_prefix(ATTRIBUTION)?;
     let line = rest.split('\n').next().unwrap_or_default();

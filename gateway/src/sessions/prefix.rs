@@ -96,7 +96,11 @@ impl fmt::Display for ChangedPart {
 }
 
 impl PromptHistory {
-    /// Records a prompt with the [`digests`] of a conversation.
+    /// Adds the prompt of a `conversation` to the history, and returns whether it continues an earlier prompt or which
+    /// part has changed. `digests` is the result of [`digests`] for the conversation.
+    ///
+    /// The new prompt replaces the most similar earlier one. If there is none and the history is full, the oldest prompt
+    /// is dropped.
     pub(super) fn record(&mut self, conversation: &Conversation, digests: Vec<u64>) -> PromptOrigin {
         let mut origin = PromptOrigin::unrelated();
         if let Some(index) = self.find_related(&digests) {
@@ -118,7 +122,8 @@ impl PromptHistory {
         origin
     }
 
-    /// Returns the index of the earlier prompt that is most [similar](similarity) to a prompt with these `digests`.
+    /// Returns the index of the recorded prompt that is most [similar](similarity) to a new prompt with these `digests`;
+    /// `None` if all recorded prompts are unrelated.
     fn find_related(&self, digests: &[u64]) -> Option<usize> {
         let latest = self.prompts.front()?;
         if digests.starts_with(&latest.digests) {
@@ -134,7 +139,8 @@ impl PromptHistory {
         Some(index)
     }
 
-    /// Returns the largest number of first items that a prompt has in common with a recorded one. The tools must be equal.
+    /// Returns the largest number of first items that a prompt with these `digests` has in common with any recorded
+    /// prompt. Prompts with different tools have no items in common, because the tools precede all items.
     pub(super) fn count_common_items(&self, digests: &[u64]) -> usize {
         let mut most_digests = 0;
         for earlier in &self.prompts {
@@ -181,7 +187,8 @@ fn similarity(earlier: &[u64], digests: &[u64], digest_set: &FxHashSet<&u64>) ->
     Some(Similarity { common_count, is_continuation: digests.starts_with(earlier) })
 }
 
-/// Returns the part with the digest at `position`. The previous prompt had `previous_count` digests.
+/// Names the part of a `conversation` that differs from the previous prompt. `position` is the index of the first
+/// differing digest, and `previous_count` is the number of digests of the previous prompt.
 fn changed_part(conversation: &Conversation, position: usize, previous_count: usize) -> ChangedPart {
     // The first digest is that of the tools.
     if position == 0 {
@@ -196,7 +203,8 @@ fn changed_part(conversation: &Conversation, position: usize, previous_count: us
     }
 }
 
-/// Returns a digest of the tools, and one of each item.
+/// Returns the digests by which prompts are compared: first one digest of all tools, and then one for each item of the
+/// conversation.
 pub(super) fn digests(conversation: &Conversation) -> Vec<u64> {
     // A weak hash is enough: a client that constructs a collision only hides a change in its own session.
     let mut tools_hasher = FxHasher::default();

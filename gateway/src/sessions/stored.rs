@@ -32,7 +32,7 @@ struct StoredResponse {
 }
 
 impl StoredResponses {
-    /// Returns a table with one of `shares` equal parts of the memory for answers.
+    /// Returns an empty table for one tenant. It may use the gateway's memory for stored responses divided by `shares`.
     pub fn new(shares: u64) -> Self {
         let bytes_max = BYTES_MAX / shares;
         Self { responses: new_cache(bytes_max, response_bytes), items: new_cache(bytes_max, value_bytes) }
@@ -42,10 +42,11 @@ impl StoredResponses {
         self.responses.get(id).ok_or_else(|| not_stored("response", id))
     }
 
-    /// Inserts the conversation that ends with an earlier answer before the input of a request.
+    /// Continues the stored response `id`: inserts its conversation, including its answer, before the input of the
+    /// `request`. The request's cache markers are moved accordingly.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]: the client sends the whole conversation.
+    /// [`ErrorKind::NotFound`]: the response is not stored, so the client has to send the whole conversation.
     pub fn resume(&self, id: &str, request: &mut GenerateRequest) -> Result<(), ApiError> {
         let earlier = self.find(id)?;
         let items = &mut request.conversation.items;
@@ -56,10 +57,11 @@ impl StoredResponses {
         Ok(())
     }
 
-    /// Replaces each `item_reference` in the body of a request by the item.
+    /// Replaces each `item_reference` in the `input` of a request body by the stored output item with that id.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]: the client sends the item itself. [`ErrorKind::TooLarge`]: it sends fewer references.
+    /// [`ErrorKind::NotFound`]: an item is not stored, so the client has to send the item itself.
+    /// [`ErrorKind::TooLarge`]: the items are too large together, so the client has to send fewer references.
     pub fn resolve_references(&self, body: &mut Value) -> Result<(), ApiError> {
         let Some(Value::Array(input)) = body.get_mut("input") else { return Ok(()) };
         let mut referred_bytes = 0;
@@ -77,7 +79,9 @@ impl StoredResponses {
         Ok(())
     }
 
-    /// Stores an answer, its body and the conversation before it.
+    /// Stores a complete answer, so that later requests can read it, refer to its output items, or continue it. The
+    /// stored conversation has the input of the `request` and the answer, but neither the field `instructions` nor the
+    /// tools.
     pub fn store(&self, answer: &Answer, request: &GenerateRequest) {
         let body = request.to_body(answer, Value::Null);
         for (id, item) in output_items(&body) {
@@ -140,6 +144,7 @@ fn output_items(body: &Value) -> impl Iterator<Item = (&str, &Value)> {
     items.filter_map(|item| Some((item["id"].as_str()?, item)))
 }
 
+/// Returns the error for an `id` that is not stored. `kind` is "response" or "item".
 fn not_stored(kind: &str, id: &str) -> ApiError {
     let message =
         format!("the {kind} \"{id:.200}\" is not stored any more; send the whole conversation in `input`");

@@ -26,9 +26,12 @@ pub(super) struct ToolOrder {
 }
 
 impl ToolOrder {
-    /// Restores the first order of the tools. New ones follow.
+    /// Sorts the tools of a conversation into the order in which the session first had them, so that its prompts keep
+    /// their prefix. New tools come last. Also removes the suffixes that gateways have appended to the ids of earlier
+    /// tool calls.
     ///
-    /// Returns the suffix for the id of the next call. It is empty if other gateways do not need it.
+    /// Returns the suffix for the id of the next tool call, which carries the order to other gateways. The suffix is
+    /// empty if the client has kept the order, if an earlier id carries it already, or if there are too many tools.
     pub(super) fn restore(&mut self, conversation: &mut Conversation) -> String {
         let carried_order = remove_suffixes(conversation);
         let tools = &mut conversation.tools;
@@ -57,7 +60,8 @@ impl ToolOrder {
         }
     }
 
-    /// Gives the next positions to the tools that have none. Returns whether the `tools` are in the order of their positions.
+    /// Appends those `tools` that the session has not had before to its recorded order. Returns whether the `tools` are
+    /// in that order already.
     fn add_new_tools(&mut self, tools: &[ToolDefinition]) -> bool {
         let mut is_in_order = true;
         let mut previous_position = 0;
@@ -73,7 +77,7 @@ impl ToolOrder {
         is_in_order
     }
 
-    /// Makes the order of these `tools` the first one, and forgets all other tools.
+    /// Replaces the session's recorded order by the order of these `tools`. Tools that are not among them are forgotten.
     fn replace_positions(&mut self, tools: &[ToolDefinition]) {
         self.positions =
             tools.iter().enumerate().map(|(position, tool)| (self.digest(tool), position)).collect();
@@ -88,7 +92,8 @@ impl ToolOrder {
     }
 }
 
-/// Restores the engine's ids of all calls and results, and returns the last order that they have carried.
+/// Removes the suffix with the encoded order of tools from the ids of all tool calls and results, which restores the ids
+/// that the engine generated. Returns the last encoded order, or an empty text if no id had one.
 fn remove_suffixes(conversation: &mut Conversation) -> String {
     let mut order = String::new();
     for item in &mut conversation.items {
@@ -115,6 +120,7 @@ fn sorted_names(tools: &[ToolDefinition]) -> Option<Vec<String>> {
     Some(names)
 }
 
+/// Returns a short digest of the names of tools, which shows for which set of tools an order was encoded.
 fn checksum(sorted_names: &[String]) -> Vec<u8> {
     let digest = blake3::hash(sorted_names.join("\n").as_bytes());
     digest.as_bytes()[..CHECKSUM_BYTES].to_vec()

@@ -156,7 +156,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Returns the settings with the present content of the file.
+    /// Reads the settings file again, and returns the resulting settings. The command line, the environment and the
+    /// addresses of a node in this process still apply.
     pub(super) fn read_again(&self) -> Result<Self, SettingsFileError> {
         let mut settings = Self::read(&self.sources)?;
         if let Some(endpoints) = self.local_node {
@@ -165,7 +166,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Replaces the addresses of Hearth with those of the node in this process.
+    /// Makes the gateway use the node in this process: its addresses replace `addr`, and also `register_at` unless a flag
+    /// or a variable sets that. The addresses are remembered for later reads of the settings.
     pub(super) fn use_local_node(&mut self, endpoints: Endpoints) {
         self.addr = vec![endpoints.control.to_string()];
         if !self.sources.overrides_file("register_at") {
@@ -174,7 +176,7 @@ impl Settings {
         self.local_node = Some(endpoints);
     }
 
-    /// Returns the settings for the engines.
+    /// Builds the settings for the engines, and reads the files with their API key and their certificate authorities.
     ///
     /// # Errors
     /// The file with their key or their authorities is invalid.
@@ -200,13 +202,15 @@ impl Settings {
         })
     }
 
+    /// Returns the longest time for which a request waits for an engine.
     fn wait_limit(&self) -> Duration {
         // A larger time could overflow an instant.
         Duration::from_secs(self.wait_limit_s.get().min(u32::MAX.into()))
     }
 
-    /// Returns the settings for requests. `listen` is the address that the gateway uses. The tenants in `previous` keep what
-    /// they have used.
+    /// Checks and builds the settings that apply to each request, and reads the files with keys and the certificate.
+    /// `listen` is the address on which the gateway listens. A tenant that also exists in the `previous` policy keeps its
+    /// sessions and the state of its rate limits.
     ///
     /// # Errors
     /// A file with keys is invalid, or other machines could use the gateway without a key.
@@ -286,7 +290,8 @@ impl Settings {
         })
     }
 
-    /// The files with keys and with the certificate for clients.
+    /// Returns the paths of all files with API keys, and of the listener's certificate and key, so that they can be
+    /// watched for changes.
     pub fn key_files(&self) -> impl Iterator<Item = PathBuf> {
         let single_files =
             [&self.api_keys, &self.metrics_keys, &self.engine_key].into_iter().flatten().cloned();

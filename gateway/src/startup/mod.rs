@@ -49,7 +49,8 @@ const DRAIN_MAX: Duration = Duration::from_secs(900);
 /// Longest time for which the exporter stores the single samples of histograms, which bounds their memory.
 const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Serves clients until the process receives a signal.
+/// Starts the gateway, with `--with-node` also a node, and serves clients until a signal has stopped the gateway and its
+/// running requests have ended.
 ///
 /// # Errors
 /// The settings are invalid, or the address is in use.
@@ -112,6 +113,7 @@ pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
     }
 }
 
+/// Returns the HTTP server for clients with the gateway's limits. It serves HTTPS if there is `public_tls`.
 fn http_server(public_tls: Option<Arc<ServerConfig>>) -> HttpServer {
     HttpServer {
         service: "gateway",
@@ -124,7 +126,8 @@ fn http_server(public_tls: Option<Arc<ServerConfig>>) -> HttpServer {
     }
 }
 
-/// Returns the TLS of the listener, which always uses the gateway's latest certificate.
+/// Returns the TLS settings of the listener. Each handshake takes the certificate from the gateway's current policy, so
+/// that a renewed certificate applies without a restart.
 fn tls_for_clients(gateway: &Arc<Gateway>) -> anyhow::Result<Arc<ServerConfig>> {
     struct LatestCertificate(Arc<Gateway>);
     impl std::fmt::Debug for LatestCertificate {
@@ -146,7 +149,8 @@ fn tls_for_clients(gateway: &Arc<Gateway>) -> anyhow::Result<Arc<ServerConfig>> 
     Ok(Arc::new(config))
 }
 
-/// Adds the samples of histograms to their buckets. Without scrapes, they would otherwise accumulate (INV-BOUND).
+/// Regularly adds the recorded samples of histograms to their buckets, and never returns. If the metrics are not scraped,
+/// the samples would otherwise accumulate in memory (INV-BOUND).
 async fn aggregate_samples(prometheus: PrometheusHandle) {
     loop {
         tokio::time::sleep(AGGREGATION_INTERVAL).await;
@@ -165,7 +169,11 @@ fn metrics_builder() -> anyhow::Result<PrometheusBuilder> {
         .set_buckets_for_metric(Matcher::Full("hearth_gateway_stage_seconds".into()), &STAGE_BUCKETS_S)?)
 }
 
-/// Stops the gateway in steps: load balancers are notified, then connections are refused, and at last running requests end.
+/// Waits for a signal, and then stops the gateway in three steps. A further signal skips the current wait.
+///
+/// After SIGTERM, `is_stopping` first makes `/ready` fail for [`DRAIN_DELAY`], so that load balancers stop sending
+/// requests. Then `refuse_connections` is cancelled. After [`DRAIN_MAX`], `end_requests` is cancelled, which ends the
+/// requests that still run.
 async fn drain(
     mut signals: Signals,
     is_stopping: Arc<AtomicBool>,
@@ -190,7 +198,9 @@ async fn drain(
     end_requests.cancel();
 }
 
-/// Starts to follow the engines and the files with settings, until the tasks are dropped.
+/// Creates a gateway, and starts the background tasks that check its engines, read the capacity of the nodes, and reload
+/// the settings. The tasks run until the returned [`Tasks`] are dropped. The call does not wait for any engine, so the
+/// gateway has no models at first.
 ///
 /// # Errors
 /// The settings are invalid.

@@ -17,8 +17,11 @@ use crate::gateway::{Gateway, Policy};
 /// thus as soon as on a node.
 const INTERVAL: Duration = FILE_CHECK_INTERVAL.checked_div(2).expect("the divisor is not zero");
 
-/// Reads the settings again whenever a file has changed. Invalid ones are reported, and the previous ones stay,
-/// except for the keys of tenants.
+/// Watches the settings file and the files with keys, and applies changes to the `gateway` and its `fleet`. Never
+/// returns.
+///
+/// Invalid settings are logged, and the previous settings stay in use. The keys of tenants are reloaded even then, so
+/// that a key can always be revoked.
 pub(super) async fn follow_files(
     started_with: Settings,
     gateway: Arc<Gateway>,

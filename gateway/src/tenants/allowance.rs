@@ -27,7 +27,8 @@ struct Balance {
 }
 
 impl Allowance {
-    /// Subtracts an amount of any size, if the balance is at least one.
+    /// Subtracts an `amount` if the balance is at least one, even if the balance becomes negative. Before that, the
+    /// balance grows by `per_minute` for each minute since its last update, up to `per_minute`.
     ///
     /// # Errors
     /// The balance is below one. The error is the time until it reaches one.
@@ -35,6 +36,7 @@ impl Allowance {
         self.take_at(amount, per_minute, Instant::now())
     }
 
+    /// Implements [`take`](Self::take) for the time `now`, which tests can choose.
     fn take_at(&self, amount: usize, per_minute: u32, now: Instant) -> Result<(), Duration> {
         let limit = f64::from(per_minute);
         let mut balance = self.balance.lock();
@@ -51,7 +53,8 @@ impl Allowance {
         Ok(())
     }
 
-    /// Subtracts an amount that was used already, whatever the balance is.
+    /// Subtracts an amount that was used already, even if the balance becomes negative. Does nothing before the first
+    /// [`take`](Self::take), and thus for a tenant without a limit.
     pub(super) fn charge(&self, amount: usize) {
         if let Some(balance) = self.balance.lock().as_mut() {
             balance.amount -= amount as f64;

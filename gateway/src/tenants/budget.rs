@@ -72,10 +72,12 @@ pub struct Retention {
 }
 
 impl RetentionBudgets {
-    /// Admits those `prefixes` of a prompt's `tokens` that fit into the budget of a `tenant` for a `model`.
+    /// Charges the `prefixes` of a prompt with these `tokens` to the retention budget of a `tenant`, and returns those
+    /// that fit. A prefix is admitted completely or not at all, and counts until its duration has passed.
     ///
-    /// `tokens_max` is the tenant's whole budget in tokens of this model. The models that the tenant uses share it equally.
-    /// `scope` is whatever else distinguishes the blocks of the prompt, such as its salt.
+    /// `tokens_max` is the tenant's whole budget in tokens of this `model`. It is divided equally among the models for
+    /// which the tenant retains tokens. `scope` is whatever else distinguishes the blocks of the prompt, such as its
+    /// cache salt.
     pub fn admit(
         &self,
         tenant: &str,
@@ -136,7 +138,8 @@ impl RetentionBudgets {
         digests
     }
 
-    /// Restarts the durations of a prompt at the end of its answer, as the engine does in the store.
+    /// Restarts the duration for which each admitted prefix counts against its budget. Call it at the end of the answer,
+    /// because the engine restarts the retention in the store at that time.
     pub fn renew(&self, retention: &Retention) {
         let mut table = self.table.lock();
         let now = Instant::now();
@@ -171,7 +174,9 @@ impl Account {
 }
 
 impl RetainedChunk {
-    /// Whether an `account` can retain the chunk as part of a `prefix` until this time without using more of its budget.
+    /// Whether this chunk can be retained for a `prefix` up to the time `until` without a new charge to the `account`.
+    /// That is the case if the chunk is retained that long anyway, or if the account pays for it already. An unmarked
+    /// chunk is charged again when a client marks it.
     fn is_paid(&self, account: &Account, prefix: &RetainedPrefix, until: Instant) -> bool {
         // Tenants with the same salt share chunks. The tenant that has asked for the latest end pays for them.
         self.until >= until
@@ -181,8 +186,10 @@ impl RetainedChunk {
 }
 
 impl ChunkTable {
-    /// Retains the chunks of a prefix, unless that exceeds `chunks_max`, and returns whether it did. `account` is a clone of
-    /// the one in the table.
+    /// Charges the chunks of a `prefix`, which have these `digests`, to an `account`, and extends their retention.
+    /// Returns `false` and changes nothing if the account would then have more than `chunks_max` chunks.
+    ///
+    /// `account` must be the only clone of the account in the table, because chunks are counted by reference counts.
     fn add(
         &mut self,
         account: &Account,
@@ -218,7 +225,8 @@ impl ChunkTable {
         true
     }
 
-    /// Removes the expired chunks, unless that was done a moment ago.
+    /// Removes the expired chunks, which frees their part of the budgets. Does nothing during the pause after the
+    /// previous sweep.
     fn sweep(&mut self, now: Instant) {
         if self.next_sweep.is_some_and(|next_sweep| now < next_sweep) {
             return;

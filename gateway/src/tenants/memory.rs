@@ -47,7 +47,8 @@ pub struct TenantMemory {
 }
 
 impl TenantMemory {
-    /// Returns the share of one of `tenants` tenants.
+    /// Creates the tables and limits of one tenant on a gateway with `tenants` tenants. Each memory limit is divided by
+    /// the number of tenants, but by at most [`SHARES_MAX`].
     pub(super) fn new(tenants: usize) -> Self {
         let shares = tenants.clamp(1, SHARES_MAX);
         Self {

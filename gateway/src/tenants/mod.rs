@@ -89,6 +89,8 @@ struct TenantBuilder<'a> {
 }
 
 impl TenantBuilder<'_> {
+    /// Creates the tenant `name`. If the previous settings had a tenant of this name, the new tenant takes over its
+    /// sessions and the state of its rate limits.
     fn build(&self, name: &str, settings: TenantSettings) -> Arc<Tenant> {
         let usage = match self.previous_usage.get(name) {
             Some(usage) => Arc::clone(usage),
@@ -127,7 +129,9 @@ impl TenantSettings {
 }
 
 impl Tenants {
-    /// Reads the keys of all tenants. `default_keys` is the file of `--api-keys`. Without any file, no key is required.
+    /// Builds the tenants from their `settings`, and reads their files of API keys. `default_keys` is the file of
+    /// `--api-keys`, whose keys belong to the tenant `default`. Without any file, no key is required. Tenants that exist
+    /// in `previous` keep their sessions and the state of their rate limits.
     ///
     /// # Errors
     /// A file cannot be read, or has the key of another tenant.
@@ -163,7 +167,8 @@ impl Tenants {
         Ok(tenants)
     }
 
-    /// Adds a tenant with the keys in its file.
+    /// Adds a tenant, and reads its file of API keys. Fails if the file cannot be read, or if another tenant has one of
+    /// the keys.
     fn add_with_keys(&mut self, tenant: Arc<Tenant>) -> anyhow::Result<()> {
         let name = tenant.name.as_str();
         let keys = read_keys(&tenant.settings.keys)
@@ -208,7 +213,7 @@ impl Tenants {
         self.named.iter().chain(&self.anonymous)
     }
 
-    /// Returns the tenant with this key.
+    /// Returns the tenant that owns an API key. If the gateway requires no keys, every key yields the default tenant.
     ///
     /// # Errors
     /// [`ErrorKind::Unauthorized`]
@@ -313,7 +318,8 @@ impl Tenant {
         Ok(())
     }
 
-    /// Counts the tokens of a request: the computed ones of the prompt, and those of the answer.
+    /// Charges the `tokens` that engines have computed for a request to the tenant's limit per minute. The call never
+    /// fails; a tenant that exceeds its limit has its next requests refused.
     pub fn charge(&self, tokens: usize) {
         self.usage.tokens.charge(tokens);
     }
