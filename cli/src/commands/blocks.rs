@@ -27,8 +27,9 @@ const BUFFER_BYTES_FIRST: usize = 1 << 20;
 /// Time limit of the lookup of `locate`, which may have to wait for a leader. It replaces `--deadline-ms` for that call.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If `--model` is the served name of a model, changes `layout` and `hashes` so that they name the segments of that
-/// model's newest layout. Otherwise changes nothing.
+/// Lets a command address the blocks that engines have stored. If `--model` is the name under which engines serve a
+/// model, `layout` becomes that model's newest layout, and `hashes` become the prefix hashes of the blocks of the named
+/// segments. Otherwise nothing changes.
 pub(crate) async fn select_served_model(
     client: &Client,
     layout: &mut LayoutArgs,
@@ -43,7 +44,8 @@ pub(crate) async fn select_served_model(
     Ok(())
 }
 
-/// Stores a file as a chain of blocks.
+/// Runs `hearth put`: divides a file into blocks, stores them as one chain, and prints the result for each block. The
+/// exit status is "missed" if a block was not stored.
 pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) -> anyhow::Result<ExitStatus> {
     let block_bytes = usize::try_from(args.block_bytes)?;
     if !(1..=BLOCK_BYTES_MAX).contains(&block_bytes) {
@@ -93,7 +95,8 @@ fn read_blocks(args: &PutArgs, block_bytes: usize) -> anyhow::Result<Vec<PutBloc
     Ok(blocks)
 }
 
-/// Fails if `--model` is the served name of a model.
+/// Fails if `--model` is the name under which engines serve a model, because these engines would load the file's blocks
+/// as their KV cache.
 async fn refuse_served_model(client: &Client, layout: &LayoutArgs) -> anyhow::Result<()> {
     let Some(model) = layout.model() else { return Ok(()) };
     let served_layouts = client.layouts(model).await?;
@@ -201,7 +204,8 @@ fn print_put_table(hashes: &[PrefixHash], blocks: &[PutBlock], results: &[PutRes
     output::print_table(&["BLOCK", "BYTES", "NODE", "HASH"], rows);
 }
 
-/// Reads blocks and writes their concatenated bytes.
+/// Runs `hearth get`: reads the blocks one by one, writes their bytes to `--out` if that is given, and prints where each
+/// block was found. If a block is missing, an output file stays unchanged, and the exit status is "missed".
 pub(crate) async fn get(client: &Client, format: OutputFormat, args: GetArgs) -> anyhow::Result<ExitStatus> {
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
     let lookup = client.lookup(&chain, None).await;
@@ -251,7 +255,8 @@ pub(crate) async fn get(client: &Client, format: OutputFormat, args: GetArgs) ->
     Ok(ExitStatus::Done)
 }
 
-/// Reads one block, with a buffer that grows until the block fits.
+/// Reads the block at `index` in the chain of a `lookup`. The size of the block is unknown, so the read is repeated with
+/// a larger buffer until the block fits.
 async fn fetch(client: &Client, lookup: &LookupResult, index: usize) -> anyhow::Result<GetResult> {
     let mut buffer_bytes = BUFFER_BYTES_FIRST;
     loop {
@@ -305,7 +310,8 @@ fn print_get_table(hashes: &[PrefixHash], outcomes: &[GetOutcome]) {
     output::print_table(&["BYTES", "NODE", "TIER", "HASH"], rows);
 }
 
-/// Shows the replicas of each block.
+/// Runs `hearth locate`: prints the nodes and tiers on which the directory lists each block. The exit status is "missed"
+/// if a block has no replica.
 pub(crate) async fn locate(
     client: &Client,
     format: OutputFormat,
@@ -399,7 +405,8 @@ impl LocateReport<'_> {
     }
 }
 
-/// Describes the state of the directory from which a node has answered a lookup.
+/// Describes how current the answer to a lookup is: the Raft log index of the answering node's directory, and its
+/// staleness. The text continues the sentence "node N answered".
 fn describe_freshness(source: &LookupSource) -> String {
     let log_position = match source.applied.as_slice() {
         [] => return "from its own blocks, because it reaches no directory node".to_owned(),

@@ -71,7 +71,9 @@ fn print_change(format: OutputFormat, node_id: u64, changed: bool, text: &str) -
     Ok(())
 }
 
-/// Waits until a node is drained, without a time limit. Fails if the drain is cancelled.
+/// Waits without a time limit until other nodes have all blocks of a draining node, and the node has confirmed that.
+/// Prints the progress unless the output is JSON. Fails if the drain is cancelled, or if its progress cannot be read for
+/// too long.
 async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut was_listed = false;
@@ -94,8 +96,8 @@ async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64)
     }
 }
 
-/// Reads the progress, and retries for [`PROGRESS_TIMEOUT`] after the first failure. The cluster may be without a leader
-/// for a moment, while a drain continues.
+/// Reads the progress of drains and of replication. After the first failure, the call is retried for
+/// [`PROGRESS_TIMEOUT`], because the cluster may be without a leader for a moment while a drain continues.
 async fn read_progress_with_retries(client: &Client) -> anyhow::Result<v1::ReadProgressResponse> {
     let mut first_failure_at = None;
     loop {
@@ -171,7 +173,8 @@ fn describe_remaining(drain: &v1::DrainProgress) -> String {
     format!("{} blocks, {remaining_size} to move, {remaining_time}", drain.remaining_blocks)
 }
 
-/// Allows the newest command version that every node supports in the Raft logs.
+/// Runs `hearth upgrade finalize`, which lets the cluster write a newer version of commands to its Raft logs. Prints the
+/// resulting version.
 pub(crate) async fn upgrade(
     client: &Client,
     format: OutputFormat,
@@ -189,7 +192,8 @@ pub(crate) async fn upgrade(
     Ok(ExitStatus::Done)
 }
 
-/// Returns the id of the node with this id or name.
+/// Returns the id of the node that the user has given by its id or its name. A number counts as an id, and is not
+/// checked. Fails if no node or several nodes have the name.
 async fn find_node_id(client: &Client, name: &str) -> anyhow::Result<u64> {
     if let Ok(id) = name.parse::<u64>() {
         return Ok(id);

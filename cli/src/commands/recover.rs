@@ -12,7 +12,8 @@ use crate::args::{OutputFormat, RecoverArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Shows what the recovery loses, and recovers the cluster if the operator has agreed.
+/// Runs `hearth recover` on the data folder of a stopped node, so that a cluster that has lost its majority continues
+/// with this node alone. Prints what the cluster loses by that. The recovery happens only with `--yes`.
 pub(crate) async fn recover(
     format: OutputFormat,
     args: RecoverArgs,
@@ -80,6 +81,8 @@ fn losses_json(survivor: &Survivor) -> serde_json::Value {
     })
 }
 
+/// Prints what a recovery loses: the other nodes, recent changes of the metadata, and the blocks of nodes that do not
+/// answer.
 fn print_losses(survivor: &Survivor) -> anyhow::Result<()> {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64;
     let age_seconds = now_ms.saturating_sub(survivor.last_change_ms()) / 1_000;

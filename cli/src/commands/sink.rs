@@ -68,7 +68,8 @@ impl Sink {
         written.context("cannot write the bytes")
     }
 
-    /// Completes the output after all bytes were written.
+    /// Completes the output after all bytes were written: renames the temporary file to the destination, or flushes the
+    /// stream.
     pub(super) fn finish(self) -> anyhow::Result<()> {
         match self {
             Self::TempFile { file, path } => {
@@ -79,7 +80,8 @@ impl Sink {
         Ok(())
     }
 
-    /// Discards the output because blocks are missing. Returns the resulting state for a message.
+    /// Ends the output early because blocks are missing, and deletes the temporary file. Returns a text for the user that
+    /// describes the state of the destination.
     pub(super) fn abandon(self) -> String {
         match self {
             Self::TempFile { path, .. } if path.exists() => format!("{} was left as it was", path.display()),

@@ -58,6 +58,7 @@ async fn put_namespace(
     )
 }
 
+/// Overwrites those settings in `spec` for which the user has given a flag.
 fn apply_namespace_flags(spec: &mut v1::NamespaceSpec, args: &NamespacePutArgs) {
     if let Some(quota_bytes) = args.quota {
         spec.quota_bytes = quota_bytes;
@@ -141,7 +142,8 @@ fn namespace_cells(namespace: &v1::NamespaceUse) -> Option<Vec<String>> {
     ])
 }
 
-/// Pins blocks, so that they are not evicted until the pin ends.
+/// Runs `hearth pin`, which protects blocks from eviction for `--ttl` seconds. Without `--id`, the id of the pin is
+/// derived from the blocks, so that repeating the command renews the pin.
 pub(crate) async fn pin(client: &Client, format: OutputFormat, args: PinArgs) -> anyhow::Result<ExitStatus> {
     let keys = args.layout.keys(&args.hashes);
     let PinId(id) = args.id.unwrap_or_else(|| digest_pin_id(&keys));
@@ -232,7 +234,8 @@ fn print_pins(listed: &v1::ListPinsResponse) {
     output::print_line(format_args!("{pinned} of {pin_quota} are pinned"));
 }
 
-/// Marks blocks as no longer needed.
+/// Runs `hearth demote`, which marks blocks as no longer needed, so that they are evicted early. The exit status is
+/// "failed" if the result for a block is unknown, and otherwise "missed" if a block is not stored.
 pub(crate) async fn demote(
     client: &Client,
     format: OutputFormat,
@@ -260,7 +263,9 @@ pub(crate) async fn demote(
     Ok(if missing > 0 { ExitStatus::Missed } else { ExitStatus::Done })
 }
 
-/// Brings blocks to memory or to another node.
+/// Runs `hearth prefetch`, which brings stored blocks to the requested tier or node, and prints how many are ready there.
+/// The exit status is "failed" if a block did not fit or its result is unknown, and otherwise "missed" if a block is not
+/// stored.
 pub(crate) async fn prefetch(
     client: &Client,
     format: OutputFormat,
@@ -358,6 +363,7 @@ pub(crate) async fn policy(
     }
 }
 
+/// Overwrites those settings in `policy` for which the user has given a flag.
 fn apply_policy_flags(policy: &mut v1::ClusterPolicy, args: &PolicySetArgs) {
     if let Some(replicas) = args.replicas {
         policy.replicas = replicas;

@@ -29,7 +29,8 @@ pub(crate) async fn directory(
     Ok(ExitStatus::Done)
 }
 
-/// Prints the directory, and fails afterwards if none of its nodes answers.
+/// Prints the directory nodes and the number of groups. Then fails if no directory node answers, because the printed
+/// state may be outdated in that case.
 async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
     let directory = client.directory().await?;
     match format {
@@ -49,6 +50,7 @@ async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Requests a new number of directory nodes, waits until the cluster has reached it, and prints the resulting directory.
 async fn resize(client: &Client, format: OutputFormat, args: &ResizeArgs) -> anyhow::Result<()> {
     let changed = client.resize_directory(args.nodes).await?;
     let directory = wait_until_resized(client, args).await?;

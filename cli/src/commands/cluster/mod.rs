@@ -35,6 +35,7 @@ fn state_name(node: &v1::Node) -> &'static str {
     }
 }
 
+/// Formats the id of a cluster, or returns "?" if the bytes are no valid id.
 fn format_cluster_id(bytes: &[u8]) -> String {
     match ClusterId::try_from(bytes) {
         Ok(id) => id.to_string(),

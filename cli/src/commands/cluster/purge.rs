@@ -37,7 +37,8 @@ struct PendingNode {
     progress: String,
 }
 
-/// Starts a purge and waits for it, or shows the earlier ones.
+/// Runs `hearth purge`: makes all nodes erase the blocks of a model or a layout, and waits for the running nodes. With
+/// `--status`, only shows the state of earlier purges.
 pub(crate) async fn purge(
     client: &Client,
     format: OutputFormat,
@@ -65,14 +66,19 @@ pub(crate) async fn purge(
     follow(client, format, &tags, &args.wait).await
 }
 
+/// Prints the state of the purges that were started earlier. The exit status is "failed" while a node that was not
+/// replaced has yet to finish one.
 async fn show_earlier_purges(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let state = client.purges().await?;
     print_state(client, format, &state, ReportedPurges::Earlier).await?;
     Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed })
 }
 
-/// Returns the tags of all layouts that the engines of a namespace have registered under a served name. Those of other
-/// namespaces do not count, because a tenant could register any tag under this name.
+/// Returns the tags that select the blocks of the model `name` for a purge, or fails if there are none. A tag is the part
+/// of a block key that identifies its model or layout.
+///
+/// Only the layouts that engines of this `namespace` have registered count, because another tenant could register any tag
+/// under the same name.
 async fn tags_of_served_model(client: &Client, namespace: &str, name: &str) -> anyhow::Result<Vec<Bytes>> {
     let mut models = client.served_models().await?;
     models.retain(|model| model.namespace == namespace && !model.purge_tags.is_empty());
@@ -91,8 +97,10 @@ async fn tags_of_served_model(client: &Client, namespace: &str, name: &str) -> a
     Ok(tags.into_iter().cloned().collect())
 }
 
-/// Waits for the purges of `tags`, and prints their result. Fails if a running node has not finished them in time, or if
-/// they have found no blocks of a model or layout.
+/// Waits for the purges that were started for these `tags`, and prints their result. Nodes that are down are not awaited.
+///
+/// The exit status is "failed" if a running node has not finished in time. A finished purge of a model or layout that has
+/// found no blocks is an error, because the name is probably wrong.
 pub(crate) async fn follow(
     client: &Client,
     format: OutputFormat,
@@ -117,8 +125,8 @@ pub(crate) async fn follow(
     Ok(ExitStatus::Done)
 }
 
-/// Shows the progress until only nodes that are down are pending, or until the time limit. Returns the last state of the
-/// purges of `tags`.
+/// Polls the purges of these `tags` until every running node has finished them, or until the time limit in `wait`. Prints
+/// the progress to standard error meanwhile. Returns the last state of these purges, also at the time limit.
 async fn wait_for_running_nodes(
     client: &Client,
     tags: &[Bytes],
@@ -145,6 +153,7 @@ async fn wait_for_running_nodes(
     }
 }
 
+/// Returns the first node that has not finished its purges and is not down.
 fn first_running_pending_node(state: &v1::ListPurgesResponse) -> Option<&v1::Node> {
     state.pending_nodes.iter().find(|node| node.state() != v1::NodeState::Down)
 }

@@ -26,7 +26,8 @@ struct NodeRow<'a> {
     answer: Option<Result<v1::ReadStatusResponse, StatusError>>,
 }
 
-/// Prints the status. A member that does not answer is shown as such, and makes the command exit with "failed".
+/// Runs `hearth status`: asks all nodes for their status, and prints the figures of the models, the cache, the nodes and
+/// the Raft groups, followed by the findings. The exit status is "failed" if a member of the cluster does not answer.
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.nodes().await?;
     let (rows, mut models) = tokio::join!(ask_nodes(client, &listed.nodes), client.served_models());
@@ -75,6 +76,7 @@ async fn ask_nodes<'a>(client: &Client, nodes: &'a [v1::Node]) -> Vec<NodeRow<'a
 }
 
 impl<'a> NodeRow<'a> {
+    /// Asks a node for its status, and returns its row. A node that was removed or replaced is not asked.
     async fn ask(client: &Client, node: &'a v1::Node) -> Self {
         if node.is_retired() {
             return Self { node, answer: None };
@@ -130,6 +132,7 @@ impl<'a> NodeRow<'a> {
         }
     }
 
+    /// Returns the node's cells in the table of nodes. The row is shorter if the node was not asked or has not answered.
     fn to_cells(&self) -> Vec<String> {
         let node = self.node;
         let mut cells =
@@ -156,7 +159,8 @@ impl<'a> NodeRow<'a> {
     }
 }
 
-/// Shows where the prompt tokens of each model came from, and of all models together.
+/// Prints the table of models: how many prompt tokens came from the engines' own caches, were loaded from Hearth, or were
+/// computed. With several models, a last row has the sums.
 fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
     let models = match models {
         Ok(models) => models,
@@ -220,7 +224,8 @@ fn format_token_share(count: u64, total: u64) -> String {
     format!("{count} tokens ({})", percent(share))
 }
 
-/// Formats the estimated time of prefill that loads from Hearth have saved.
+/// Formats the estimated prefill time that loads from Hearth have saved. Returns "not measured" if tokens were loaded,
+/// but there is no estimate.
 fn format_saved_time(tokens: &PromptTokens) -> String {
     let saved_seconds = tokens.saved_ms as f64 / 1e3;
     if tokens.saved_ms == 0 && tokens.hearth > 0 {
@@ -373,9 +378,11 @@ fn print_group_table(rows: &[NodeRow<'_>]) {
     output::print_table(&header, views_by_group.values().filter_map(|views| group_cells(views)));
 }
 
-/// Returns the row of a group from the views that the directory nodes have of it; `None` without any view.
+/// Returns the table row of a Raft group from the `views` that the directory nodes have reported of it; `None` without
+/// any view.
 ///
-/// The row shows the latest view. A view in which the group has stopped is shown only if there is no other.
+/// The row shows the view with the highest term and applied index, and how far the slowest node lags behind it. The view
+/// of a node on which the group has stopped is used only if there is no other.
 fn group_cells(views: &[&v1::GroupStatus]) -> Option<Vec<String>> {
     let latest = views.iter().max_by_key(|view| (view.stopped.is_empty(), view.term, view.applied_index))?;
     let lowest_applied_index = views.iter().map(|view| view.applied_index).min()?;
@@ -408,6 +415,7 @@ fn format_usage(used_bytes: u64, capacity_bytes: u64) -> String {
     format!("{} of {}", output::format_bytes(used_bytes), output::format_bytes(capacity_bytes))
 }
 
+/// Formats the node id of a Raft group's leader, or "stopped" or "none". The id 0 means that no leader is known.
 fn format_leader(group: &v1::GroupStatus) -> String {
     if !group.stopped.is_empty() {
         "stopped".into()

@@ -40,6 +40,7 @@ struct Certificate {
 }
 
 impl CertificateFacts {
+    /// Reads the certificates in the folder `dir`. A problem with the files is stored for the finding.
     pub(super) fn read(dir: PathBuf) -> Self {
         let certificate = read_certificate(&dir);
         Self { dir, certificate }
@@ -126,6 +127,7 @@ fn has_node_name(certificate: &X509Certificate<'_>) -> bool {
     names.value.general_names.contains(&GeneralName::DNSName(NODE_DNS_NAME))
 }
 
+/// Returns the time at which a certificate expires.
 fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)

@@ -52,7 +52,9 @@ pub(super) async fn read_synchronization(timeout: Duration) -> Synchronization {
     }
 }
 
-/// Returns by how many seconds the clock of a node is ahead, from the `Date` header of a gRPC response.
+/// Returns by how many seconds the clock of the node at `address` is ahead of this host's clock, as a negative number if
+/// it is behind. The node's time is the `Date` header of a gRPC response. Returns `None` if the call fails or has no such
+/// header.
 pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i64> {
     let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
     let channel = hearth_tls::connect_grpc(&endpoint, tls).await.ok()?;
@@ -66,7 +68,9 @@ pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i
     Some(least_offset_seconds(sent, date, received))
 }
 
-/// Returns the smallest offset that explains a date, so that a slow response does not look like a wrong clock.
+/// Returns the offset of a node's clock from the `date` in its response, which is positive if the node is ahead. The
+/// request was `sent` and the response `received` at these times of this host. Only the distance of `date` from that
+/// interval counts, so that a slow response does not look like a wrong clock.
 fn least_offset_seconds(sent: SystemTime, date: SystemTime, received: SystemTime) -> i64 {
     // Both are zero if the date is within the time of the call.
     let ahead = date.duration_since(received).unwrap_or_default();

@@ -46,6 +46,7 @@ impl ClusterFacts {
         Ok(Self { client: client.config().clone(), nodes })
     }
 
+    /// Returns the findings that the nodes have reported, followed by those about their clocks and their transports.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut clock_offsets = Vec::new();
         let mut transports = Vec::new();
@@ -64,8 +65,8 @@ impl ClusterFacts {
         findings
     }
 
-    /// Returns the findings that the nodes have reported. The checks `nodes`, `raft` and `versions` always get a line if
-    /// a node has answered.
+    /// Returns the findings from the status of the nodes. If at least one node has answered, the checks `nodes`, `raft`
+    /// and `versions` get a result also when no node has reported a problem with them.
     fn status_findings(&self) -> Vec<Finding> {
         let answers: Vec<StatusAnswer<'_>> = self.nodes.iter().filter_map(NodeFacts::answer).collect();
         if answers.is_empty() {
@@ -94,6 +95,7 @@ impl ClusterFacts {
 }
 
 impl NodeFacts {
+    /// Reads the status of a node, tries its transports and measures the offset of its clock, all concurrently.
     async fn gather(client: &Client, node: v1::Node) -> Self {
         let config = client.config();
         let offset = clock::measure_offset(&node.control_address, config.tls.as_ref());
@@ -122,8 +124,10 @@ impl NodeFacts {
     }
 }
 
-/// Asks a node for its status. A tenant may not do that: it gets an error for a node that is listed as down, and otherwise
-/// `None`.
+/// Asks a node for its status, and returns the status or the reason for the failure.
+///
+/// A tenant's certificate does not allow that call. The result is then an error if the cluster lists the node as down,
+/// and otherwise `None`.
 async fn read_status(client: &Client, node: &v1::Node) -> Option<Result<v1::ReadStatusResponse, String>> {
     if matches!(certificate_role(client), Some(CertificateRole::Tenant(_))) {
         if node.state() == v1::NodeState::Down {
@@ -156,7 +160,8 @@ fn raft_finding(answers: &[StatusAnswer<'_>]) -> Finding {
     Finding::skipped("raft", "no directory node answers")
 }
 
-/// Compares the version of this program with the version of all nodes.
+/// Warns if this program has another version than the nodes. `version` is the version of any one node, which suffices
+/// because differences between the nodes are reported separately.
 fn own_version_finding(version: &str) -> Finding {
     if version == OWN_VERSION {
         return Finding::ok("versions", format!("the nodes and this program have version {OWN_VERSION}"));

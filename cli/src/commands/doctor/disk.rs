@@ -78,6 +78,8 @@ struct FileSystem {
 }
 
 impl DiskFacts {
+    /// Finds the file systems of the data folder and of the slabs, adds up the configured capacity on each, and records
+    /// the paths that this user cannot write. Nothing is created.
     pub(super) fn read(config: &Config) -> Self {
         let mut facts = Self::default();
         // The node creates the data folder and its parents.
@@ -105,7 +107,9 @@ impl DiskFacts {
         facts
     }
 
-    /// Adds the capacity of a slab file to the file system of `folder`. For a block device, only checks the access.
+    /// Checks that this user can use the slab at `path`, which need not exist yet unless it is a device. For a file, adds
+    /// its capacity and its allocated space to the file system of `folder`, which is the existing folder that will hold
+    /// it.
     fn add_slab(&mut self, path: &Path, folder: &Path, capacity_bytes: u64) -> io::Result<()> {
         let mut allocated_bytes = 0;
         if let Ok(metadata) = std::fs::metadata(path) {
@@ -153,6 +157,7 @@ impl DiskFacts {
         folders
     }
 
+    /// Returns an error for each path that cannot be written, and the findings of each file system.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (path, error) in &self.unusable {
@@ -171,13 +176,15 @@ impl DiskFacts {
 }
 
 impl FileSystem {
-    /// Space that the store leaves for metadata, as in `store/src/nvme/growth.rs`.
+    /// Returns the space of the file system that the store leaves free for the Raft logs and the index. The formula
+    /// repeats that in `store/src/nvme/growth.rs`.
     fn reserve_bytes(&self) -> u64 {
         let for_logs_bytes = (self.total_bytes / 4).clamp(64 << 20, 512 << 20);
         let for_index_bytes = self.total_bytes / 128;
         for_logs_bytes.max(for_index_bytes)
     }
 
+    /// Returns the finding about the free space, and a warning if the type of the file system does not suit a node.
     fn findings(&self) -> Vec<Finding> {
         let mut findings = vec![self.space_finding()];
         if let Some(unsuitable) = UNSUITABLE_TYPES.iter().find(|unsuitable| unsuitable.magic == self.magic) {
@@ -189,7 +196,8 @@ impl FileSystem {
         findings
     }
 
-    /// Checks that the slabs can grow to their capacity, and that at least half of the reserve is still free.
+    /// Checks that the slabs can grow to their configured capacity without using the space that is reserved for metadata,
+    /// and that at least half of that reserve is still free. A warning proposes the capacity that would fit.
     fn space_finding(&self) -> Finding {
         let folder = self.folder.display();
         let free = format_bytes(self.free_bytes);
@@ -231,7 +239,8 @@ impl DiskSpeed {
     /// Longest duration of a measurement, without the last operation of each part.
     pub(super) const DURATION: Duration = PART_DURATION.saturating_mul(3);
 
-    /// Writes, reads and syncs a temporary file in `folder`.
+    /// Measures the speed of writes, reads and syncs with a temporary file in `folder`, using direct I/O if the file
+    /// system supports it. Blocks the thread for up to about [`DURATION`](Self::DURATION).
     pub(super) fn measure(folder: &Path) -> io::Result<Self> {
         let file = tempfile::tempfile_in(folder)?;
         let has_direct_io = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
@@ -267,8 +276,8 @@ struct Repetitions {
     mean_duration: Duration,
 }
 
-/// Repeats an operation at least once, and at most `count_max` times or for [`PART_DURATION`]. The operation gets the
-/// index of its repetition.
+/// Times an operation by repeating it until it has run `count_max` times or [`PART_DURATION`] has passed, but at least
+/// once. The operation receives the index of its repetition.
 fn repeat(count_max: u64, mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<Repetitions> {
     let started = Instant::now();
     let mut count = 0;

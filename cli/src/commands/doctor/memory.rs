@@ -30,6 +30,8 @@ pub(super) struct MemoryFacts {
 }
 
 impl MemoryFacts {
+    /// Reads the memory limits and the huge pages of this host. `node_pid` is the process of the running node, whose
+    /// control group is examined. Without it, the control group of this process is examined.
     pub(super) fn read(node_pid: Option<u32>) -> Self {
         let is_running = node_pid.is_some();
         // The huge pages that a running node has taken are no longer free.
@@ -54,7 +56,8 @@ impl MemoryFacts {
         [self.capacity_finding(config), self.huge_page_finding(config.host_capacity_bytes)]
     }
 
-    /// Compares the memory that the node needs with the limit and, unless the node runs, with the free memory.
+    /// Reports an error if the node needs more memory than the host or its control group has. Warns if a node that does
+    /// not run yet needs more than is free at the moment.
     fn capacity_finding(&self, config: &Config) -> Finding {
         let plan = MemoryPlan::of(config);
         let needed_bytes = match plan.needed_bytes(&self.system) {

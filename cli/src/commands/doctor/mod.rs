@@ -40,7 +40,8 @@ use crate::args::{ConnectionArgs, DoctorArgs, DoctorScope, OutputFormat};
 use crate::exit::ExitStatus;
 use crate::output;
 
-/// Runs the checks and prints their findings. Fails if one of them is an error.
+/// Runs `hearth doctor`: checks this host and the cluster, and prints the findings. The exit status is "failed" if a
+/// finding is an error, and with `--strict` also if one is a warning.
 pub(crate) async fn doctor(
     format: OutputFormat,
     args: DoctorArgs,
@@ -165,6 +166,8 @@ impl Examination {
         }
     }
 
+    /// Checks that the node can listen on its RDMA addresses, and warns if its settings keep it from using RDMA because
+    /// RDMA has no TLS.
     async fn check_rdma(&mut self, config: &Arc<Config>) {
         if let Some(rdma) = self.gather_with_config("rdma", config, RdmaFacts::read).await {
             self.findings.push(rdma.finding());
@@ -185,7 +188,8 @@ impl Examination {
         }
     }
 
-    /// Measures the file system of a folder. The time limit is added to the regular duration of the measurement.
+    /// Measures the speed of the file system of a folder, and adds the findings. The measurement times out after its
+    /// regular duration plus the time limit of a check.
     async fn check_disk_speed(&mut self, folder: &Path) {
         let owned_folder = folder.to_owned();
         let measurement = tokio::task::spawn_blocking(move || DiskSpeed::measure(&owned_folder));
@@ -202,8 +206,11 @@ impl Examination {
         }
     }
 
-    /// Checks the seeds of `node`, and then the nodes of a cluster. That cluster is the one at `--addr`; without the
-    /// flag, the one of the running node, or else the one of its seeds.
+    /// Checks the seeds of the `node` on this host, which are the addresses in its `--join`, and then the nodes of a
+    /// cluster.
+    ///
+    /// The cluster is reached at `--addr`. Without that flag, it is reached through the `node` if that runs, and
+    /// otherwise through the seeds that answer.
     async fn check_cluster(&mut self, connection: &ConnectionArgs, node: Option<&CheckedNode>) {
         // The certificates of the node were checked with the host.
         let node_tls_dir = node.and_then(|node| node.config.tls_dir.clone());
@@ -271,8 +278,10 @@ impl Examination {
         self.gather(check, move || read(&config)).await
     }
 
-    /// Gathers facts with a blocking function. It runs on another thread, because its calls never return on a file
-    /// system that hangs. If it exceeds the time limit, adds an error for `check` and returns `None`.
+    /// Runs the blocking function `read`, and returns the facts that it has gathered. If `read` exceeds the time limit,
+    /// adds an error for the check with the name `check`, and returns `None`.
+    ///
+    /// `read` runs on another thread, because system calls never return on a file system that hangs.
     async fn gather<T: Send + 'static>(
         &mut self,
         check: &'static str,
@@ -289,7 +298,8 @@ impl Examination {
     }
 }
 
-/// Returns the address at which this host reaches a listener of its own.
+/// Returns the address at which this host reaches its own listener on `listen`. A wildcard address is replaced by the
+/// loopback address.
 fn local_address(mut listen: SocketAddr) -> String {
     if listen.ip().is_unspecified() {
         let loopback = if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };

@@ -21,6 +21,8 @@ pub(super) struct NetworkFacts {
 }
 
 impl NetworkFacts {
+    /// Tries to bind the node's TCP ports for a moment, and checks whether this user can write to the folder for its
+    /// socket.
     pub(super) fn read(config: &Config) -> Self {
         let is_socket_dir_writable = match &config.socket_dir {
             Some(dir) => access(existing_folder(dir), Access::WRITE_OK | Access::EXEC_OK).is_ok(),
@@ -101,6 +103,7 @@ fn try_listeners(config: &Config) -> Vec<(String, io::ErrorKind)> {
     unbound
 }
 
+/// Returns the warning for a `problem` that keeps the node from creating its socket for shared memory.
 fn socket_warning(problem: &str) -> Finding {
     Finding::warning(
         "shared-memory",

@@ -30,6 +30,8 @@ pub(super) struct ProcessFacts {
 }
 
 impl ProcessFacts {
+    /// Looks for a running node with this data folder, and reads its resource limits, or else the limits of this process.
+    /// Also tests whether this process may use io_uring.
     pub(super) fn read(config: &Config) -> Self {
         let node_pid = find_node(&config.data_dir);
         let proc_folder = match node_pid {
@@ -79,6 +81,7 @@ impl ProcessFacts {
         )
     }
 
+    /// Warns if the node may not lock enough memory to register its arena with its RDMA devices.
     fn locked_memory_finding(&self, config: &Config) -> Finding {
         // Each RDMA device registers the whole arena twice: for clients, and for copies to other nodes. The kernel counts
         // every registration, although the pages are the same.
@@ -101,6 +104,8 @@ impl ProcessFacts {
         )
     }
 
+    /// Reports whether the kernel allows io_uring, if the node would use it. A refusal comes with the fix for its
+    /// probable cause.
     fn io_uring_finding(&self, config: &Config) -> Finding {
         if !wants_io_uring(config) {
             return Finding::skipped("io-uring", "unused without a disk tier or with threads");
@@ -128,8 +133,8 @@ fn wants_io_uring(config: &Config) -> bool {
     config.nvme_capacity_bytes > 0 && config.disk.driver != DiskDriver::Threads
 }
 
-/// Returns the process that has locked the data folder. It reads `/proc/locks`, because taking the lock to test it
-/// could stop a node that is starting.
+/// Returns the process id of the node that has locked the data folder; `None` if no node runs. The function reads
+/// `/proc/locks`, because taking the lock to test it could stop a node that is starting.
 fn find_node(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("lock")).ok()?.ino();
     // The device is not compared, because btrfs reports another one in /proc/locks than in stat(2). A file on another

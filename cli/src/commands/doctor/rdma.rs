@@ -31,6 +31,7 @@ struct RdmaPort {
 }
 
 impl RdmaFacts {
+    /// Reads the RDMA ports of this host, and tries to listen on each address of `--rdma-listen` for a moment.
     pub(super) fn read(config: &Config) -> Self {
         let mut listeners = Vec::new();
         for address in &config.rdma_listen {
@@ -79,7 +80,7 @@ impl RdmaFacts {
 }
 
 impl RdmaPort {
-    /// Reads the folder of a port below the folder of its device.
+    /// Reads the state of an RDMA port from sysfs. `device` and `port` are the folders of the device and of its port.
     fn read(device: &Path, port: &Path) -> Self {
         // iWARP also runs over Ethernet.
         let is_iwarp = read_text(device.join("node_type")).ends_with("RNIC");
@@ -93,7 +94,8 @@ impl RdmaPort {
         }
     }
 
-    /// Whether a listener on `ip` may use this port. Only the GIDs of RoCE can rule that out.
+    /// Whether a listener on the address `ip` may use this port. A RoCE port must have the address in its GID table, or
+    /// any address if `ip` is a wildcard. Other ports list no IP addresses, and are assumed to fit.
     fn may_serve(&self, ip: IpAddr) -> bool {
         if !self.is_roce {
             return true;

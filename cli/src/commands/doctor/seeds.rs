@@ -38,7 +38,7 @@ impl SeedFacts {
         Self { answers: node.join.iter().cloned().zip(answers).collect() }
     }
 
-    /// Returns the seeds that belong to a cluster.
+    /// Returns the addresses of the seeds that have answered as members of a cluster.
     pub(super) fn members(&self) -> Vec<String> {
         let members = self.answers.iter().filter(|(_, answer)| matches!(answer, SeedAnswer::Member(_)));
         members.map(|(seed, _)| seed.clone()).collect()
@@ -119,7 +119,8 @@ async fn list_nodes(config: ClientConfig) -> Result<v1::ListNodesResponse, Disco
     client.nodes().await
 }
 
-/// Returns the answer of a seed that has listed its cluster: a member, unless `--cluster-name` names another cluster.
+/// Classifies a seed that has answered with the cluster in `listed`. The seed counts as a member, unless the `node`
+/// expects a cluster of another name (`--cluster-name`).
 fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedAnswer {
     let name = &listed.cluster_name;
     if let Some(wanted_name) = &node.cluster_name

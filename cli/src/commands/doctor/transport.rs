@@ -24,6 +24,8 @@ pub(super) struct TransportFacts {
 }
 
 impl TransportFacts {
+    /// Tries to connect to a node over each transport that both ends support, and finds out whether the node runs on this
+    /// host.
     pub(super) async fn gather(client: &Client, node: &v1::Node) -> Self {
         let resolving =
             tokio::time::timeout(client.config().deadline, tokio::net::lookup_host(&node.data_address));
@@ -78,7 +80,8 @@ impl GpuWorker {
     /// Limit of a worker's file.
     const FILE_BYTES_MAX: u64 = 64 << 10;
 
-    /// Reads the files of all workers that run on this host.
+    /// Returns the self-test results of the engine workers that run on this host, from their `.gpu` files in
+    /// `socket_dir`. The results are ordered by device and process.
     pub(super) fn read_all(socket_dir: &Path) -> Vec<Self> {
         let mut workers = Vec::new();
         for path in folder_entries(socket_dir) {
@@ -92,7 +95,8 @@ impl GpuWorker {
         workers
     }
 
-    /// Reads the file of one worker. Returns `None` if the file is unusable, or if no process has locked it.
+    /// Reads the self-test result in the file of an engine's worker. Returns `None` if the file is invalid, or if the
+    /// worker has ended. A running worker keeps its file locked.
     fn read_if_running(path: &Path) -> Option<Self> {
         // Without `NONBLOCK`, opening a named pipe would block.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -105,6 +109,8 @@ impl GpuWorker {
         serde_json::from_reader(file.take(Self::FILE_BYTES_MAX)).ok()
     }
 
+    /// Reports on which paths the worker loads blocks into its GPU. The finding is a warning if the worker cannot use a
+    /// faster path.
     pub(super) fn finding(self) -> Finding {
         let paths = match list(self.paths.iter().map(|path| self.describe_path(path))) {
             Some(paths) => paths,
@@ -126,7 +132,8 @@ impl GpuWorker {
     }
 }
 
-/// Replaces the control characters in a text from a worker's file. Every engine on the host can write such a file.
+/// Replaces the control characters in a text from a worker's file by spaces. Every engine on the host can write such a
+/// file, and must not be able to control the operator's terminal.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -97,7 +97,8 @@ pub(crate) async fn engine_config(
     Ok(ExitStatus::Done)
 }
 
-/// Returns the addresses of the cluster's nodes, starting with the configured ones.
+/// Returns up to [`ADDRESSES_MAX`] node addresses for an engine's configuration. The addresses with which this command
+/// was called come first. Nodes that are draining, removed or replaced are left out.
 async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
     let mut addresses = Vec::new();
     for node in client.nodes().await?.nodes {
@@ -117,7 +118,8 @@ async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
     Ok(addresses)
 }
 
-/// Returns the flags for `vllm serve`.
+/// Returns the flags with which `vllm serve` uses Hearth. `store` has the settings of Hearth's adapter that all engines
+/// share, such as the addresses of the nodes.
 ///
 /// *Source*: `KVEventsConfig` of vLLM 0.32.
 fn vllm(args: &VllmArgs, mut store: Value) -> Vec<EngineFlag> {
@@ -151,8 +153,12 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<EngineFlag> {
     flags
 }
 
-/// Returns the configuration of the connector through which vLLM reaches Hearth: that of LMCache, that of vLLM's own cache
-/// in host memory, or Hearth's. A failed load is always recomputed, so that it never fails a request.
+/// Returns the value of vLLM's `--kv-transfer-config`, which selects the connector through which vLLM reaches Hearth.
+/// `store` has the settings of Hearth's adapter.
+///
+/// With `--lmcache`, vLLM uses an LMCache server. With `--host-memory`, Hearth is a tier behind vLLM's own cache in host
+/// memory. Otherwise vLLM uses Hearth's connector. In each case, vLLM recomputes the blocks of a failed load, so that the
+/// request does not fail.
 ///
 /// *Source*: `KVTransferConfig` and `LMCacheMPConnector` of vLLM 0.32.
 fn vllm_transfer_config(args: &VllmArgs, mut store: Value) -> Value {
@@ -192,7 +198,8 @@ fn dynamo(args: &VllmArgs, store: Value) -> Vec<EngineFlag> {
     flags
 }
 
-/// Combines the configuration of Hearth's connector with that of NIXL, for a prefill or a decode engine.
+/// Returns a `--kv-transfer-config` for an engine that only prefills or only decodes. It combines the connector
+/// configuration `hearth` with the NIXL connector, which transfers the KV cache from prefill engines to decode engines.
 ///
 /// *Source*: `MultiConnector` and `NixlConnector` of vLLM 0.32.
 fn beside_nixl(mut hearth: Value, role: EngineRole) -> Value {
@@ -218,7 +225,8 @@ fn beside_nixl(mut hearth: Value, role: EngineRole) -> Value {
     })
 }
 
-/// Flags for `sglang serve`.
+/// Returns the flags with which `sglang serve` uses Hearth. `store` has the settings of Hearth's adapter that all engines
+/// share, such as the addresses of the nodes.
 ///
 /// *Source*: `HiCacheStorageConfig` and `KVEventsConfig` of SGLang 0.5.23.
 fn sglang(args: &SglangArgs, mut store: Value) -> Vec<EngineFlag> {
@@ -266,7 +274,8 @@ fn sglang_linker(store: Value) -> Vec<EngineFlag> {
     ]
 }
 
-/// The flag for `lmcache server`.
+/// Returns the flag with which `lmcache server` uses Hearth as its second tier. `store` has the settings of Hearth's
+/// adapter, such as the addresses of the nodes.
 ///
 /// *Source*: `PluginL2AdapterConfig` of LMCache 0.5.
 fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<EngineFlag> {

@@ -57,7 +57,7 @@ impl HttpEngine {
         &self.url
     }
 
-    /// Returns the tokens of a request with a `prompt` or with `messages`.
+    /// Lets the engine tokenize a `request`, which is JSON with a `prompt` or with `messages`, and returns the tokens.
     pub(crate) async fn tokenize(&self, request: &Value) -> anyhow::Result<Vec<u32>> {
         #[derive(Deserialize)]
         struct Tokenized {
@@ -77,7 +77,8 @@ impl HttpEngine {
         Ok(answer.data)
     }
 
-    /// Generates the most probable `output_tokens` tokens after a prompt.
+    /// Lets the engine generate exactly `output_tokens` tokens after a prompt, and measures the time. The engine always
+    /// picks the most probable token, so that the answers of two requests can be compared.
     pub(super) async fn complete(
         &self,
         model: &str,
@@ -102,7 +103,8 @@ impl HttpEngine {
         })
     }
 
-    /// Empties the engine's own cache.
+    /// Empties the engine's own prefix cache. Fails if the engine does not offer this, or refuses it because requests are
+    /// running.
     pub(super) async fn reset_cache(&self) -> anyhow::Result<()> {
         // The paths of vLLM and of SGLang.
         for path in ["/reset_prefix_cache", "/flush_cache"] {
@@ -125,8 +127,8 @@ impl HttpEngine {
         bail!("{} has neither /reset_prefix_cache nor /flush_cache", self.url)
     }
 
-    /// Returns the bytes that Hearth's connector has loaded, by the path of the transfer, such as `shm`. The map is empty
-    /// for other integrations, and if the engine does not answer.
+    /// Reads from the engine's metrics how many bytes Hearth's connector has loaded so far over each transfer path, such
+    /// as `shm`. The map is empty if the engine uses another integration, or does not answer.
     pub(super) async fn loaded_bytes(&self) -> BTreeMap<String, u64> {
         let Ok((_, metrics)) = self.send(Method::GET, "/metrics", None).await else { return BTreeMap::new() };
         let mut bytes_by_path = BTreeMap::new();

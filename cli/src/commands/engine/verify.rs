@@ -71,7 +71,8 @@ struct Verification {
     failure: Option<StepFailure>,
 }
 
-/// Runs the steps, and prints what each has shown.
+/// Runs `hearth verify`, which tests that an engine stores a prompt in Hearth and that an engine loads it again. Prints
+/// the result of each step. The exit status is "failed" if a step fails.
 pub(crate) async fn verify(
     client: &Client,
     format: OutputFormat,
@@ -97,8 +98,11 @@ pub(crate) async fn verify(
     Ok(if result.failure.is_some() { ExitStatus::Failed } else { ExitStatus::Done })
 }
 
-/// Lets `first` compute a prompt, waits for the save, lets an engine load the prompt, and compares the two answers. Each
-/// step records its figures in `result`.
+/// Lets the engine `first` compute a prompt, waits until Hearth has stored it, lets the engine `second` or else `first`
+/// load it, and compares the two answers. Each step records its figures in `result`.
+///
+/// With `--resume`, the prompt of an earlier run is used and not computed again. If no engine lacks the prompt, the steps
+/// end after the save, and `result` gets the value for `--resume`.
 async fn run_steps(
     client: &Client,
     args: &VerifyArgs,
@@ -157,7 +161,9 @@ async fn choose_model(engine: &HttpEngine, wanted: Option<&str>) -> Result<Liste
     Err(StepFailure { step: "engine", problem, fix: "correct or omit --model" })
 }
 
-/// Returns the length of the prompt: whole segments and one token, as far as they fit into the context with the answer.
+/// Returns the length of the test prompt for a model with a context window of `context_tokens`. That is
+/// [`PROMPT_TOKENS`], or fewer whole segments plus one token if the prompt and the answer would not fit. Fails if not
+/// even one segment fits.
 fn choose_prompt_length(context_tokens: usize) -> Result<usize, StepFailure> {
     let fitting_segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / SEGMENT_TOKENS;
     if fitting_segments == 0 {
@@ -169,7 +175,11 @@ fn choose_prompt_length(context_tokens: usize) -> Result<usize, StepFailure> {
     Ok(fitting_tokens.min(PROMPT_TOKENS))
 }
 
-/// Lets an engine compute a new prompt. The answer to compare is the second one, which comes from the engine's own cache.
+/// Lets an engine compute a new prompt, and returns the time that this took and a digest of the reference answer. `seed`
+/// is the value from which the prompt was derived.
+///
+/// The prompt is sent twice, and the second answer is the reference. The engine then continues from its own cache at the
+/// same token as after a load from Hearth, so both answers have the same rounding.
 async fn compute(engine: &HttpEngine, model: &str, prompt: &[u32], seed: u64) -> anyhow::Result<SavedPrompt> {
     warm_up(engine, model).await?;
     let computed = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
@@ -181,14 +191,15 @@ async fn compute(engine: &HttpEngine, model: &str, prompt: &[u32], seed: u64) ->
     })
 }
 
-/// Sends a short prompt, because the first request of an engine is slow.
+/// Sends a short prompt before a request is timed, because the first request of an engine is slow.
 async fn warm_up(engine: &HttpEngine, model: &str) -> anyhow::Result<()> {
     let prompt = prompt_of(0, PATTERN_TOKENS);
     engine.complete(model, &prompt, 1).await?;
     Ok(())
 }
 
-/// Waits until the directory has most of the prompt, and no more of it arrives.
+/// Waits until Hearth has more than half of the prompt, and two consecutive lookups find the same length. Records the
+/// stored tokens and their nodes in `result`. Fails after [`WAIT_MAX`].
 async fn wait_until_stored(
     client: &Client,
     prompt: &[u32],
@@ -254,7 +265,9 @@ async fn reset_cache(engine: &HttpEngine) -> Result<(), StepFailure> {
     })
 }
 
-/// Sends the prompt to an engine that lacks it, and waits until the engine has reported the load.
+/// Sends the prompt to an engine that has not cached it, and returns the answer. Waits until the router's counters show
+/// that the engine has loaded the prompt from Hearth, and records the figures in `result`. Fails if less than half of the
+/// stored tokens were loaded.
 async fn load(
     client: &Client,
     engine: &HttpEngine,
@@ -267,8 +280,9 @@ async fn load(
     let answer = engine.complete(&result.model, prompt, OUTPUT_TOKENS).await;
     let answer = answer.map_err(|error| StepFailure::of_request("load", &error))?;
 
-    // The router's total includes the loads of other engines. So it counts only up to the cached tokens that this engine
-    // reports, and only after this engine's own counters have grown, if it has these figures.
+    // The router's total includes the loads of other engines, so two checks attribute its growth to this engine. The
+    // growth counts only up to the cached tokens that this engine reports in its answer. If this engine has its own
+    // counters of loaded bytes, one of them must have grown too.
     let loaded_tokens_max = answer.cached_tokens.unwrap_or(u64::MAX).min(result.stored_tokens);
     let has_own_counters = !bytes_before.is_empty();
     let deadline = Instant::now() + WAIT_MAX;
@@ -329,7 +343,7 @@ async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFai
     Ok(matching.map(|served| served.tokens.unwrap_or_default().hearth).sum())
 }
 
-/// Returns the paths whose counters of loaded bytes have grown.
+/// Returns the transfer paths, such as `shm`, over which an engine has loaded bytes between two readings of its counters.
 fn used_paths(before: &BTreeMap<String, u64>, after: BTreeMap<String, u64>) -> Vec<String> {
     let mut paths = Vec::new();
     for (path, bytes_after) in after {

@@ -2,7 +2,8 @@
 
 use hearth_proto::router::{CostTerms, LoadPlan, LoadStep, Miss, MissReason, Tier};
 
-/// The name of a worker, in the format of `Miss::holder`.
+/// Returns the name of a worker: the name of its engine, followed by its data-parallel rank unless that is 0. The router
+/// uses the same format in `Miss::holder`, so the names can be compared.
 pub(super) fn worker_name(instance: &str, dp_rank: u32) -> String {
     match dp_rank {
         0 => instance.to_owned(),
@@ -15,7 +16,8 @@ pub(super) fn format_ms(seconds: f64) -> String {
     format!("{:.2}", seconds * 1e3 + 0.0)
 }
 
-/// The terms of a cost estimate.
+/// Formats the router's cost estimate as a sum of its terms in milliseconds. The terms for eviction and affinity are
+/// omitted if they are zero.
 pub(super) fn describe_terms(terms: &CostTerms) -> String {
     let mut text = format!(
         "queue {} + load {} + compute {} + decode {}",
@@ -54,6 +56,7 @@ pub(super) fn describe_plan(plan: &LoadPlan) -> String {
     parts.join(", ")
 }
 
+/// Names the place from which a step of a plan loads its blocks, such as "local memory".
 fn describe_source(step: LoadStep) -> &'static str {
     match step.tier() {
         Tier::Host if step.is_local => "local memory",
@@ -65,7 +68,8 @@ fn describe_source(step: LoadStep) -> &'static str {
     }
 }
 
-/// The reason why a block is in no usable cache.
+/// Returns a sentence that names the first block of a prompt that is not cached or not usable, and gives the reason.
+/// `now_ms` is the current Unix time, for the age of an eviction.
 pub(super) fn describe_miss(miss: &Miss, now_ms: u64) -> String {
     let state = if is_unusable(miss.reason()) { "cannot be used" } else { "is not cached" };
     format!("block {} {state}: {}", miss.block, describe_reason(miss, "it", &miss.holder, now_ms))
@@ -82,7 +86,7 @@ pub(super) fn describe_end(end: &Miss, now_ms: u64) -> String {
     format!("{} {}: {reason}", end.holder, describe_prefix(end.block))
 }
 
-/// Whether the block is cached, but not usable for the request.
+/// Whether the `reason` of a miss means that the block is cached somewhere, but cannot be used for this request.
 fn is_unusable(reason: MissReason) -> bool {
     matches!(
         reason,
@@ -93,7 +97,8 @@ fn is_unusable(reason: MissReason) -> bool {
     )
 }
 
-/// The length of an incomplete cached prefix.
+/// Describes a cached prefix of `blocks` blocks that is shorter than the prompt. The text continues a sentence that
+/// begins with the name of a worker or node.
 pub(super) fn describe_prefix(blocks: u32) -> String {
     match blocks {
         0 => "does not hold the first block".to_owned(),
@@ -131,6 +136,7 @@ fn describe_reason(miss: &Miss, block: &str, holder: &str, now_ms: u64) -> Strin
     text
 }
 
+/// Returns the words that continue "was evicted" with the tier, with a leading space; empty for a remote or unknown tier.
 fn tier_suffix(tier: Tier) -> &'static str {
     match tier {
         Tier::Gpu => " from GPU memory",

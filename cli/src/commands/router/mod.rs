@@ -30,7 +30,8 @@ pub(crate) async fn lookup(
     Ok(exit_status(&lookup))
 }
 
-/// Shows the worker for a request, and its estimated cost.
+/// Runs `hearth place`: asks the router which worker should serve a request, and prints the worker and its estimated
+/// cost. With `--reserve`, the router also counts the request as load of that worker.
 pub(crate) async fn place(
     client: &Client,
     format: OutputFormat,
@@ -94,6 +95,8 @@ pub(crate) async fn explain(
     Ok(exit_status(&lookup))
 }
 
+/// Prints the result of `hearth explain`: where the cached prefix of each worker and node ends and why, how much Hearth
+/// has stored, and the first missing block.
 fn print_explanation(answer: &router::ExplainMissResponse, lookup: &router::LookupPrefixResponse) {
     if lookup.blocks == 0 {
         output::print_line(format_args!(
@@ -116,7 +119,8 @@ fn print_explanation(answer: &router::ExplainMissResponse, lookup: &router::Look
     }
 }
 
-/// Reports that a request has finished, or its prefill.
+/// Runs `hearth complete`: reports to the router that a reserved request has finished, or with `--prefill-done` that its
+/// prompt is computed.
 pub(crate) async fn complete(
     client: &Client,
     format: OutputFormat,
@@ -148,14 +152,15 @@ async fn tokenize(chain: &mut ChainArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns "missed" if a block of the chain is not cached. Blocks after the last complete segment do not count, because
-/// they are always computed.
+/// Returns the exit status for a lookup: "done" if the whole prompt is cached, and otherwise "missed". Blocks after the
+/// last complete segment do not count, because they are always computed.
 fn exit_status(lookup: &router::LookupPrefixResponse) -> ExitStatus {
     let are_all_cached = longest_cached_prefix(lookup) >= lookup.blocks;
     if are_all_cached || are_all_segments_stored(lookup) { ExitStatus::Done } else { ExitStatus::Missed }
 }
 
-/// Whether the nodes have all complete segments of the chain.
+/// Whether the nodes have all complete segments of the prompt: they have at least one block, and the router reports no
+/// miss. Blocks after the last complete segment may still be missing.
 fn are_all_segments_stored(lookup: &router::LookupPrefixResponse) -> bool {
     let has_stored_blocks = lookup.cluster.is_some_and(|cluster| cluster.disk_blocks > 0);
     has_stored_blocks && lookup.miss.is_none() && !lookup.layouts.is_empty()
@@ -237,6 +242,7 @@ fn print_store(lookup: &router::LookupPrefixResponse) {
     }
 }
 
+/// Describes the size of the prompt that was looked up, as its number of blocks and their length in tokens.
 fn describe_request(lookup: &router::LookupPrefixResponse) -> String {
     format!("{} blocks of {} tokens", lookup.blocks, lookup.block_size)
 }
@@ -255,7 +261,8 @@ fn worker_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Ve
     })
 }
 
-/// One row per node, and one for all nodes together. The tokens of a node include those after a gap.
+/// Returns the table rows with the cached prefix of each node, and a last row for all nodes together. The column of
+/// tokens counts all blocks of the prompt on a node, also those after a missing block.
 fn node_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Vec<String>> {
     let mut rows = Vec::new();
     for node in &lookup.nodes {
@@ -284,7 +291,8 @@ fn format_tokens(lookup: &router::LookupPrefixResponse, blocks: u32) -> String {
     (u64::from(blocks) * u64::from(lookup.block_size)).to_string()
 }
 
-/// Describes the end of each cached prefix, with the reason if it is known.
+/// Returns lines that describe how much of the prompt each worker and each node has cached. Where the router knows why a
+/// cached prefix ends, the line gives that reason.
 fn describe_ends(answer: &router::ExplainMissResponse, now_ms: u64) -> Vec<String> {
     let lookup = answer.lookup.clone().unwrap_or_default();
     let mut prefix_lengths = Vec::new();
@@ -317,6 +325,8 @@ fn print_candidates(candidates: &[router::Candidate]) {
     );
 }
 
+/// Returns the table row of a worker that the router has considered: its cost terms in milliseconds and its plan, or the
+/// reason why it was excluded.
 fn candidate_row(candidate: &router::Candidate) -> Vec<String> {
     /// The columns from "QUEUE MS" to "TOTAL".
     const COST_COLUMNS: usize = 7;

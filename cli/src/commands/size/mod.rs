@@ -124,7 +124,8 @@ pub(crate) fn size(format: OutputFormat, args: &SizeArgs) -> anyhow::Result<Exit
     Ok(ExitStatus::Done)
 }
 
-/// Returns the size of a token from `--model-config`, from the flags of the shape, or from `--bytes-per-token`.
+/// Returns the size of one token's KV cache, and the number of tensor-parallel ranks that store different parts of it.
+/// The size comes from `--model-config`, from the flags for layers and heads, or from `--bytes-per-token`.
 fn token_size(model: &ModelArgs) -> Result<TokenSize, BadRequest> {
     if let Some(shape) = model_shape(model)? {
         // With more ranks than heads, several ranks have the same head.
@@ -150,6 +151,7 @@ fn model_shape(model: &ModelArgs) -> Result<Option<KvShape>, BadRequest> {
         && let Some(kv_heads) = model.kv_heads
         && let Some(head_size) = model.head_size
     {
+        // Each head stores a key and a value.
         return Ok(Some(KvShape { layers, kv_heads, head_values: 2 * u64::from(head_size) }));
     }
     Ok(None)
@@ -162,6 +164,8 @@ fn read_model_config(path: &Path) -> Result<KvShape, String> {
 }
 
 impl Sizing {
+    /// Estimates the memory, the disk and the bandwidth that each node needs for the workload in `args`, and the flags of
+    /// `hearthd` that provide them. `token` is the size of one token's KV cache.
     fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
         let workload = Workload::new(token, args)?;
         let Workload { active_sessions, memory_share, nodes, replicas, .. } = workload;
@@ -213,6 +217,7 @@ impl Sizing {
         })
     }
 
+    /// Prints the estimate as a table, followed by the commands that configure such a cluster.
     fn print(&self, args: &SizeArgs) {
         let stored = format_bytes(self.stored_bytes);
         print_figure("token", &format_bytes(self.bytes_per_token));
@@ -253,7 +258,8 @@ impl Sizing {
 }
 
 impl Workload {
-    /// Derives the blocks of a workload, and refuses a workload that no cluster can store.
+    /// Computes the size of a block, and the numbers of blocks and sessions that the workload in `args` stores. Fails if
+    /// a block or the whole workload is too large, or if there are more replicas than nodes.
     fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
         let shards = f64::from(token.shards);
         let block_tokens = args.block_tokens.unwrap_or(segment_tokens(token));
@@ -309,7 +315,8 @@ impl NodeCapacity {
         }
     }
 
-    /// Returns all memory of the process, if it has this memory for the router and for the directory.
+    /// Returns the total memory that the process of a node needs, rounded up to whole GiB. `router_bytes` and
+    /// `directory_bytes` are the memory that this node provides for the router and for its copy of the directory.
     fn memory_bytes(&self, router_bytes: u64, directory_bytes: f64) -> u64 {
         let plan_without_metadata = MemoryPlan::new(self.arena_bytes, 0, 0, router_bytes);
         let used_bytes = plan_without_metadata.total_bytes() as f64 + self.metadata_bytes + directory_bytes;
@@ -320,7 +327,8 @@ impl NodeCapacity {
         whole_gib(used_bytes.max(plan_at_start.total_bytes() as f64))
     }
 
-    /// Returns the size of the file system, if the node holds a directory of this size.
+    /// Returns the size of the file system that a node needs for its blocks and its metadata, in whole GiB with one GiB
+    /// to spare. `directory_bytes` is the size of the node's copy of the directory, and 0 for a storage node.
     fn disk_bytes(&self, directory_bytes: f64) -> u64 {
         // The metadata is on disk too.
         let used_bytes = self.nvme_bytes as f64 + 2.0 * (self.metadata_bytes + directory_bytes);
@@ -340,7 +348,9 @@ impl NodeCapacity {
     }
 }
 
-/// Returns the length of vLLM's segments for tokens of this size: whole pages, within [`SEGMENT_BYTES_MAX`] if possible.
+/// Returns the number of tokens in a segment that vLLM stores, if a token has this size. That is [`SEGMENT_TOKENS`], or
+/// fewer if one rank's part of the segment would exceed [`SEGMENT_BYTES_MAX`]. A segment has whole pages, and at least
+/// one.
 fn segment_tokens(token: TokenSize) -> u32 {
     let fitting_tokens = (SEGMENT_BYTES_MAX * f64::from(token.shards) / token.bytes) as u32;
     let pages = fitting_tokens.clamp(PAGE_TOKENS, SEGMENT_TOKENS) / PAGE_TOKENS;

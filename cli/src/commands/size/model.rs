@@ -55,7 +55,8 @@ impl KvShape {
     }
 }
 
-/// Returns the first key or type of layer which shows that the model caches more than keys and values.
+/// Returns the first key or layer type in a `config.json` which shows that the model caches more than attention keys and
+/// values, such as recurrent states. The size of such a cache cannot be derived from the file.
 fn find_unsupported(config: &Value) -> Option<&str> {
     for key in config.as_object()?.keys() {
         if UNSUPPORTED_KEYS.iter().any(|start| key.starts_with(start)) {

@@ -35,6 +35,8 @@ pub(super) struct BudgetProposal {
 }
 
 impl WearEstimate {
+    /// Estimates the wear of a node that writes `write_bytes_per_second` to disks of `capacity_bytes`, in a cluster of
+    /// `nodes` nodes. Proposes a write budget if the wear exceeds what drives endure.
     pub(super) fn new(write_bytes_per_second: f64, capacity_bytes: u64, nodes: u32) -> Self {
         let daily_bytes = write_bytes_per_second * SECONDS_PER_DAY;
         let drive_writes_per_day = daily_bytes / capacity_bytes as f64;
@@ -51,7 +53,7 @@ impl WearEstimate {
         }
     }
 
-    /// Returns the wear as a value of the table.
+    /// Describes the wear in drive writes per day, for the table that `hearth size` prints.
     pub(super) fn summary(&self) -> String {
         let even = format!("{:.1} drive writes per day", self.drive_writes_per_day);
         let with_moves = self.drive_writes_per_day_with_moves;
@@ -77,6 +79,7 @@ impl WearEstimate {
 }
 
 impl BudgetProposal {
+    /// Proposes a write budget for a node that would write `daily_bytes` each day to disks of `capacity_bytes`.
     fn new(daily_bytes: f64, capacity_bytes: u64) -> Self {
         // Rounded down, because the flag is printed in whole GiB.
         let budget_gib = (capacity_bytes as f64 * BUDGET_DRIVE_WRITES) as u64 >> 30;
