@@ -48,7 +48,7 @@ pub(crate) struct Follower {
     is_rebalancing: bool,
 }
 
-/// One write of the relayed control state to the disk.
+/// One attempt to write the relayed control state to the disk. The write may have failed.
 struct ControlSave {
     /// The last log entry that the saved state reflects.
     index: u64,
@@ -295,7 +295,8 @@ impl Follower {
     }
 
     /// Writes the control state that directory nodes have relayed to the disk, so that this node has it after a restart.
-    /// Does nothing if the state is unchanged, or was saved less than [`SAVE_INTERVAL`] ago.
+    /// Does nothing if the state is unchanged since the last write, or if that write was less than [`SAVE_INTERVAL`] ago.
+    /// A failed write counts too, so it is repeated only after the state has changed.
     async fn save_control(&mut self) {
         let index = self.control.copies().relayed_index();
         let has_state = index > 0;
@@ -308,8 +309,8 @@ impl Follower {
             return;
         }
 
-        let is_saved = self.groups.save_relayed_control().await;
-        if is_saved {
+        let was_attempted = self.groups.save_relayed_control().await;
+        if was_attempted {
             self.last_save = Some(ControlSave { index, saved_at: Instant::now() });
         }
     }
