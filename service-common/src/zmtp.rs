@@ -96,7 +96,8 @@ pub struct ZmtpSocket {
     memory: Option<BudgetPermit>,
     /// Size of the current message so far, including the whole part that is arriving.
     announced_bytes: usize,
-    /// When the socket first waited for the rest of the current message.
+    /// When the socket first waited for the rest of the current message or command. [`Self::message_deadline`] counts
+    /// from this time.
     waiting_since: Option<Instant>,
     /// Replies to commands that were not sent yet.
     replies: BytesMut,
@@ -199,7 +200,8 @@ impl ZmtpSocket {
         Ok(self.stream.write_all(&encode_frame(COMMAND, &ready)).await?)
     }
 
-    /// Receives the READY command.
+    /// Waits for the peer's READY command, which ends the handshake. Fails if the peer sends ERROR or a message instead,
+    /// and skips other commands.
     async fn receive_ready(&mut self) -> Result<(), ZmtpError> {
         loop {
             let Frame { flags, body } = self.read_frame().await?;
@@ -208,6 +210,7 @@ impl ZmtpSocket {
             }
             match split_command(&body) {
                 Some((b"READY", _)) => {
+                    // The wait for this command must not count towards the deadline of the first message.
                     self.waiting_since = None;
                     return Ok(());
                 }
@@ -251,6 +254,7 @@ impl ZmtpSocket {
 
             self.parts.push(body);
             if flags & MORE == 0 {
+                // The message is complete. The next one has its own size and its own deadline.
                 self.announced_bytes = 0;
                 self.waiting_since = None;
                 return Ok(std::mem::take(&mut self.parts));
