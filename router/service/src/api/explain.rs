@@ -120,6 +120,7 @@ impl Routing {
         let worker_eviction = worker_eviction.map(|miss| Miss { block: block as u32, ..miss });
 
         let eviction = latest(worker_eviction.into_iter().chain(store_eviction));
+        // Without an eviction, the result names no worker or node that held the block.
         Some(eviction.unwrap_or_else(|| self.never_stored(lookup, block, String::new())))
     }
 
@@ -133,6 +134,7 @@ impl Routing {
             return eviction;
         }
 
+        // The remaining causes name no worker or node that held the block, so their `holder` is the empty string.
         if let Some((partition, result)) = lookup.events
             && let Some((loss, at_ms)) = partition.state_loss(query, result, block)
         {
@@ -142,7 +144,8 @@ impl Routing {
     }
 
     /// Returns the reason for a block of which no eviction is recorded. If the partition has dropped old records, the
-    /// reason includes their time, because the block may have been evicted before it.
+    /// reason includes their time, because the block may have been evicted before it. `holder` names the worker or node
+    /// that lacks the block, and is empty if the reason concerns all of them.
     fn never_stored(&self, lookup: &LookupResult<'_>, block: usize, holder: String) -> Miss {
         let forgotten_ms = lookup.events.and_then(|(partition, _)| partition.forgotten_until_ms());
         reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.clock().unix_ms_at(at_ms)))

@@ -132,7 +132,7 @@ pub(super) fn in_unused_layout(block: usize, layout_id: &[u8]) -> Miss {
 }
 
 /// Returns the reason for a block that a worker may have held before the router lost track of that worker's blocks.
-/// `at_ms` is the Unix time of the loss.
+/// `holder` names that worker, and may be empty. `at_ms` is the Unix time of the loss.
 pub(super) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u64) -> Miss {
     let reason = match loss {
         StateLoss::Cleared => MissReason::Deleted,

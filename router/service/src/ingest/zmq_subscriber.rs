@@ -99,27 +99,29 @@ impl ZmqSubscriber {
     /// Applies the events of the publisher, and connects again after each failure. It never returns.
     async fn follow_publisher(&mut self) {
         let mut stream = EventStream::new(self.replay.is_some());
-        // `None` if the publisher was never reachable, or not since its blocks were discarded.
+        // When the publisher was last known to be alive. `None` if it was never reachable, or not since its blocks were
+        // discarded.
         let mut last_seen: Option<Instant> = None;
         let mut pause = PUBLISHER_RETRY;
         loop {
             let started_at = Instant::now();
-            let lost = self.follow_connection(&mut stream, &mut last_seen).await;
+            let cause = self.follow_connection(&mut stream, &mut last_seen).await;
             let lost_at = Instant::now();
             // The engine may still have its blocks, but it must not receive new requests.
             self.set_workers_offline();
 
             if last_seen.is_some() {
-                self.report_disconnection(&lost.to_string(), &lost);
+                // A publisher has answered at this address, so callers may read the actual cause in the status.
+                self.report_disconnection(&cause.to_string(), &cause);
                 pause = PUBLISHER_RETRY;
             } else {
                 // The caller that registers an address must not learn which ports of other hosts are open, neither
                 // from the reason nor from the time of the failure.
                 let connect_deadline = started_at + Duration::from_millis(PUBLISHER_CONNECT_MS);
                 sleep_until(connect_deadline.into()).await;
-                let reason =
+                let public_reason =
                     "no publisher of KV events answers at this address; the log of the node has the cause";
-                self.report_disconnection(reason, &lost);
+                self.report_disconnection(public_reason, &cause);
                 pause = (pause * 2).min(PUBLISHER_RETRY_MAX);
             }
             sleep_until((lost_at + pause).into()).await;
@@ -195,12 +197,12 @@ impl ZmqSubscriber {
             }
             self.status.update(stream.stats(), stream.is_behind());
 
-            if let Err(lost) = self.process_next(stream, &mut actions, &mut sockets).await {
+            if let Err(cause) = self.process_next(stream, &mut actions, &mut sockets).await {
                 // The connection is still open, so the process has not ended, and its blocks remain valid.
-                if matches!(lost, ConnectionLost::Unresponsive) {
+                if matches!(cause, ConnectionLost::Unresponsive) {
                     *last_seen = Some(Instant::now());
                 }
-                return lost;
+                return cause;
             }
         }
     }
