@@ -162,7 +162,7 @@ impl<H: Host> Moves<H> {
     /// Chooses the blocks that the store would evict next, as many as the node lacks space for, up to about `bytes_max`.
     /// Chooses none unless some target would accept the least valuable block.
     fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
-        // The blocks of other pieces are about to leave, so their space counts as free.
+        // The blocks that were chosen for other moves are about to leave, so their space counts as free.
         let chosen_bytes = self.chosen.lock().bytes;
         let bytes_to_move = self.node.with_member(|member, space, now| {
             member.bytes_to_move(TierSpace { free_bytes: space.free_bytes + chosen_bytes, ..space }, now)
@@ -176,9 +176,10 @@ impl<H: Host> Moves<H> {
         }
 
         let mut piece = self.node.store.coldest(bytes_to_move.min(bytes_max), |id| self.must_stay(id));
-        // Each chain moves from its start, because eviction takes it from its end.
-        for request in piece.chunk_by_mut(RankedBlock::is_used_with) {
-            request.sort_by_key(|block| block.depth);
+        // Adjacent blocks with an equal time of last use count as the chain of one request. Each chain moves from its
+        // start, because eviction takes it from its end.
+        for chain in piece.chunk_by_mut(RankedBlock::is_used_with) {
+            chain.sort_by_key(|block| block.depth);
         }
         piece
     }

@@ -222,15 +222,15 @@ impl<H: Host> Transfers<H> {
         replicas
     }
 
-    /// Updates the copies of blocks that were removed, used or retained on this node since their transfers were
-    /// planned.
+    /// Updates the copies of blocks that clients have removed, used or given another retention on this node since their
+    /// transfers were planned.
     ///
     /// Clients could not know of the copies yet, so their changes have reached only this node. The copy of a removed
     /// block is withdrawn, and the copy of any other changed block receives the current rank.
     pub(crate) async fn correct_copies(&self, copies: &[Transfer]) {
         let mut removed = Vec::new();
         let mut changed = Vec::new();
-        let mut retained = Vec::new();
+        let mut with_new_retention = Vec::new();
         for copy in copies {
             let Some(current) = self.node.store.ranked(&copy.block.id) else {
                 // A block that this node has only evicted keeps its copy.
@@ -244,16 +244,16 @@ impl<H: Host> Transfers<H> {
             }
             let rank = OutgoingRank { target: copy.target, id: current.id, rank: current.rank };
             changed.push(rank);
-            // The rank of a copy can only strengthen the retention on the target. A client may have weakened it, so a
-            // new retention is also sent as such.
+            // With `RankSource::Copy`, the target keeps the stronger of two retentions. If a client has changed the
+            // retention, the rank is also sent with `RankSource::Retention`, which applies a weaker one too.
             if copy.block.is_retained_in(&current) {
-                retained.push(rank);
+                with_new_retention.push(rank);
             }
         }
 
         tokio::join!(
             self.withdraw(&removed),
-            self.send_ranks(v1::RankSource::Retention, retained),
+            self.send_ranks(v1::RankSource::Retention, with_new_retention),
             self.send_ranks(v1::RankSource::Copy, changed)
         );
     }
