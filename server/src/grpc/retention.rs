@@ -26,6 +26,7 @@ pub(crate) struct RetentionService {
 
 #[tonic::async_trait]
 impl RetentionRpc for RetentionService {
+    /// Protects blocks from eviction for `ttl_ms`, or renews an existing pin.
     async fn pin_blocks(
         &self,
         request: Request<v1::PinBlocksRequest>,
@@ -34,6 +35,7 @@ impl RetentionRpc for RetentionService {
         let namespace = namespace_of(&request);
         let v1::PinBlocksRequest { pin_id, keys, ttl_ms } = request.into_inner();
         let pin_id = pin_id_of(&pin_id)?;
+        // The minimum number of keys is 0, because a request without keys renews the pin with its present blocks.
         let keys = keys_of(&keys, 0)?;
 
         // The store of this node knows its new blocks before the directory does.
