@@ -67,7 +67,8 @@ pub struct Placement {
     without_engine: AtomicUsize,
     hearth: Option<Client>,
     router_timeout: RwLock<Duration>,
-    /// Whether the router knew the model's engines at its last answer.
+    /// Whether the router is expected to place the next request. It is true after a placement, and false after the router
+    /// has answered that it knows no engine of the model or that none accepts requests. Other failures do not change it.
     is_routed: AtomicBool,
     /// The rank that has answered the last request of each session.
     last_ranks: Cache<String, EngineRank>,
@@ -263,7 +264,7 @@ impl Placement {
     /// If other requests are computing a prefix of this prompt, the call first waits for them, but not beyond the
     /// `deadline`.
     ///
-    /// A later turn of a conversation neither waits nor is registered while the router does not know the model's engines.
+    /// A later turn of a conversation neither waits nor is registered while the router places no requests for this model.
     pub async fn begin_prefill(
         &self,
         request: &PlacementRequest<'_>,
@@ -423,7 +424,8 @@ impl Placement {
     }
 
     /// Lets the router choose a rank among the `candidates`, and returns the choice with the reservation that counts the
-    /// request as load of that rank. Also records whether the router knows the model's engines.
+    /// request as load of that rank. Also records in `is_routed` whether the router currently places requests for this
+    /// model.
     ///
     /// Returns `None` if the gateway has no router, if the router chooses no candidate in time, or if a running session
     /// has only estimated tokens.
@@ -476,6 +478,8 @@ impl Placement {
             }
             Err(error) => {
                 log_fallback(&error);
+                // The router knows no engine of the model, or none that accepts requests. Later requests then expect no
+                // placement from it either. A timeout or an invalid request allows no such conclusion.
                 if matches!(error, RouteError::Unknown { .. } | RouteError::Full { .. }) {
                     self.is_routed.store(false, Ordering::Relaxed);
                 }

@@ -97,6 +97,7 @@ fn read_input(input: Option<Value>, request: &mut GenerateRequest) -> Result<(),
     match input {
         None if request.reply.previous_response.is_some() => {}
         Some(Value::String(text)) => {
+            // The text is the only message of the request, so its index is 0.
             conversation.items.push(Item::new(Some(0), ItemContent::User(vec![Part::Text(text)])));
         }
         Some(Value::Array(items)) => {
@@ -555,6 +556,8 @@ impl ResponsesEncoder {
         let part = &item["content"][0];
         let part_done = part_event("done", &item_id, output_index, part);
 
+        // Text and reasoning come from the answer's own item. A tool call comes from the converted item, because only
+        // that shows whether the call has free text or JSON arguments.
         let mut events = match (answer.items[index].clone(), to_item(answer, index, &self.tools)) {
             (AnswerItem::Text(text), _) => {
                 let mut done = event!(ResponseOutputTextDone, ResponseTextDoneEvent:

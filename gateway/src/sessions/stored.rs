@@ -83,6 +83,7 @@ impl StoredResponses {
     /// stored conversation has the input of the `request` and the answer, but neither the field `instructions` nor the
     /// tools.
     pub fn store(&self, answer: &Answer, request: &GenerateRequest) {
+        // Only answers of the Responses API are stored. Their body does not use the engine's JSON, so null stands for it.
         let body = request.to_body(answer, Value::Null);
         for (id, item) in output_items(&body) {
             self.items.insert(id.to_owned(), Arc::new(item.clone()));
@@ -93,8 +94,10 @@ impl StoredResponses {
             [complete @ .., AnswerItem::ToolCall(_)] if answer.stop == StopReason::Length => complete,
             all => all,
         };
-        // Items without the index of a message are instructions, which are not stored. Generated items therefore need an index.
+        // An item without the index of a message is the field `instructions`, which is not stored.
         let input_items = request.conversation.items.iter().filter(|item| item.message.is_some()).cloned();
+        // Generated items belong to no message of the request. They get the index 0, so that they do not count as
+        // instructions when a later request continues the conversation.
         let generated_items = generated.iter().map(|item| Item::new(Some(0), item.into()));
         let conversation = input_items.chain(generated_items).collect();
         self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }));
