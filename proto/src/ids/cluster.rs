@@ -140,6 +140,7 @@ impl ClusterLabel {
     ///
     /// # Errors
     /// `Unavailable` if the call is marked for another cluster. [`WrongCluster::from_status`] reads this status.
+    /// `InvalidArgument` if the label has no valid cluster id.
     pub fn check_call(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let Some(header) = metadata.get(WANTED_HEADER) else { return Ok(()) };
         let Some(wanted) = Self::from_header(header) else {
