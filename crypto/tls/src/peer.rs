@@ -46,7 +46,9 @@ impl PeerCertificate {
 
 impl Tls {
     /// Waits until the certificate of a connected peer is no longer valid: it has expired, or its authority was removed
-    /// from `ca.crt`. Logs the reason, and returns it.
+    /// from `ca.crt`. Logs the reason, and returns it. The caller then closes the connection.
+    ///
+    /// This method reads no files. It notices a changed `ca.crt` only after a call of [`Tls::refresh`].
     pub async fn until_rejected(&self, peer: &PeerCertificate) -> CertificateRefusal {
         let mut changes = self.changes();
         let problem = loop {
