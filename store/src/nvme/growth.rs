@@ -55,7 +55,7 @@ impl GrowthBackoff {
         is_first_refusal
     }
 
-    /// Records that the slab grew; true if growth was refused before.
+    /// Records that the slab grew. Returns true if the previous attempt was refused, so that the caller logs the recovery.
     pub(crate) fn record_success(&mut self) -> bool {
         self.next_try_us = 0;
         let was_refused = self.is_refused;

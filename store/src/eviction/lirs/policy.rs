@@ -29,6 +29,7 @@ pub struct LirsPolicy {
     miniature: Mutex<MiniatureCaches>,
     /// A block is simulated if its hash ends with this number of zeros. A copy of the value in `miniature`, without a lock.
     sampled_zeros: AtomicU32,
+    /// True while the tier follows LRU, under which every new block is protected.
     is_lru_ahead: AtomicBool,
 }
 
@@ -143,7 +144,8 @@ impl LirsPolicy {
         }
     }
 
-    /// Uses a block in the simulated caches if it is in the sample, and switches to the policy that leads there.
+    /// Replays an access to a block in the simulated LRU and LIRS caches, if the block is in their sample. When one of
+    /// these caches has clearly more hits than the other, the tier switches to its policy.
     fn simulate_use(&self, hash: u64, used_at: Tick, depth: u16) {
         let Some(mut miniature) = self.sample(hash) else { return };
         miniature.record_use(hash, used_at, depth);
@@ -152,7 +154,7 @@ impl LirsPolicy {
         }
     }
 
-    /// Locks the simulated caches if the block is in the sample.
+    /// Locks the simulated caches. Returns `None` if the block is not in the sample of blocks that they simulate.
     fn sample(&self, hash: u64) -> Option<MutexGuard<'_, MiniatureCaches>> {
         if !self.is_sampled(hash) {
             return None;

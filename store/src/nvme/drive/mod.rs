@@ -78,6 +78,7 @@ struct TrackedRequest {
 }
 
 impl Drive {
+    /// Creates a drive. It starts out of service if `slab` is the cause of a fault.
     pub(crate) fn new(path: PathBuf, slab: Result<OpenSlab, String>) -> Self {
         Self { path, slab: Mutex::new(slab), transfers: Arc::default(), tolerated_fault: Mutex::default() }
     }
@@ -121,7 +122,8 @@ impl Drive {
         previous.device.stop();
     }
 
-    /// Records the start of a request. The drive keeps `done`, so that [`Drive::replace`] can fail the request early.
+    /// Records the start of a request. `done` is the callback of a write or a discard, and `None` for a read. The drive
+    /// keeps the callback, so that [`Drive::replace`] can fail the request early.
     fn begin(&self, load: RequestLoad, done: Option<CompletionCallback>) -> TrackedRequest {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
@@ -147,7 +149,8 @@ impl Drive {
 
 impl TrackedRequest {
     /// Records the end of the request in the drive's measurements, and returns the callback that the caller must run.
-    /// Returns `None` for a read, and for a request that [`Drive::replace`] has already failed.
+    /// Returns `None` for a read, because the drive keeps only the callbacks of writes and discards. Also returns `None`
+    /// for a request that [`Drive::replace`] has already failed.
     fn end(self, error: Option<&io::Error>) -> Option<CompletionCallback> {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
@@ -156,7 +159,7 @@ impl TrackedRequest {
         }
 
         // A request to a slab that was replaced is no longer listed, and does not count for the present slab.
-        let done = transfers.in_flight.remove(&self.number)?;
+        let callback_if_kept = transfers.in_flight.remove(&self.number)?;
         if let Some(error) = error {
             if is_fault_of_drive(error) {
                 transfers.activity.errors += 1;
@@ -164,7 +167,7 @@ impl TrackedRequest {
         } else if let RequestLoad::Record { bytes } = self.load {
             transfers.activity.cost_bytes += bytes + TRANSFER_COST_BYTES;
         }
-        done
+        callback_if_kept
     }
 }
 

@@ -96,7 +96,8 @@ impl SimulatedDisk {
         self.visible.len()
     }
 
-    /// Lengthens the disk; false if it is full. The length is durable after the next sync.
+    /// Lengthens the disk to `len_bytes`. Returns false if that exceeds its limit. The length is durable after the next
+    /// sync.
     pub(crate) fn allocate(&mut self, len_bytes: usize) -> bool {
         if len_bytes > self.limit_bytes {
             return false;

@@ -143,7 +143,8 @@ impl CallKind {
     }
 }
 
-/// Chooses a name. A few names are chosen more often than the others, and a store that `churns` uses only two.
+/// Chooses the block for a call. A few blocks are chosen more often than the others. A workload that `churns` uses only
+/// two blocks.
 pub(crate) fn choose_name(rng: &mut Rng, churns: bool) -> BlockName {
     let name_count = if churns { 2 } else { rng.pick(&[4, u64::from(NAMES)]) };
     BlockName(rng.below(name_count) as u32)

@@ -52,7 +52,7 @@ pub(crate) struct StoreShape {
     /// Extents of each disk.
     pub(crate) disk_extents: u64,
     pub(crate) disks: usize,
-    /// True if few names are put and removed repeatedly, so that slots are reused all the time.
+    /// True if the workload puts and removes only two blocks, so that their slots on disk are reused all the time.
     pub(crate) churns: bool,
     pub(crate) compression: Compression,
 }
@@ -81,7 +81,7 @@ pub(crate) struct World {
     calls: u64,
     /// The time until which the devices end no operations.
     stalled_until_us: u64,
-    /// A removed name, which the next put stores with other bytes.
+    /// A block that was just removed, and that the next call puts again with other bytes.
     replaced: Option<BlockName>,
 }
 
@@ -146,12 +146,13 @@ struct CandidateAction {
 }
 
 impl StoreShape {
+    /// Draws the sizes of the store and the kind of its workload for one simulation.
     fn choose(rng: &mut Rng) -> Self {
         let churns = rng.one_in(2);
         Self {
             extent_bytes: rng.pick(&[32 << 10, 64 << 10]),
             arena_extents: rng.between(2, 4),
-            // With few names, a small disk makes blocks reuse each other's slots.
+            // A workload that churns puts and removes only two blocks. A small disk makes them reuse each other's slots.
             disk_extents: if churns { rng.between(1, 2) } else { rng.between(2, 4) },
             disks: rng.pick(&[1, 1, 1, 2, 3]),
             churns,
@@ -475,7 +476,7 @@ impl World {
         Ok(())
     }
 
-    /// Starts one of the calls to come. After half of the removals, the next call puts other bytes under that name.
+    /// Starts one of the calls to come. After half of the removals, the next call puts that block again with other bytes.
     fn begin_random_call(&mut self) {
         self.calls_to_come -= 1;
         let (name, kind) = self.choose_call();

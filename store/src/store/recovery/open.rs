@@ -199,7 +199,10 @@ fn fill_randomly(bytes: &mut [u8]) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Starts the driver of each slab that is open. After an error, no driver runs.
+/// Creates a drive for each slab, and starts its driver. A slab whose file could not be opened is no error: its drive
+/// starts out of service.
+///
+/// *Errors*: a driver cannot be started. The drivers that were started before it are stopped again.
 fn start_drivers(
     config: &StoreConfig,
     nvme: &NvmeConfig,
@@ -207,18 +210,17 @@ fn start_drivers(
 ) -> Result<Vec<StartedSlab>, OpenError> {
     let mut started = Vec::new();
     for (slab_config, ConfiguredSlab { file, superblock }) in nvme.slabs.iter().zip(slabs) {
-        let slab = match file {
+        let slab_or_fault = match file {
             Ok(file) => match start_driver(config, nvme, file, &superblock) {
-                Ok(slab) => Ok(slab),
+                Ok(open_slab) => Ok(open_slab),
                 Err(error) => {
                     stop_drivers(&started);
                     return Err(error);
                 }
             },
-            // The drive starts out of service.
-            Err(cause) => Err(cause),
+            Err(fault) => Err(fault),
         };
-        let drive = Arc::new(Drive::new(slab_config.path.clone(), slab));
+        let drive = Arc::new(Drive::new(slab_config.path.clone(), slab_or_fault));
         started.push(StartedSlab { superblock, drive });
     }
     Ok(started)
