@@ -178,7 +178,8 @@ impl<R: OutcomeSink> Session<R> {
         } else if deadline <= now {
             Some(BlockStatus::DeadlineExceeded)
         } else if self.requests.len() + self.withheld.len() >= CONNECTION_REQUESTS_MAX {
-            // An abandoned get counts against the limit until the peer has confirmed its cancellation.
+            // `withheld` lists the abandoned gets whose memory the peer's RDMA device may still write to. They count
+            // against the limit until the peer has confirmed their cancellation.
             Some(BlockStatus::Overloaded)
         } else {
             None

@@ -68,7 +68,7 @@ impl Drop for LeasedBytes {
 /// unless the leases are held back because more will follow.
 pub(crate) struct LeaseReturns {
     queue: Mutex<ReturnQueue>,
-    /// Notifies the writer task; false if that is not possible any more.
+    /// Notifies the writer task. Returns false if that is not possible any more.
     notify_writer: Box<dyn Fn() -> bool + Send + Sync>,
     is_closed: AtomicBool,
 }

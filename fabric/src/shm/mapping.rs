@@ -67,9 +67,10 @@ impl Mapping {
     /// with system calls.
     ///
     /// # Errors
-    /// Any error of the system. A descriptor that is not memory is refused as well, because a read from it might never
-    /// end.
+    /// Any error of the system. A descriptor that does not refer to shared memory, such as a pipe, is refused as well,
+    /// because a read from it might never end.
     pub(super) fn from_client(memory: BorrowedFd<'_>) -> io::Result<Option<Self>> {
+        // Only shared memory has seals, so this call fails for every other kind of descriptor.
         let seals = fcntl_get_seals(memory)?;
         let len = usize::try_from(fstat(memory)?.st_size).map_err(io::Error::other)?;
         let is_stable = seals.contains(SealFlags::SHRINK) && fstatfs(memory)?.f_type as i64 == TMPFS;

@@ -49,7 +49,7 @@ impl<L: AsRef<[u8]>> ShmServer<L> {
     /// bytes of all clients, and `mapping_quota` their staging memory that is mapped here.
     ///
     /// # Errors
-    /// `client_memory` is not memory.
+    /// The descriptor `client_memory` refers to something other than shared memory, such as a pipe, or mapping it fails.
     pub(crate) fn new(
         client_memory: OwnedFd,
         arena: &Arena<'_>,
