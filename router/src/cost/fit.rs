@@ -41,9 +41,9 @@ const FACTOR_MAX: f64 = MODEL_PRIOR_FACTOR_MAX;
 /// ratio of a prediction to that of the prior.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct LeastSquaresFit<const N: usize> {
-    /// Weighted sums of the products of shares.
+    /// The matrix of the normal equations: for each pair of terms, the weighted sum of the products of their shares.
     products: [[f64; N]; N],
-    /// Weighted sums of shares times ratios.
+    /// The right sides of the normal equations: for each term, the weighted sum of its shares times the ratios.
     moments: [f64; N],
     factors: [f64; N],
     forgetting_factor: f64,
@@ -82,18 +82,20 @@ impl<const N: usize> LeastSquaresFit<N> {
     ///
     /// *Invariants*: shares are not negative and add up to one; the ratio is finite and positive.
     pub(super) fn learn(&mut self, shares: [f64; N], ratio: f64) {
-        let mut expected = dot(&shares, &self.factors);
+        let mut expected_ratio = dot(&shares, &self.factors);
         if self.measurements < FIRST_MEASUREMENTS {
             // The prior may be far too fast, so an early measurement that is slower than the prior must not count as an
-            // outlier. Such a measurement serves as its own expectation.
-            expected = ratio.clamp(expected.min(1.0), FACTOR_MAX);
+            // outlier. Such a measurement serves as its own expectation. The prior itself has the ratio one, so only a
+            // measurement that is faster than both the prior and the fit is compared with the faster of these two.
+            expected_ratio = ratio.clamp(expected_ratio.min(1.0), FACTOR_MAX);
         }
         self.measurements = self.measurements.saturating_add(1);
 
         // An outlier counts as if it were at the limit. It also fades the earlier measurements faster, so that a series
         // of outliers changes the fit quickly.
-        let clamped = ratio.clamp(expected / MODEL_OUTLIER_FACTOR, expected * MODEL_OUTLIER_FACTOR);
-        let is_outlier = clamped != ratio;
+        let clamped_ratio =
+            ratio.clamp(expected_ratio / MODEL_OUTLIER_FACTOR, expected_ratio * MODEL_OUTLIER_FACTOR);
+        let is_outlier = clamped_ratio != ratio;
         let forgetting_factor = if is_outlier {
             self.forgetting_factor.powi(OUTLIER_FORGETTING_STEPS)
         } else {
@@ -101,12 +103,15 @@ impl<const N: usize> LeastSquaresFit<N> {
         };
 
         // With this weight, the fit minimizes relative errors.
-        let weight = expected.powi(-2);
+        let weight = expected_ratio.powi(-2);
+
+        // The best factors solve the normal equations `products * factors = moments`. Both sides are sums over all
+        // measurements, in which the earlier ones fade.
         for ((row, moment), share) in self.products.iter_mut().zip(&mut self.moments).zip(shares) {
-            for (product, other) in row.iter_mut().zip(shares) {
-                *product = *product * forgetting_factor + weight * share * other;
+            for (product, other_share) in row.iter_mut().zip(shares) {
+                *product = *product * forgetting_factor + weight * share * other_share;
             }
-            *moment = *moment * forgetting_factor + weight * share * clamped;
+            *moment = *moment * forgetting_factor + weight * share * clamped_ratio;
         }
         self.factors = self.solve_within_bounds(self.prior_weights());
     }

@@ -101,7 +101,7 @@ impl RoutingRequest {
     /// Sets the lifetime of the reservation.
     ///
     /// # Errors
-    /// [`RangeError`] above `RESERVATION_MS_MAX`; the caller corrects it.
+    /// [`RangeError`] for zero, and above `RESERVATION_MS_MAX`; the caller corrects it.
     pub fn with_expiry(mut self, expires_in_ms: u64) -> Result<Self, RangeError> {
         let what = "milliseconds after which a request counts as over";
         check_count(what, expires_in_ms, 1, RESERVATION_MS_MAX)?;

@@ -213,8 +213,8 @@ impl Partition {
     /// parent in the index.
     ///
     /// If the report has tokens, the hashes are computed from the tokens, so that they are equal for all engines.
-    /// Otherwise each of the engine's hashes keeps the meaning that an earlier report gave it, or else is used
-    /// unchanged.
+    /// Otherwise each of the engine's hashes stands for the same block as in an earlier report. A hash that was not
+    /// reported before is used unchanged.
     fn compute_index_hashes(
         &self,
         state: &mut PartitionWorkerState,

@@ -61,12 +61,12 @@ pub struct Partition {
     registered: AtomicU64,
 }
 
-/// Size of a partition, and the results of its reports.
+/// Size of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionStats {
     /// Registered workers.
     pub workers: usize,
-    /// Blocks held by workers, counted once for each worker.
+    /// Blocks held by workers, counted once for each worker and each of its publishers that reports the block.
     pub copies: usize,
     /// Size of the index, which counts each block once.
     pub index: IndexStats,
@@ -105,6 +105,7 @@ impl Partition {
     /// Returns the registered workers, ordered by key.
     pub fn workers(&self) -> Vec<WorkerKey> {
         let workers = self.registry.current();
+        // A worker has one entry for each publisher that reports its blocks. The key of the first one stands for it.
         by_worker(workers.entries()).map(|entries| entries[0].worker.key().clone()).collect()
     }
 
@@ -149,12 +150,13 @@ impl Partition {
         held
     }
 
-    /// Returns the size of the partition. The call visits all workers.
+    /// Returns the numbers of workers and blocks in the partition, and its memory. The call locks each worker in turn.
     pub fn stats(&self) -> PartitionStats {
-        let workers = Arc::clone(&self.registry.current());
+        let worker_list = Arc::clone(&self.registry.current());
+        // A worker has one entry for each publisher that reports its blocks, and an entry has one name for each block.
         PartitionStats {
-            workers: by_worker(workers.entries()).count(),
-            copies: workers.entries().iter().map(|entry| entry.worker.lock().names.len()).sum(),
+            workers: by_worker(worker_list.entries()).count(),
+            copies: worker_list.entries().iter().map(|entry| entry.worker.lock().names.len()).sum(),
             index: self.index.stats(),
             bytes: self.bytes(),
         }

@@ -17,7 +17,7 @@ const SEED_FLAGS: u8 = 1;
 /// Names that are prefetched together: about as many memory accesses as a processor handles at once.
 const PREFETCHED: usize = 32;
 
-/// The meaning of one of the worker's hashes.
+/// What the catalog records for one of the engine's hashes: the block in the index that it stands for, and its tiers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::catalog) struct BlockName {
     /// The block's hash in the index.
@@ -42,7 +42,7 @@ pub(in crate::catalog) struct DroppedBlock {
 pub(in crate::catalog) enum NameUpdate {
     /// The name or the tier is new.
     Added,
-    /// The name already had this meaning and this tier.
+    /// The engine's hash already stood for this block in this tier.
     Unchanged,
     /// The block was identified by the engine's hash, and is now identified by its tokens, in all of its tiers.
     Resolved {
@@ -51,7 +51,7 @@ pub(in crate::catalog) enum NameUpdate {
         /// All tiers of the block.
         tiers: Tiers,
     },
-    /// The name had another meaning. The latest report counts.
+    /// The engine's hash stood for another block. The latest report counts.
     Replaced {
         /// The previous hash in the index.
         old_block: u64,
@@ -86,8 +86,9 @@ impl BlockName {
         if tiers.is_empty() { None } else { Some(Self { tiers, ..self }) }
     }
 
-    /// Returns the name that results when the worker reports the same engine hash again, in `tier` and with the meaning
-    /// `reported`. The second value describes the change, so that the caller can update the index.
+    /// Merges a new report of an engine's hash into `self`, the record of that hash so far. `reported` has the block that
+    /// the hash stands for in the new report, and `tier` is the tier of that report. Returns the merged record, and the
+    /// change by which the caller updates the index.
     #[inline]
     fn updated(self, reported: Self, tier: Tier) -> (Self, NameUpdate) {
         let is_token_hash = self.is_token_hash || reported.is_token_hash;
@@ -97,6 +98,8 @@ impl BlockName {
             return (name, update);
         }
         if !self.is_token_hash {
+            // The earlier reports had no tokens, so the index knew the block only by the engine's hash. It is still the
+            // same block, and keeps its tiers under the hash of its tokens.
             return (name, NameUpdate::Resolved { old_block: self.block, tiers: name.tiers });
         }
         // The engine now uses the hash for a different block. The earlier tiers held the previous block, so they are
