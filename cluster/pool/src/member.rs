@@ -226,14 +226,15 @@ impl PoolMember {
         }
         let targets = self.overflow_targets(namespace, lowest);
 
-        // A put takes half of each target's free space, because moves and other puts use that space too. A larger put is
-        // divided among the targets in proportion to their free space.
+        // A put takes up to half of each target's free space, because moves and other puts use that space too. If these
+        // halves do not suffice, the put is divided among the targets in proportion to their free space.
         let with_space = targets.iter().filter(|target| has_free_space(target));
         let total_free_bytes: f64 = with_space.map(|target| target.free_bytes as f64).sum();
         let share_of_free_space = (unassigned_bytes as f64 / total_free_bytes).clamp(0.5, 1.0);
 
         let mut parts = Vec::new();
         for target in targets {
+            // A full target evicts for the put. Its usable bytes are already limited to a part of its capacity.
             let share = if has_free_space(&target) { share_of_free_space } else { 1.0 };
             let usable_bytes = self.usable_bytes(&target, lowest);
             let offered_bytes = (usable_bytes as f64 * share).ceil() as u64;
@@ -242,8 +243,8 @@ impl PoolMember {
             unassigned_bytes -= bytes;
 
             *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
-            // The overflow raises the target's turnover. It counts for this node too, because the overflow would end if
-            // the target appeared as busy as this node.
+            // The bytes count as puts of this node too, although the target stores them. Nodes compare their puts to find
+            // the busier one, and the overflow would end if it made the target appear as busy as this node.
             self.long_term_put_bytes.add(bytes, now);
         }
         parts
