@@ -360,7 +360,7 @@ impl Client {
         self.state.renew_claim(grant, ttl, timeout).await
     }
 
-    /// Releases a claim, for example after a failed computation; false if the claim had ended.
+    /// Releases a claim, for example after a failed computation. Returns false if the claim had ended.
     ///
     /// # Errors
     /// [`CallError`]: the claim expires by itself.
@@ -415,7 +415,7 @@ impl Client {
         self.state.renew_pin(pin_id, ttl, timeout).await
     }
 
-    /// Removes a pin; false if it does not exist or has ended.
+    /// Removes a pin. Returns false if it does not exist or has ended.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -451,7 +451,7 @@ impl Client {
 
     // Administration.
 
-    /// Creates or updates a namespace; false if nothing changed.
+    /// Creates or updates a namespace. Returns false if nothing changed.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -459,7 +459,7 @@ impl Client {
         self.state.put_namespace(spec).await
     }
 
-    /// Deletes a namespace that has no pins, and starts the purge of its blocks; false if it does not exist.
+    /// Deletes a namespace that has no pins, and starts the purge of its blocks. Returns false if it does not exist.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -491,7 +491,7 @@ impl Client {
         self.state.namespaces().await
     }
 
-    /// Replaces the cluster policy; false if nothing changed.
+    /// Replaces the cluster policy. Returns false if nothing changed.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -516,7 +516,7 @@ impl Client {
         self.state.drain_node(node_id).await
     }
 
-    /// Cancels a drain; false if the node is not being drained.
+    /// Cancels a drain. Returns false if the node is not being drained.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
