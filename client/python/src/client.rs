@@ -131,7 +131,8 @@ impl NativeClient {
         self.jobs.is_unavailable()
     }
 
-    /// Sends `source` to a node and loads it into `target`. Returns the path, or `None` if no node has the transport.
+    /// Sends `source` to a node and loads it into `target`. Returns the name of the path by which the block has reached
+    /// the GPU, or `None` if no node that answers has the transport.
     fn probe_gpu(
         &self,
         py: Python<'_>,
@@ -164,7 +165,8 @@ impl NativeClient {
         self.jobs.report_bandwidth(worker)
     }
 
-    /// Sends a `ReportEngineRequest` in JSON. Returns the interval and the other traits, or `None` without an answer.
+    /// Sends a `ReportEngineRequest` in JSON. Returns the milliseconds until the next report, and the traits of the model's
+    /// other layouts that are in use. Returns `None` if no node has answered.
     fn report_engine(
         &self,
         py: Python<'_>,
@@ -326,11 +328,14 @@ impl NativeClient {
     }
 }
 
-/// Converts the failure of a GPU probe. A fault of the GPU, or a damaged block without RDMA, is a device error.
+/// Converts the failure of a GPU probe to the error that Python raises.
+///
+/// A fault of the GPU is a device error, which fails the engine's self-test. So is a block that shared memory or TCP has
+/// damaged. Every other failure is a configuration error, which the self-test records before it tries the next transport.
 fn probe_error(error: &ProbeError, transport: TransportKind) -> ClientError {
     let is_device_error = match error {
         ProbeError::Gpu(_) => true,
-        // TCP replaces RDMA that damages blocks. The other transports have no replacement.
+        // If RDMA damages blocks, loads can use TCP instead. The other transports have no such fallback.
         ProbeError::Block(BlockStatus::Corrupt)
         | ProbeError::Load(BlockStatus::Corrupt | BlockStatus::IoError) => transport != TransportKind::Rdma,
         _ => false,

@@ -63,7 +63,8 @@ struct StatementLimit {
 }
 
 impl ProcessLog {
-    /// Returns `None` before [`forward_logs`] was called in this process.
+    /// Returns the log of this process, or `None` before [`forward_logs`] was called in it. A log that was inherited
+    /// through a fork does not count.
     #[allow(unsafe_code, reason = "the pointer is replaced after a fork, without a lock")]
     fn current() -> Option<&'static Self> {
         // SAFETY: `as_ref` needs a pointer that is null, or valid for shared access. `start` stores only pointers from

@@ -61,7 +61,8 @@ struct JobStatus {
 }
 
 impl JobHandle {
-    /// Creates a job for `keys` keys with `parts` blocks each, and with an initial outcome.
+    /// Creates a job for `keys` keys with `parts` blocks each. Every block has `outcome` until the job records another one.
+    /// `memory` has the destination of each block of a get, and is empty for other jobs.
     pub(super) fn new(
         keys: usize,
         parts: usize,
@@ -228,7 +229,8 @@ impl JobHandle {
     }
 }
 
-/// Returns the outcome of a key from those of its parts, of which there is at least one.
+/// Returns the outcome of a key from those of its parts, of which there is at least one. The key gets its worst outcome:
+/// the first failure, or else NVMe if any part is in that slowest tier, or else the outcome of the first part.
 fn combine_parts(parts: &[BlockOutcome]) -> BlockOutcome {
     if let Some(first_failure) = parts.iter().find(|outcome| outcome.is_err()) {
         return *first_failure;
