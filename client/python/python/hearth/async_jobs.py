@@ -22,6 +22,7 @@ class _Waiters:
             job.notify(self._queue)
 
     def _wake(self) -> None:
+        """Completes the futures of all jobs that have ended. The event loop calls this when the queue's eventfd is readable."""
         for job in self._queue.drain():
             for future in self._futures.pop(job, ()):
                 # The future of a cancelled wait is done already.

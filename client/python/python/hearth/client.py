@@ -104,12 +104,14 @@ class Client:
         return other
 
     def with_parts(self, count: int, part: int | range | None = None) -> Self:
-        """Returns a client for segments that consist of `count` blocks under one key, such as one for each worker of an
-        engine. It shares the connections of this one.
+        """Returns a client for segments, which shares the connections of this one.
 
-        Gets, puts and claims need one `part`. Other calls can concern a range of parts, by default all. Each part counts as a
-        key, and a call succeeds for a key only if it does for all parts. A node that evicts one part evicts the others
-        soon after.
+        A segment consists of `count` blocks under one key, its *parts*, such as one for each worker of an engine. `part` selects
+        the parts that the new client's calls concern: one part, a range, or by default all. Gets, puts and claims need a single
+        part.
+
+        Each selected part counts towards the limit of keys in a call, and a call succeeds for a key only if it succeeds for all
+        selected parts. A node that evicts one part evicts the others soon after.
 
         Raises:
             RequestError: `count` is not 1 to 1,024, or `part` is not below it.
@@ -131,7 +133,7 @@ class Client:
 
     @property
     def parts(self) -> int:
-        """Number of blocks that each key of a call stands for."""
+        """Number of blocks that each key of a call stands for: the parts that `with_parts` has selected, or else 1."""
         return self._parts
 
     @property
@@ -469,10 +471,14 @@ class Client:
         return _notify(queue, job)
 
     def probe_gpu(self, transport: str, source: GpuBlock, target: GpuBlock, *, deadline_ms: int | None = None) -> str | None:
-        """Stores `source` on a node by `shm`, `rdma` or `tcp`, loads it into `target`, and removes it again. Returns the path
-        that loads take, or `None` if no node that answers has the transport. `rdma` and `tcp` use a node on another host, if
-        the cluster has one. The rates are afterwards in `Gpu.path_rates`. GPUDirect is disabled if it fails, or if host memory
-        is much faster.
+        """Tests a transport by sending a block from the GPU to a node and back.
+
+        Stores `source` by the transport `shm`, `rdma` or `tcp`, loads the block into `target`, and removes it from the node.
+        `rdma` and `tcp` use a node on another host, if the cluster has one. The measured rates are afterwards in
+        `Gpu.path_rates`. The test disables GPUDirect if that fails, or if the path through host memory is much faster.
+
+        Returns the name of the path that loads take with this transport, such as `gpudirect`; `None` if no node that answers has
+        the transport.
 
         Raises:
             ConfigError: The node has the transport, but cannot be reached by it.
@@ -488,9 +494,11 @@ class Client:
         self._native.report_bandwidth(model, engine_id, dp_rank)
 
     def report_engine(self, report: Mapping[str, Any], *, deadline_ms: int | None = None) -> tuple[int, list[str]] | None:
-        """Sends the report of an engine, with the fields of `ReportEngineRequest` and bytes in hexadecimal digits.
+        """Sends the periodic report of an engine to the cluster, and waits for the answer.
 
-        Returns the milliseconds until the next report, and the traits of other engines; `None` if no node has answered.
+        `report` has the fields of the protocol's `ReportEngineRequest`, with bytes in hexadecimal digits. Returns the
+        milliseconds until the next report is due, and the traits of other engines, which are the properties that determine the
+        bytes of their blocks. Returns `None` if no node has answered.
 
         Raises:
             RequestError: The cluster refuses the report.

@@ -38,6 +38,7 @@ def prefix_levels() -> None:
 
 
 def _prefix_level(record: logging.LogRecord) -> bool:
+    """Puts the name of a record's level before its message. As a filter of the logger, it returns true to keep the record."""
     record.msg = f"{record.levelname}: {record.msg}"
     return True
 
@@ -53,7 +54,10 @@ def start_reader(descriptor: int) -> None:
 
 
 def _stop_reader(reader: threading.Thread, events: socket.socket) -> None:
-    """Logs the remaining events and ends the thread, which must not hold the lock of a stream when the interpreter ends."""
+    """Ends the reader thread when the interpreter exits, after the thread has logged the remaining events.
+
+    A thread that still ran could hold the lock of an output stream while the interpreter ends.
+    """
     # A forked process inherits this function and shares the socket with its parent, but does not have the thread.
     if not reader.is_alive():
         return

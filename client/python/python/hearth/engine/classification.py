@@ -28,7 +28,7 @@ DEPTH_MAX = 16
 
 
 class Classification:
-    """The classes of the settings of one engine."""
+    """Classifies the settings of one engine as harmless, relevant or private, and converts them to traits of its layout."""
 
     def __init__(self, file: Path, harmless: Sequence[str] = ()) -> None:
         """Reads a `classification.toml`. `harmless` are further names that the operator has declared harmless."""
@@ -46,16 +46,20 @@ class Classification:
         return self._harmless.match(name) is not None
 
     def unclassified(self, names: Iterable[str]) -> list[str]:
-        """Returns the names that are in no list."""
+        """Returns the names of settings that are neither harmless, relevant nor private."""
         return [name for name in names if not self._is_classified(name)]
 
     def variables(self, environment: Mapping[str, str], *prefixes: str) -> dict[str, str]:
-        """Returns the environment variables that have one of the engine's prefixes, or that the file names."""
+        """Returns the environment variables that have one of the engine's prefixes, or that `classification.toml` lists as
+        relevant or private.
+        """
         return {name: value for name, value in environment.items() if name.startswith(prefixes) or name in self._variables}
 
     def fields(self, config: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
-        """Returns the fields of nested dataclasses that are not harmless, with names such as `section.field`. A dictionary
-        is returned without its harmless entries, whose names are `field.key`.
+        """Yields the name and the value of each setting in the dataclass `config`, except the harmless ones.
+
+        A nested dataclass is expanded into names such as `section.field`, unless it is classified as a whole. A dictionary is
+        yielded as one value without its harmless entries, which are classified under the names `field.key`.
         """
         for field in dataclasses.fields(config):
             name = prefix + field.name
@@ -72,7 +76,10 @@ class Classification:
                 yield name, value
 
     def traits(self, settings: Iterable[tuple[str, Any]]) -> dict[str, str]:
-        """Returns the traits for the layout, sorted by name. Settings that are harmless or `None` are omitted."""
+        """Converts pairs of a setting's name and value to traits, the texts that become part of the layout.
+
+        The result is sorted by name. Settings that are harmless or `None` are omitted.
+        """
         traits = {}
         for name, value in settings:
             if value is not None and not self.is_harmless(name):
@@ -100,7 +107,7 @@ def _names_in(groups: list[dict[str, Any]]) -> list[str]:
 
 
 def _any_of(patterns: Sequence[str]) -> re.Pattern[str]:
-    """Returns an expression that matches each of some patterns of `fnmatch`."""
+    """Returns a regular expression that matches a name if any of the `fnmatch` patterns does."""
     if not patterns:
         # An empty expression would match every name. This one matches none.
         return re.compile("(?!)")
@@ -108,8 +115,10 @@ def _any_of(patterns: Sequence[str]) -> re.Pattern[str]:
 
 
 def _plain(value: Any, depth: int) -> Any:
-    """Converts a value to one that JSON can represent. Different values stay different: at worst the result has the
-    address of an object, and then differs in every process.
+    """Converts the value of a setting to a value that JSON can represent, up to `depth` levels of nesting.
+
+    Different values stay different, so that engines never share blocks by mistake. At worst the result contains the address of an
+    object, and then differs in every process.
     """
     if isinstance(value, enum.Enum):
         return value.name

@@ -103,9 +103,10 @@ class Hint:
     """Name of the request that this one continues. Only its blocks that this one lacks are demoted."""
 
     def blocks(self, block_tokens: int) -> slice:
-        """Returns the blocks that begin in the range. A pin or a prefetch includes the block with its first token too.
+        """Returns the positions of the prompt's blocks to which the hint applies: those that begin in its range of tokens.
 
-        Priorities and demotions do not, because that block also has the end of an earlier range, such as a system prompt.
+        If the range begins within a block, `retain` and `demote` leave that block out, because it also has the end of an earlier
+        range, such as a system prompt. The other actions include it.
         """
         if self.action in ("retain", "demote"):
             first = _divide_up(self.token_start, block_tokens)
@@ -127,7 +128,10 @@ class SparseBlocks:
 
 
 def envelope_of(value: Any) -> Envelope | None:
-    """Returns the envelope in a JSON value, such as the parameter of a request; `None` if it is not one."""
+    """Converts a JSON value, such as a parameter of a request, to an envelope of hints.
+
+    Logs a warning and returns `None` if the value does not have the form of an envelope.
+    """
     try:
         actions = [
             SimpleNamespace(
@@ -159,7 +163,11 @@ class Hints:
                 break
 
     def urgency(self, vllm_priority: int) -> Urgency:
-        """Returns the urgency of the request's reads. Without a hint its priority decides, which is lower if it is urgent."""
+        """Returns the urgency of the request's loads.
+
+        The request's hint `hearth.load` decides. Without that hint, vLLM's priority of the request does: the default is 0, and a
+        lower number is more urgent.
+        """
         if self._urgency is not None:
             return self._urgency
         if vllm_priority < 0:
@@ -169,8 +177,9 @@ class Hints:
         return "normal"
 
     def retentions(self, first: int, last: int, block_tokens: int) -> Iterator[tuple[int, int, Retention]]:
-        """Splits the blocks from `first` to `last` into runs with the same retention. Returns the start, the end and the
-        retention of each run.
+        """Splits the blocks from `first` to before `last` into runs with the same retention, because a put has only one.
+
+        Yields the start, the end and the retention of each run. Blocks without a `retain` hint have the default retention.
         """
         retained = [(hint, hint.blocks(block_tokens)) for hint in self._hints if hint.action == "retain"]
         if not retained:
@@ -187,7 +196,10 @@ class Hints:
         return bool(self._hints)
 
     def _read_action(self, action: Action) -> None:
-        """Records the urgency or the hints of an action. An invalid action is reported and ignored as a whole."""
+        """Adds one action of the envelope to the hints, or takes the request's urgency from it.
+
+        An invalid action is logged and ignored as a whole.
+        """
         name = action.action_type.removeprefix("kv.").lower()
         if name not in ACTIONS and name != LOAD_ACTION:
             # Another component may support it.
@@ -208,14 +220,17 @@ class Hints:
         try:
             # Each range is a hint of its own, whose values replace those of the payload.
             ranges = action.payload.get("ranges") or [{}]
-            # One more than the limit shows that there are too many.
+            # One hint beyond the limit is read, so that the constructor notices that there are too many.
             self._hints += [_read_hint(name, action.payload | values) for values in islice(ranges, HINTS_MAX + 1)]
         except (TypeError, ValueError) as error:
             _report(f"the hint {name} is invalid: {error}")
 
 
 def _retention_of(block: int, retained: list[tuple[Hint, slice]]) -> Retention:
-    """Returns the retention of the last hint that includes a block. `retained` has each hint with its blocks."""
+    """Returns the retention of the block at position `block`: that of the last hint that includes it, or else the default.
+
+    `retained` has each `retain` hint with the positions of its blocks.
+    """
     for hint, blocks in reversed(retained):
         is_before_end = blocks.stop is None or block < blocks.stop
         if blocks.start <= block and is_before_end:
@@ -228,7 +243,7 @@ def _divide_up(dividend: int, divisor: int) -> int:
 
 
 def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
-    """Reads a payload. Unknown keys are ignored.
+    """Returns the hint that the payload of an action describes. Unknown keys are ignored.
 
     Raises:
         ValueError: A value is out of range.
@@ -284,9 +299,11 @@ class FinishedHints:
         group: int = 0,
         sparse: SparseBlocks | None = None,
     ) -> None:
-        """Starts to execute hints about all parts of the blocks of a request, once its last block is stored.
+        """Schedules the hints of a finished request on the background thread, and returns at once.
 
-        `group` is the number of the engine's cache group. With `sparse`, only the stored blocks are concerned.
+        `keys` are those of all blocks of the request, and `client` selects their parts. Each hint first waits until the request's
+        last block is stored. `group` distinguishes several calls for one request, such as one for each group of layers. `sparse`
+        is for blocks that exist under few of the keys: the hints then apply only to the stored ones.
         """
         for hint in hints:
             if len(self._tasks) >= TASKS_MAX:
@@ -299,14 +316,17 @@ class FinishedHints:
                 self._schedule(self._steps(hint, client, keys, hinted_keys, sparse), delay_seconds=0)
 
     def close(self) -> None:
-        """Ignores the hints that have not been executed yet."""
+        """Makes the background thread end, without waiting for it. Hints that have not been executed yet are dropped."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()
 
     def _replace_previous(self, hint: Hint, group: int, keys: list[bytes], hinted_keys: list[bytes]) -> list[bytes]:
-        """Remembers a request in place of the one that it continues. Returns the blocks that only the previous request has,
-        such as those of reasoning that a template drops.
+        """Returns the keys that a `demote` hint with names of requests demotes, and remembers this request for the next one.
+
+        The hint names this request (`request`), the request that this one continues (`previous`), or both. The result has the
+        remembered keys of the previous request that are not among this request's `keys`, such as those of reasoning that the chat
+        template has dropped. The previous request is forgotten, and `hinted_keys` are remembered under the name of this one.
         """
         previous_keys = []
         if hint.previous:
@@ -319,7 +339,10 @@ class FinishedHints:
         return [key for key in previous_keys if key not in current_keys]
 
     def _remember(self, request: tuple[int, str], keys: list[bytes]) -> None:
-        """Remembers the last keys of a request, and forgets the oldest requests beyond the limit of memory."""
+        """Remembers the last keys of a request under its group and name.
+
+        Forgets the oldest requests beyond `REMEMBERED_BYTES_MAX`.
+        """
         self._forget(request)
         serialised_keys = marshal.dumps(keys[-REMEMBERED_BLOCKS_MAX:])
         self._requests[request] = serialised_keys
@@ -337,7 +360,7 @@ class FinishedHints:
         return marshal.loads(serialised_keys)
 
     def _schedule(self, steps: Iterator[float], delay_seconds: float) -> None:
-        """Schedules the next step of a hint. The first call starts the thread."""
+        """Makes the background thread advance the generator `steps` after `delay_seconds`. The first call starts the thread."""
         with self._changed:
             due_at = time.monotonic() + delay_seconds
             heappush(self._tasks, ScheduledTask(due_at, next(self._sequence_numbers), steps))
@@ -373,7 +396,11 @@ class FinishedHints:
     def _steps(
         self, hint: Hint, client: Client, keys: list[bytes], hinted_keys: list[bytes], sparse: SparseBlocks | None
     ) -> Iterator[float]:
-        """Executes a hint about some of the blocks of a request. Yields the seconds to wait before the next step."""
+        """Executes one hint: waits until the request's last block is stored, and then applies the hint to `hinted_keys`.
+
+        `keys` are those of the whole request. This is a generator that yields the seconds to wait instead of sleeping, so that
+        one thread can execute all hints.
+        """
         awaited_keys = sparse.awaited if sparse else keys
         # A request that is shorter than a block has no keys, but can still demote an earlier one.
         if awaited_keys:
@@ -381,7 +408,7 @@ class FinishedHints:
         if hint.delay_ms:
             yield hint.delay_ms / 1_000
         if sparse:
-            # A pin would be charged for the missing blocks too.
+            # Missing blocks are left out, because a pin would count them against the quota too.
             hinted_keys = _stored_keys(sparse.first_parts, hinted_keys)
 
         jobs = []
@@ -393,12 +420,15 @@ class FinishedHints:
         for job in jobs:
             results = job.result()
             reasons = [status for status, is_done in zip(results.statuses, results, strict=True) if not is_done]
-            # Blocks of a previous request may have been evicted.
+            # The blocks of a previous request may have been evicted by now, which is not worth a warning.
             if reasons and not hint.previous:
                 _report(f"the hint {hint.action} had no effect on some blocks: {reasons[0]}")
 
     def _poll_until_stored(self, client: Client, key: bytes) -> Iterator[float]:
-        """Yields the seconds between polls until a block is stored, or the time to store it has passed."""
+        """Polls until the block of `key` is stored, or the timeout for saves has passed.
+
+        Yields the seconds to wait between polls.
+        """
         deadline = time.monotonic() + self._timeout_ms / 1_000
         while time.monotonic() < deadline:
             # The poll does not count as a use, which would make this block younger than those before it.
@@ -431,7 +461,7 @@ _reported: set[str] = set()
 
 
 def _report(problem: str) -> None:
-    """Logs a problem once, and only a limited number of different ones."""
+    """Logs a problem with hints as a warning, unless it was logged before or `PROBLEMS_MAX` different ones were."""
     if problem not in _reported and len(_reported) < PROBLEMS_MAX:
         _reported.add(problem)
         log.warning("%s", problem)

@@ -24,12 +24,20 @@ class InterfaceError(Exception):
 
 
 class Guard:
-    """A context manager that logs and suppresses errors. `ConfigError` passes, because the operator can correct it."""
+    """A context manager around an adapter's code, so that an error of the adapter does not end the engine.
+
+    The guard suppresses exceptions: execution continues after the `with` block. It logs the first one and sets `has_failed`. Only
+    `ConfigError` is not suppressed, because the operator can correct it.
+    """
 
     def __init__(
         self, engine: str, on_failure: Callable[[], None] | None = None, consequence: str = "serves without the store"
     ) -> None:
-        """`engine` is the name of the engine's package in any case of letters. `on_failure` runs after the first error."""
+        """Creates a guard, which may be entered any number of times.
+
+        `engine` is the name of the engine's package, in any case of letters. `on_failure` runs after the first error.
+        `consequence` completes the sentence "this engine ..." in the warning.
+        """
         self.has_failed = False
         self._engine = engine
         self._on_failure = on_failure
@@ -50,6 +58,7 @@ class Guard:
         return True
 
     def _log(self, error: Exception) -> None:
+        """Warns that the adapter does not work with the installed release of the engine."""
         release = getattr(import_module(self._engine.lower()), "__version__", "of an unknown release")
         # Other errors may also be bugs of the adapter, so they are logged with their stack.
         is_missing_name = isinstance(error, InterfaceError | ImportError)
@@ -77,8 +86,9 @@ def require_members(owner: type, *names: str) -> None:
 
 
 def require_parameters(name: str, original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
-    """Checks that a replacement has the parameters of the engine's function `name`. A replacement with `*` or `**` may omit
-    the last ones.
+    """Checks that `replacement` can be called in place of the engine's function `original`, by the names of their parameters.
+
+    A replacement with `*args` or `**kwargs` may omit the last parameters. `name` is the function's name in the error.
 
     Raises:
         InterfaceError: The parameters differ.
@@ -92,8 +102,11 @@ def require_parameters(name: str, original: Callable[..., Any], replacement: Cal
 
 
 def require_overrides(adapter: type, *own_names: str) -> None:
-    """Checks that the constructor and the public members of a class, except `own_names`, override those of the engine's base
-    classes, and that no abstract method remains.
+    """Checks that the engine still has the methods that the class `adapter` means to override.
+
+    If a release renames a method, the engine would never call the override, and no error would show that. So the constructor and
+    each public member of `adapter`, except `own_names`, must exist in one of the engine's base classes, with matching parameters.
+    No abstract method may remain.
 
     Raises:
         InterfaceError: A base class lacks a member, or has other parameters or another abstract method.

@@ -16,10 +16,10 @@ CHECKPOINTED_TOKENS_MAX = 1_024
 
 @dataclass(frozen=True)
 class Window:
-    """The earlier tokens that some layers need, if these are not all."""
+    """The last tokens of a prompt to which some layers attend, if they do not attend to all earlier tokens."""
 
     tokens: int
-    """Their greatest number."""
+    """The greatest number of earlier tokens in the window."""
     is_chunk: bool = False
     """Whether the window does not slide, but restarts at each multiple of `tokens`."""
 
@@ -30,7 +30,10 @@ class Window:
         return max(0, end - self.tokens)
 
     def covers_segments(self, segment_tokens: int) -> bool:
-        """Returns whether the layers still have all tokens of a segment when they compute its last one."""
+        """Returns whether the window still contains all tokens of a segment when the segment's last token is computed.
+
+        Otherwise the engine may release the first pages of the segment before the segment can be saved.
+        """
         if self.is_chunk:
             return self.tokens % segment_tokens == 0
         # `tokens` does not count the token that is computed.
@@ -40,7 +43,11 @@ class Window:
 def count_segment_blocks(
     block_tokens: int, block_bytes: int, segment_tokens: int = SEGMENT_TOKENS, *, has_checkpoints: bool = False
 ) -> int:
-    """Returns the number of an engine's blocks in a segment, at least 1. `block_bytes` is the size of a block in one part."""
+    """Returns how many of an engine's blocks form a segment, at least 1.
+
+    The segment has about `segment_tokens` tokens, as far as `SEGMENT_BYTES_MAX` allows. With `has_checkpoints`, a small segment
+    is lengthened towards `CHECKPOINTED_BYTES`. `block_bytes` is the size of one block in one worker's part.
+    """
     blocks = round(segment_tokens / block_tokens)
     if has_checkpoints:
         lengthened_blocks = min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens)
@@ -50,9 +57,10 @@ def count_segment_blocks(
 
 
 def count_equal_ranks(rank_count: int, shard_counts: Iterable[int]) -> int:
-    """Returns how many consecutive tensor parallel ranks have equal caches, and so take turns to store one part.
+    """Returns how many consecutive tensor parallel ranks have equal caches. Such ranks store one copy, and take turns to write.
 
-    `shard_counts` has the number of distinct caches for each kind of layer: its KV heads, or 1 with latent attention.
+    `rank_count` is the number of all ranks. `shard_counts` has, for each kind of layer, the number of shards into which its cache
+    can be divided: its KV heads, or 1 with latent attention (MLA). With 8 ranks and 2 KV heads, the result is 4.
     """
     replicas = rank_count
     for shard_count in shard_counts:

@@ -18,8 +18,10 @@ WARNING_SECONDS_MIN = 1
 
 
 def traceparent_of(request_id: str, headers: Mapping[str, str] | None = None) -> str:
-    """Returns the trace of a request: that of its headers, or the one that Hearth's gateway has put into its id.
-    Otherwise the trace id is the start of the SHA-256 of the request's id, and so the same in all workers.
+    """Returns the W3C `traceparent` under which the calls for a request appear in the logs of nodes.
+
+    It is taken from the request's headers, or else from the request's id, into which Hearth's gateway puts it. Without either,
+    the trace id is derived from the request's id, so that all workers use the same one.
     """
     header = headers.get("traceparent", "") if headers else ""
     if TRACEPARENT.fullmatch(header):
@@ -38,7 +40,10 @@ class FailedLoads:
         self._next_warning_at = 0.0
 
     def check(self, request_id: str, job: Job) -> None:
-        """Logs a completed job if a block is missing."""
+        """Logs the reason if the finished get `job` has missed a block.
+
+        At most one line in `WARNING_SECONDS_MIN` is a warning. The others have the level `DEBUG`.
+        """
         results = job.result()
         if results.prefix == len(results):
             return

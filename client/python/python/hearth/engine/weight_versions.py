@@ -27,7 +27,11 @@ class WeightVersions:
     """The id of an engine's current weights."""
 
     def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint]) -> None:
-        """`identify` returns the checkpoint with which the engine has started, or raises `UnknownWeightsError`."""
+        """Determines the id of the weights with which the engine has started.
+
+        `identify` returns the identity of the model's files, or raises `UnknownWeightsError`. The setting `revision` then names
+        the weights. Without that setting, or if the files have changed while the engine read them, the id is random.
+        """
         self.id = ""
         """Blocks with equal ids were computed with equal weights."""
         self.other_files = ""
@@ -63,7 +67,11 @@ class WeightVersions:
         return self._is_unknown
 
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
-        """Records that the engine has successfully loaded the checkpoint that `identify` returns."""
+        """Updates `id` after the running engine has successfully loaded weights from files.
+
+        `identify` returns the identity of these files. If they lack some of the model's tensors, the new id also depends on the
+        former one. If they cannot be identified, the id becomes random.
+        """
         try:
             checkpoint = identify()
         except UnknownWeightsError as error:
@@ -78,12 +86,13 @@ class WeightVersions:
         else:
             # Engines accept a checkpoint without some tensors, and keep the former values of those.
             self.id = digest_of([self.id, checkpoint.weights])
-        # Without the names in the first checkpoint, no later one is known to be complete.
+        # The set stays empty if the tensors of the first checkpoint are unknown, because no later checkpoint is then known to
+        # replace them all.
         if self._tensors:
             self._tensors |= checkpoint.tensors
 
     def record_change(self, cause: str) -> None:
-        """Records that the weights may have changed in an unknown way. `cause` is a clause for the log."""
+        """Gives the weights a random id, because they may have changed in an unknown way. `cause` is a clause for the log."""
         self.changes += 1
         fix = "set a new weight version after each update"
         if not self._run:
@@ -91,7 +100,12 @@ class WeightVersions:
         self._make_unknown(cause, fix)
 
     def record_version(self, version: str) -> None:
-        """Records that the engine's weight version was set. The weights of that version must already be loaded."""
+        """Records the weight version, a name that a trainer gives to the weights after it has loaded them into the engine.
+
+        With the setting `run`, a new version determines `id`, so that the engines of that run share blocks again. Without it, a
+        new version matters only if no change was recorded since the last version. Hearth has then missed an update, and the id
+        becomes random.
+        """
         if version != self._version:
             self._version = version
             if self._run:
@@ -103,10 +117,11 @@ class WeightVersions:
         self._changes_at_version = self.changes
 
     def record_reset(self, *, includes_store: bool) -> None:
-        """Records that the engine has emptied its own cache.
+        """Records that the engine has emptied its own cache, which trainers request after they have replaced the weights.
 
-        `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless that follows a
-        known change, it is the only sign of a change that bypassed the engine's interfaces.
+        `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless a recorded change or the
+        version of a named run explains such a reset, it is the only sign of a change that has bypassed the engine's interfaces,
+        so the id becomes random. An id that is already random is renewed at every reset.
         """
         has_version = bool(self._run) and self._version is not None
         follows_known_change = self.changes != self._changes_at_reset
@@ -138,7 +153,7 @@ class UsedBlocks:
         self._older: dict[bytes, None] = {}
 
     def add(self, keys: list[bytes]) -> None:
-        """Remembers blocks. At the limit, the older half is forgotten."""
+        """Remembers the keys of blocks. At `USED_KEYS_MAX`, the older half of all keys is forgotten."""
         with self._lock:
             if 2 * len(self._newer) >= USED_KEYS_MAX:
                 self._older = self._newer
@@ -146,7 +161,9 @@ class UsedBlocks:
             self._newer.update(dict.fromkeys(keys))
 
     def demote(self, clients: list[Client]) -> Thread:
-        """Forgets all blocks, and demotes them for the layout of each client on the returned thread. A later use by an
+        """Forgets all keys, and starts a thread that marks their blocks for early eviction. Returns that thread.
+
+        Adapters call this after a change of the weights, with a client for each layout of the former weights. A later use by an
         engine that still has the former weights cancels the demotion of a block.
         """
         with self._lock:
@@ -159,6 +176,7 @@ class UsedBlocks:
 
 
 def _demote(clients: list[Client], keys: list[bytes]) -> None:
+    """Demotes the blocks with these keys in the layout of each client, and waits for each call."""
     # The client may be closed meanwhile.
     with suppress(Error):
         for client in clients:

@@ -60,7 +60,7 @@ class ChangedWeightsError(UnknownWeightsError):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The identity of a model's files."""
+    """The identity of a model's files. In this module, a checkpoint is a saved model, and not a position in a prompt."""
 
     weights: str
     """Digest of the files with tensors."""
@@ -168,7 +168,7 @@ def _find_checkpoint(model: str, revision: str | None, download_dir: str | None)
 
 
 def _hub_caches(download_dir: str | None) -> Iterator[str]:
-    """Returns the folders in which an engine may have stored a Hugging Face model, its own first."""
+    """Yields the folders to which an engine may have downloaded a Hugging Face model: `download_dir`, then the default cache."""
     if download_dir:
         yield download_dir
     with suppress(ImportError):
@@ -205,7 +205,11 @@ def _is_hub_download(path: Path) -> bool:
 
 
 def _has_changed(local: LocalCheckpoint, files: list[Path], since_ns: int) -> bool:
-    """Returns whether some files of a checkpoint, or the folders and links that lead to them, have changed after a time."""
+    """Returns whether the engine may have read other weights than those that are now in `files`.
+
+    That is the case if one of the files, or a folder or link that leads to it, has changed after `since_ns`, the time at which
+    the engine began to read.
+    """
     route: set[Path] = set()
     for path in [*files, local.root]:
         route.update(_route_to(path))
@@ -213,7 +217,7 @@ def _has_changed(local: LocalCheckpoint, files: list[Path], since_ns: int) -> bo
 
 
 def _route_to(path: Path) -> Iterator[Path]:
-    """Returns a path, and all folders and links that lead to its content."""
+    """Yields a path and all of its parent folders. For each symbolic link among them, it also yields the route to the target."""
     for part in (path, *path.parents):
         yield part
         if part.is_symlink():
@@ -221,26 +225,31 @@ def _route_to(path: Path) -> Iterator[Path]:
 
 
 def _is_swapped(local: LocalCheckpoint, since_ns: int) -> bool:
-    """Returns whether the name of a checkpoint may have meant another folder since a time."""
+    """Returns whether the name of a checkpoint may have referred to another folder at some time after `since_ns`.
+
+    A Hugging Face branch may have moved to another snapshot, and a local folder may have been renamed into place.
+    """
     root = local.root.resolve()
     is_snapshot = root.parent.name == "snapshots" and root.parent.parent.name.startswith("models--")
     if is_snapshot:
         if local.ref is None or local.ref.stat().st_ctime_ns <= since_ns:
             return False
-        # The first download of a model creates its snapshot and the reference to it.
+        # The first download of a model writes the reference too. With a single snapshot, it cannot have named another one.
         snapshot_count = len(list(root.parent.iterdir()))
         return snapshot_count > 1
-    # A new entry hides the renaming of a folder from `_is_replaced`, but the renaming also modifies the parent.
+    # `_is_replaced` misses a renamed folder in which a file was created afterwards. A renaming changes both the folder's ctime
+    # and its parent's mtime, so these two times are checked here.
     return min(root.stat().st_ctime_ns, root.parent.stat().st_mtime_ns) > since_ns
 
 
 def _is_replaced(path: Path, since_ns: int) -> bool:
-    """Returns whether a file, a link or a folder was changed or moved to its path after a time, by the time of its last
-    status change, which programs cannot set.
+    """Returns whether a file, a link or a folder was changed or moved to its path after `since_ns`.
+
+    The test uses the time of the last status change (ctime), because programs cannot set that time.
     """
     status = path.lstat()
     if stat.S_ISDIR(status.st_mode):
-        # A new entry, such as a log, changes both times.
+        # A new entry, such as a log, is harmless and sets both ctime and mtime. A move of the folder sets only ctime.
         return status.st_ctime_ns > max(since_ns, status.st_mtime_ns)
     changed_at_ns = status.st_ctime_ns
     if path.is_file():
@@ -250,7 +259,10 @@ def _is_replaced(path: Path, since_ns: int) -> bool:
 
 
 def _file_digest(path: Path) -> str:
-    """Returns the SHA-256 of a file, or a digest of the content of a model's configuration."""
+    """Returns the digest of one file of a checkpoint, which is usually its SHA-256.
+
+    For `config.json` it is a digest of the content without `FILE_KEYS`, so that copies of a model have the same digest.
+    """
     if path.name == "config.json":
         with suppress(ValueError):
             return digest_of(without_file_keys(json.loads(path.read_bytes())))
@@ -258,9 +270,10 @@ def _file_digest(path: Path) -> str:
 
 
 def _hub_digest(path: Path) -> str | None:
-    """Returns the SHA-256 of a large file in a cache of the Hugging Face client, which names such files by it.
+    """Returns the SHA-256 of a file that the Hugging Face client has downloaded, without reading it; `None` for other files.
 
-    The client creates the link after the file, so a file that is newer than its link has been edited.
+    That client stores a large file as `blobs/SHA256`, and then creates a link to it. A file that is newer than its link has been
+    edited since, so the result is `None` for it too.
     """
     target = path.resolve()
     is_blob = path.is_symlink() and target.parent.name == "blobs" and SHA256.fullmatch(target.name)
@@ -273,7 +286,10 @@ def _hub_digest(path: Path) -> str | None:
 
 
 def _remembered_digest(path: Path) -> str:
-    """Returns the SHA-256 of a file. Reads the file only if this host has no record of its present version."""
+    """Returns the SHA-256 of a file, from a record in the user's cache folder if the file has not changed since.
+
+    Otherwise this reads the whole file and updates the record, so that the next start of an engine is fast.
+    """
     folder = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "hearth", "weight-digests")
     try:
         folder.mkdir(parents=True, exist_ok=True)

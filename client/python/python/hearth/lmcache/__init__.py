@@ -4,6 +4,9 @@
       "adapter_params": {"addr": "127.0.0.1:7400", "revision": "NAME"}}'
 
 `Settings` documents the `adapter_params`.
+
+A *chunk* is LMCache's unit of KV cache. A server keeps chunks in its own memory, and passes them to its *L2 adapters* for further
+storage. It submits *tasks* to an adapter, and collects their results when an eventfd of the adapter is readable.
 """
 
 from ..engine.interface import Guard
@@ -16,8 +19,10 @@ join_logger("lmcache")
 
 
 def __getattr__(name: str) -> type:
-    """Returns the class for `HearthL2Adapter`. If this release of LMCache lacks something that the adapter needs, it is
-    an adapter without a store, so that the server starts and serves from its own memory.
+    """Imports `HearthL2Adapter` when LMCache looks up the configured class name in this module.
+
+    If this release of LMCache lacks something that the adapter needs, the result is an adapter without a store, so that the
+    server starts and serves from its own memory.
     """
     if name != "HearthL2Adapter":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

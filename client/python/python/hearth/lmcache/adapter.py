@@ -32,16 +32,29 @@ class HearthL2Adapter(NativeConnectorL2Adapter):
         super().__init__(self._chunks, memory_tags=memory_tags(), type_name="hearth")
 
     def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        """Starts to store the chunks `objects`, and returns the id of the task, under which LMCache later collects the result.
+
+        The base class passes only names and bytes to the `ChunkClient`, so this supplies the chunks' shapes and data types.
+        """
         with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_store_task(keys, objects)
 
     def submit_lookup_and_lock_task(self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]) -> int:
+        """Starts to look up chunks, and returns the id of the task, under which LMCache later collects the result.
+
+        The chunks are not in memory, so their shapes and data types come from `group_layout_descs`, which has them for each group
+        of layers. Hearth locks nothing: a chunk that it evicts before the load is a miss.
+        """
         group_formats = {group: format_of(layout.shapes, layout.dtypes) for group, layout in group_layout_descs.items()}
         formats = [group_formats.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]
         with self._chunks.with_formats(formats):
             return super().submit_lookup_and_lock_task(keys, group_layout_descs)
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        """Starts to load chunks into `objects`, and returns the id of the task, under which LMCache later collects the result.
+
+        Only chunks that were stored with the shapes and data types of `objects` are found.
+        """
         with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_load_task(keys, objects)
 
@@ -73,6 +86,6 @@ def require_interface() -> None:
 
 
 def _chunk_format(chunk: MemoryObj) -> str:
-    """Returns the format of a chunk, whose metadata describes either several tensors or a single one."""
+    """Returns the shapes and data types of a chunk as text. Its metadata describes either several tensors or a single one."""
     meta = chunk.metadata
     return format_of(meta.shapes or [meta.shape], meta.dtypes or [meta.dtype])

@@ -66,11 +66,12 @@ class ChunkCall:
         self.pending_jobs -= 1
 
     def completion(self) -> Completion:
-        """Returns the result of the call, after all of its jobs have ended."""
+        """Combines the results of all keys into the result for LMCache, which has one per chunk. All jobs must have ended."""
         chunk_results = []
         for chunk in range(self.chunk_count):
+            # These are the results of this chunk's key in each format.
             format_results = self.key_results[chunk :: self.chunk_count]
-            # A chunk is stored as long as any of its formats is.
+            # A chunk is stored as long as any of its formats is, so it is removed only if all of them are.
             if self.is_removal:
                 chunk_results.append(all(format_results))
             else:
@@ -133,8 +134,10 @@ class ChunkClient:
         return self._client.is_unavailable
 
     def stop_sharing(self, cause: str) -> None:
-        """Changes to a random layout, in which no earlier chunk and no chunk of another server is found. `cause` is a
-        clause for the log.
+        """Switches to a random layout, in which neither earlier chunks nor those of other servers are found.
+
+        The chunks that this server has used so far are marked for early eviction. The first call logs a warning that begins with
+        the clause `cause`.
         """
         self._used.demote([self._client])
         self._client = self._client.with_layout(layout_of(f"unknown {os.urandom(16).hex()}"))
@@ -145,10 +148,10 @@ class ChunkClient:
 
     @contextmanager
     def with_formats(self, formats: Sequence[str]) -> Iterator[None]:
-        """Sets the formats of the chunks in this thread's calls within the context, in the order of the chunks.
+        """Supplies the formats of the chunks to the calls that this thread makes within the context, one format for each chunk.
 
-        LMCache's chunk names do not include the format. It is part of Hearth's keys, because chunks of different
-        formats are not interchangeable.
+        A format describes the shapes and data types of a chunk. It is part of Hearth's key, because chunks of different formats
+        are not interchangeable, but LMCache's base class passes only the chunks' names to this client.
         """
         self._thread_local.formats = formats
         try:
@@ -157,12 +160,17 @@ class ChunkClient:
             del self._thread_local.formats
 
     def event_fd(self) -> int:
-        """Returns an eventfd, which is readable while `drain_completions` has results."""
+        """Returns an eventfd that is readable when a job has ended.
+
+        LMCache's thread waits for it, and calls `drain_completions`.
+        """
         return self._queue.fileno()
 
     def submit_batch_exists(self, names: Sequence[str]) -> int:
-        """Looks up which chunks are stored. Checks the serialized form of each chunk too, because a lookup does not
-        know whether LMCache serializes them.
+        """Starts to look up which chunks are stored. Returns the number under which `drain_completions` reports the result.
+
+        LMCache may serialize chunks before it stores them, which changes their format, and a lookup does not show whether it
+        does. So each chunk is also looked up in the serialized format.
         """
         keys = self._keys(names)
         serialized_keys = [key_of(name, UNKNOWN_FORMAT) for name in names]
@@ -172,23 +180,27 @@ class ChunkClient:
         return self._start_call(len(names), len(keys), lambda batch: submit_lookup(keys[batch]))
 
     def submit_batch_get(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
-        """Loads each chunk into its buffer."""
+        """Starts to load each chunk into its buffer. Returns the number under which `drain_completions` reports the result."""
         keys = self._keys(names)
         self._used.add(keys)
         submit_get = partial(self._client.submit_get, deadline_ms=self._settings.load_timeout_ms)
         return self._start_call(len(names), len(keys), lambda batch: submit_get(keys[batch], buffers[batch]))
 
     def submit_batch_set(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
-        """Stores each chunk from its buffer."""
+        """Starts to store each chunk from its buffer. Returns the number under which `drain_completions` reports the result.
+
+        The call fails as a whole if any chunk is not stored.
+        """
         keys = self._keys(names)
         self._used.add(keys)
         submit_put = partial(self._client.submit_put, deadline_ms=self._settings.save_timeout_ms)
         return self._start_call(len(names), len(keys), lambda batch: submit_put(keys[batch], buffers[batch]), is_atomic=True)
 
     def submit_batch_delete(self, names: Sequence[str]) -> int:
-        """Removes chunks for all servers. A chunk that Hearth has evicted counts as removed.
+        """Starts to remove chunks for all servers. Returns the number under which `drain_completions` reports the result.
 
-        LMCache does not pass the formats of the chunks, so all formats that this server has used are removed.
+        A chunk that Hearth has evicted counts as removed. LMCache does not pass the formats of the chunks, so each chunk is
+        removed in all formats that this server has used.
         """
         keys = []
         # Other threads may add formats meanwhile.
@@ -198,7 +210,10 @@ class ChunkClient:
         return self._start_call(len(names), len(keys), lambda batch: submit_remove(keys[batch]), is_removal=True)
 
     def drain_completions(self) -> list[Completion]:
-        """Returns the calls that have ended since the last time. Never waits."""
+        """Returns the results of the calls that have ended since the last time, without waiting.
+
+        A thread of LMCache calls this when `event_fd` is readable, and completes the tasks with these call numbers.
+        """
         completions = []
         for job in self._queue.drain():
             batch = self._in_flight.pop(job)
@@ -220,7 +235,11 @@ class ChunkClient:
         self._client.close()
 
     def _keys(self, names: Sequence[str]) -> list[bytes]:
-        """Returns the keys of chunks. Outside `with_formats` there are none, so that the chunks are misses."""
+        """Returns Hearth's keys for LMCache's names of chunks, with the formats from `with_formats`.
+
+        Outside that context there are no keys, so that the chunks are misses. This also remembers the formats for removals, and
+        registers the layout of the first chunk in the cluster.
+        """
         formats = getattr(self._thread_local, "formats", None)
         if formats is None:
             return []
@@ -230,8 +249,10 @@ class ChunkClient:
         return [key_of(name, chunk_format) for name, chunk_format in zip(names, formats, strict=True)]
 
     def _register_layout(self, name: str, chunk_format: str) -> None:
-        """Registers the current layout under the model of a chunk. The router cannot compute LMCache's keys, but the layout
-        is compared with those of other servers, and can be erased by the model's name.
+        """Reports the current layout to the cluster, under the model that the chunk `name` belongs to.
+
+        The router cannot compute LMCache's keys. The report lets the cluster compare the layout with those of other servers, and
+        erase it by the model's name. Each new kind of chunk starts a reporter, up to `REPORTERS_MAX`.
         """
         chunk = describe_chunk(name, chunk_format, self._settings.revision)
         # The format is in the keys and not in the layout's id, so only this digest distinguishes the registrations.
@@ -253,7 +274,11 @@ class ChunkClient:
         is_atomic: bool = False,
         is_removal: bool = False,
     ) -> int:
-        """Starts a call, and returns its number. `submit` starts the job for a batch of the call's keys."""
+        """Starts the jobs for one call from LMCache, and returns the number under which `drain_completions` reports its result.
+
+        `submit` starts the job for a slice of the call's `key_count` keys. There are more keys than chunks if the call concerns
+        several formats. `is_atomic` and `is_removal` are the fields of `ChunkCall`.
+        """
         call = ChunkCall(next(self._call_numbers), chunk_count, [False] * key_count, is_atomic, is_removal)
         jobs: dict[Job, CallBatch] = {}
         for batch in key_batches(key_count):
@@ -280,14 +305,18 @@ class ChunkClient:
             return self._finished_job()
 
     def _finished_job(self) -> Job:
-        """Returns a completed job, with which a call without blocks ends like any other."""
+        """Returns a job without keys, which ends at once.
+
+        A call that transfers nothing thus still reaches `drain_completions`.
+        """
         return self._client.submit_lookup([])
 
 
 def _observe_clears(client: ChunkClient) -> None:
-    """Ends the sharing of a client when LMCache clears its memory, which LMCache does not report to adapters.
+    """Makes `client` stop sharing chunks whenever LMCache clears its memory.
 
-    An engine clears the server after its weights were replaced, and would otherwise load its former chunks from Hearth.
+    LMCache does not report that to adapters, so the first call wraps `StorageManager.clear`. An engine clears the server after
+    its weights were replaced, and would otherwise load its former chunks from Hearth.
     """
     # Imported late, because that module imports the adapters.
     from lmcache.v1.distributed.storage_manager import StorageManager

@@ -39,7 +39,7 @@ class ChunkDescription:
 
 
 def memory_tags() -> Any:
-    """Returns the tags that describe Hearth to LMCache."""
+    """Returns the tags by which LMCache classifies an adapter's medium. For Hearth they are storage and remote."""
     return api.MemoryTags(api.MemorySegment.STORAGE, api.MemoryResidency.REMOTE)
 
 
@@ -49,10 +49,14 @@ def layout_of(weights: str) -> Layout:
 
 
 def describe_chunk(name: str, chunk_format: str, revision: str) -> ChunkDescription:
-    """Returns the description of a chunk from its name in LMCache. Parts that the name lacks are empty."""
+    """Returns the model, the kind and the traits under which chunks like this one are reported to the cluster.
+
+    They are parsed from `name`, LMCache's name of the chunk. Parts that the name lacks are empty.
+    """
     model, _, rest = name.partition(SEPARATOR)
     ranks, _, rest = rest.partition(SEPARATOR)
     group, _, _ = rest.partition(SEPARATOR)
+    # The first two hexadecimal digits are the number of ranks. The others name this chunk's rank.
     rank_count = ranks[:2]
 
     kind = "serialized" if chunk_format == UNKNOWN_FORMAT else f"group {group}"
@@ -66,7 +70,10 @@ def key_of(name: str, chunk_format: str) -> bytes:
 
 
 def format_of(shapes: Sequence[torch.Size], dtypes: Sequence[torch.dtype]) -> str:
-    """Describes the shapes and data types of a chunk's tensors."""
+    """Returns the format of a chunk, which is the shapes and data types of its tensors as text, for its key.
+
+    Flat tensors of bytes are a chunk that LMCache has serialized. Their format is `UNKNOWN_FORMAT`, whatever their length.
+    """
     tensors = list(zip(shapes, dtypes, strict=True))
     is_serialized = all(dtype == torch.uint8 and len(shape) == 1 for shape, dtype in tensors)
     if is_serialized:

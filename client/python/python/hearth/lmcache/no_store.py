@@ -27,7 +27,9 @@ class EndedTasks:
         self._results: dict[int, Any] = {}
 
     def add(self, result: Any) -> int:
-        """Adds a task that has ended with `result`, and returns its id."""
+        """Adds a task that has already ended with `result`, signals the eventfd so that LMCache collects it, and returns its
+        id.
+        """
         with self._lock:
             task_id = next(self._ids)
             self._results[task_id] = result
@@ -70,24 +72,30 @@ class NoStoreAdapter(L2AdapterInterface):
         return self._loads.event_fd
 
     def submit_store_task(self, *_args: Any, **_kwargs: Any) -> int:
+        """Returns the id of a task that has already failed. LMCache collects it with `pop_completed_store_tasks`."""
         return self._stores.add(L2StoreResult(success=False, bytes_transferred=0))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
+        """Removes and returns the results of all store tasks by their ids. LMCache calls this when their eventfd is readable."""
         return self._stores.pop_all()
 
     def submit_lookup_and_lock_task(self, keys: Sized, *_args: Any, **_kwargs: Any) -> int:
+        """Returns the id of a lookup that has already ended. Its result has one bit for each key, and no bit is set."""
         return self._lookups.add(Bitmap(len(keys)))
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
+        """Returns to LMCache which keys a lookup has found, which is none; `None` if the result was collected before."""
         return self._lookups.pop(task_id)
 
     def submit_unlock(self, *_args: Any, **_kwargs: Any) -> None:
         """Does nothing, because a lookup locks no chunk."""
 
     def submit_load_task(self, keys: Sized, *_args: Any, **_kwargs: Any) -> int:
+        """Returns the id of a load that has already ended. Its result has one bit for each key, and no bit is set."""
         return self._loads.add(Bitmap(len(keys)))
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
+        """Returns to LMCache which chunks a task has loaded, which is none; `None` if the result was collected before."""
         return self._loads.pop(task_id)
 
     def get_memory_tags(self) -> Any:

@@ -27,8 +27,10 @@ prefix_levels()
 
 
 def __getattr__(name: str) -> Any:
-    """Imports the backend or the linker when SGLang uses it. Returns a substitute that transfers nothing if this release of
-    SGLang lacks something that the class needs.
+    """Imports `HearthHiCache` or `HearthLinker` when SGLang looks up the configured class name in this module.
+
+    If this release of SGLang lacks something that the class needs, the result is a substitute that transfers nothing, so that the
+    engine still starts.
     """
     if name == "HearthHiCache":
         with Guard("SGLang"):

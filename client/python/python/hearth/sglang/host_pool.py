@@ -30,9 +30,10 @@ class Shard:
 
 
 class PagePool:
-    """The pages of one memory pool, and the clients that store them.
+    """Maps the pages of one of SGLang's pools in host memory to blocks of Hearth, and has the clients that store them.
 
-    A page is a segment, whose parts are its blocks on all ranks with distinct data. Nodes therefore evict them together.
+    A *pool* has one kind of cached data, such as keys and values, sliding windows, or states. A page is stored as a segment,
+    whose parts are its blocks on all ranks with distinct data. Nodes therefore evict these blocks together.
     """
 
     def __init__(
@@ -80,7 +81,10 @@ class PagePool:
             )
 
     def memory(self, host_indices: torch.Tensor) -> list[Any]:
-        """Returns the memory of the blocks of pages. `host_indices` are the indices of their tokens."""
+        """Returns one buffer for each block of some pages, page by page. The buffers are SGLang's own memory, and not copies.
+
+        `host_indices` are the positions of the pages' tokens in the pool.
+        """
         if not self.blocks:
             return []
         # References to the pool's tensors keep the memory allocated while a job uses it, even if SGLang destroys the
@@ -100,7 +104,10 @@ class PagePool:
 
 
 def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
-    """Returns the sizes of the parts of each page. Empty if the pool has no memory of its own."""
+    """Returns the sizes of the contiguous pieces of a page in a pool, such as K and V; empty if the pool has no memory of its
+    own.
+    """
+    # SGLang names a page by the positions of its tokens, and returns the addresses and the sizes of its pieces.
     first_page = torch.arange(l3_page_span(host_pool))
     meta = host_pool.get_page_buffer_meta(first_page)
     if not meta:
@@ -110,7 +117,7 @@ def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
 
 
 def key_of(name: str) -> bytes:
-    """Returns SGLang's hash of a page as bytes, or a digest of any other name."""
+    """Returns Hearth's key for SGLang's name of a page. The name is usually a hexadecimal SHA-256. Any other name is hashed."""
     if PAGE_HASH.fullmatch(name):
         return bytes.fromhex(name)
     return sha256(name.encode()).digest()

@@ -39,8 +39,10 @@ FILE_ARGUMENTS = (
 
 
 def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: str, settings: Settings) -> dict[str, str]:
-    """Returns the traits that all ranks of a pipeline stage have in common, except those of the model's own files. `pool`
-    is the pool of keys and values.
+    """Returns the traits of the storage backend's pages, which are the properties that determine their bytes.
+
+    The result is equal on all ranks of a pipeline stage. The caller adds the traits of the model's own files. `pool` is the host
+    pool of keys and values, and `transfer_mode` names whether SGLang copies pages before it stores them.
     """
     return {
         "revision": settings.revision,
@@ -66,7 +68,10 @@ def argument_traits(settings: EngineSettings) -> dict[str, str]:
 
 
 def _file_traits(arguments: dict[str, Any], settings: EngineSettings) -> dict[str, str]:
-    """Returns the digests of the files that the server's arguments name, and of the adapters with which it has started."""
+    """Returns traits for the further weights that the server's arguments name, such as a draft model or LoRA adapters.
+
+    Each trait is a digest of the files, so that equal files at different paths match, and replaced files do not.
+    """
     paths = {name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}
     # For these adapters, SGLang's hashes distinguish only the name and the path.
     for lora in get_lora().lora_paths or ():
@@ -83,11 +88,11 @@ def _file_traits(arguments: dict[str, Any], settings: EngineSettings) -> dict[st
 
 
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:
-    """Returns the groups of heads of this rank, counted over all ranks; `None` if its heads are not divided.
+    """Returns the numbers of the groups of KV heads that this rank has; `None` if its pages are not divided by heads.
 
-    Groups let engines with different numbers of ranks share pages. `tp_lcm_size` is a common multiple of these numbers, and
-    there are that many groups. In the layout `page_head`, SGLang guarantees that a group has the same bytes in all such
-    engines.
+    Engines with different numbers of tensor parallel ranks can share pages if each group of heads is stored apart. SGLang's
+    option `tp_lcm_size` is a common multiple of these numbers of ranks, and is the number of groups over all ranks. In its memory
+    layout `page_head`, SGLang guarantees that a group has the same bytes in all such engines.
     """
     if config.is_rank_replicated or not config.tp_lcm_size or pool.layout != "page_head":
         return None
@@ -97,9 +102,12 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
 
 
 def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> Shard:
-    """Returns the place of this rank among those with distinct pages in a pool. If all ranks have the same bytes, one of
-    them stores the pages for all.
+    """Returns which of the distinct shards of the pool `name` this rank has, and how many there are.
+
+    Usually each tensor parallel rank has its own shard. If all ranks have the same bytes, as with latent attention (MLA), there
+    is one shard, which one rank stores for all.
     """
+    # Even in such a model, each rank has its own states, and its own heads in a pool with ordinary attention (MHA).
     is_replicated = config.is_rank_replicated and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
     if is_replicated:
         return Shard(position=0, count=1)
@@ -115,8 +123,10 @@ def layout_of(
     *,
     has_groups: bool,
 ) -> Layout:
-    """Returns the layout of one pool's pages on all tensor parallel ranks. `part_bytes` are the sizes of a page's parts, or
-    of those of a group of heads if the page `has_groups`.
+    """Returns the layout of the pages in the pool `name`, which is equal on all tensor parallel ranks.
+
+    `has_groups` is whether each group of KV heads is stored apart. `part_bytes` are the sizes of the contiguous pieces of a page,
+    or of one such group.
     """
     traits = traits | {
         "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {pool.storage_format_tag}",

@@ -6,10 +6,15 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorageFailureInjector
 
 
 class NoStorage(HiCacheStorageFailureInjector):
-    """SGLang's backend for tests, with every transfer failing. It has the interface of the installed release."""
+    """A storage backend with which every lookup misses and every transfer fails.
+
+    It is SGLang's own wrapper for injecting failures, set to fail always. It therefore has the interface of whichever release is
+    installed.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        # The other calls reach this backend, which has only the defaults of SGLang's base class.
+        # The wrapper forwards the calls that it does not fail to an inner backend. That is an instance of SGLang's abstract base
+        # class here, made instantiable.
         defaults: Any = type("Defaults", HiCacheStorageFailureInjector.__bases__, {})
         defaults.__abstractmethods__ = frozenset()
         super().__init__(defaults(), random_delay_limit=0.0, failure_prob=1.0)

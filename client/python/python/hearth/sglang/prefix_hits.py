@@ -12,9 +12,13 @@ def prefix_length(pages: Sequence[bool]) -> int:
 
 
 def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[PoolTransfer]) -> PoolTransferResult:
-    """Returns the prefixes of which every pool has the required pages.
+    """Returns the prefixes of a prompt for which every pool has the pages that SGLang needs to continue after them.
 
-    `stored` has for each pool whether each page of the prompt is stored.
+    `stored` has, for each pool, whether each page of the prompt is stored. The pool of keys and values must have all pages of a
+    prefix. `transfers` state the need of each other pool: all pages too, or only the last ones, as for a sliding window or a
+    state.
+
+    The result has the longest such prefix, the longest prefix of each pool alone, and all such prefixes, in pages.
     """
     kv_pages = prefix_length(stored[PoolName.KV])
     longest_by_pool = {PoolName.KV: kv_pages}
@@ -23,6 +27,7 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
         if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS:
             # Such a pool never shortens a loadable prefix.
             continue
+        # With this policy, the number of keys in the transfer is the number of last pages that the pool needs.
         if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
             window_pages = max(1, len(transfer.keys or ()))
         else:

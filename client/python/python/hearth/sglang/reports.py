@@ -34,7 +34,8 @@ _reporters: "WeakSet[EngineReporter]" = WeakSet()
 def start_reports(client: Client, settings: EngineSettings, attention_rank: int) -> EngineReporter:
     """Starts the thread that periodically reports this engine's layout and token counts to its node.
 
-    `attention_rank` is the scheduler's rank in data-parallel attention.
+    This also makes SGLang's scheduler count the tokens of finished requests. `attention_rank` is the scheduler's rank if the
+    engine runs with data-parallel attention, and otherwise 0.
     """
     arguments = get_context().resolved_server_args_dict()
     model = arguments["served_model_name"] or arguments["model_path"]
@@ -42,7 +43,7 @@ def start_reports(client: Client, settings: EngineSettings, attention_rank: int)
     replica = get_parallel().dp_rank if arguments["dp_size"] > 1 else 0
     dp_rank = attention_rank or replica or 0
     reporter = EngineReporter(client, model, instance=settings.instance, dp_rank=dp_rank)
-    # The prefill engine has counted the prompts of a decode engine.
+    # With disaggregated prefill, a decode engine receives computed prompts, which the prefill engine has already counted.
     if arguments["disaggregation_mode"] != "decode":
         _reporters.add(reporter)
         _observe_requests()
@@ -50,7 +51,10 @@ def start_reports(client: Client, settings: EngineSettings, attention_rank: int)
 
 
 def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout:
-    """Describes the layout and the keys of the first rank's pools, for their registration in the cluster."""
+    """Describes how the engine stores prompts, so that the cluster's router can compute their keys.
+
+    `pools` are those of the engine's first rank by their names, and `weights` is the id of its current weights.
+    """
     kv_pool = pools[PoolName.KV]
     layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
 
@@ -84,7 +88,10 @@ def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout
 
 @cache
 def _observe_requests() -> None:
-    """Makes the scheduler count each request when it sends its last output. An error ends only the counting."""
+    """Wraps the method with which SGLang's scheduler sends outputs, so that each request is counted when it has finished.
+
+    Only the first call in a process has an effect. An error in the wrapper is logged and does not affect the outputs.
+    """
     guard = Guard("SGLang", consequence="does not count its prompt tokens")
     with guard:
         # Imported late, because the scheduler's modules import the cache.
@@ -97,6 +104,7 @@ def _observe_requests() -> None:
             ending_requests = []
             with guard:
                 requests = kwargs["reqs"] if "reqs" in kwargs else args[1]
+                # SGLang sets `finished_output` when it sends the last output of a request, so each request is counted once.
                 ending_requests = [each for each in requests if each.finished() and not each.finished_output]
             result = stream_output(*args, **kwargs)
             with guard:

@@ -18,6 +18,7 @@ class Settings(EngineSettings):
 
     @classmethod
     def read(cls, options: Mapping[str, Any]) -> Self:
+        """Reads Hearth's settings from the backend's extra config, and ignores the keys in it that belong to SGLang."""
         return super().read({name: value for name, value in options.items() if name not in SGLANG_KEYS})
 
 

@@ -1,4 +1,10 @@
-"""Storage backend `HearthHiCache` for SGLang's hierarchical cache."""
+"""Storage backend `HearthHiCache` for SGLang's hierarchical cache.
+
+That cache (HiCache) has three levels: the GPU, pools in host memory, and a storage backend. For a new request, SGLang's prefetch
+threads look up the pages that the first two levels lack, and load those that are found into host memory. Its backup thread stores
+pages after they were copied from the GPU to host memory. The `keys` in all calls are SGLang's hashes of pages, each of which
+covers the whole prompt up to that page.
+"""
 
 import logging
 import time
@@ -70,7 +76,10 @@ class BlockBatch:
 
 
 def guarded(method: Method) -> Method:
-    """Decorates a method that SGLang calls. From the first error on, `NoStorage` answers all calls."""
+    """Decorates a method of `HearthHiCache`, so that an error in the adapter does not reach SGLang.
+
+    The call that fails and all later calls are answered by `NoStorage`, with which every page is a miss.
+    """
 
     @wraps(method)
     def call(backend: "HearthHiCache", *args: Any, **kwargs: Any) -> Any:
@@ -114,6 +123,7 @@ class HearthHiCache(HiCacheStorage):
         require_overrides(HearthHiCache, "__init__")
 
     def _start(self, storage_config: HiCacheStorageConfig) -> None:
+        """Reads the settings, and creates the client. The engine's first rank also starts the reports to the cluster."""
         extra_config = storage_config.extra_config or {}
         self._settings = Settings.read(extra_config)
         self._config = storage_config
@@ -141,12 +151,14 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def consumes_kv_hints(self) -> bool:
-        """Makes SGLang pass the hints of a request to lookups and loads."""
+        """Returns whether SGLang should pass the hints of a request to lookups and loads. That needs `"interface_v1": 1`."""
         return not self._is_copied
 
     @guarded
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
-        """Registers the pool of keys and values.
+        """Identifies the weights, and registers SGLang's host pool of keys and values.
+
+        SGLang calls this when it attaches the backend, before any lookup or transfer.
 
         Raises:
             ConfigError: The pages are too large.
@@ -163,7 +175,10 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
-        """Registers any pool, like `register_mem_pool_host`."""
+        """Maps the pages of a host pool to blocks of Hearth.
+
+        SGLang calls this for each pool of a model that has several, such as one for sliding windows or for states.
+        """
         with self._pools_lock:
             super().register_mem_host_pool_v2(host_pool, host_pool_name)
             self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name)
@@ -171,7 +186,10 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
-        """Returns the number of consecutive stored pages, starting with the first one."""
+        """Returns how many of the pages `keys` are stored without a gap, from the first one on.
+
+        SGLang calls this before it loads a prompt, and then loads only these pages.
+        """
         stored = self._look_up({PoolName.KV: keys}, extra_info)
         return prefix_length(stored[PoolName.KV])
 
@@ -182,7 +200,10 @@ class HearthHiCache(HiCacheStorage):
         pool_transfers: list[PoolTransfer] | None = None,
         extra_info: HiCacheStorageExtraInfo | None = None,
     ) -> PoolTransferResult:
-        """Returns the loadable prefixes. `pool_transfers` specify which pages the other pools must have."""
+        """Returns the prefixes of the pages `keys` that can be loaded, for a model with several pools.
+
+        SGLang calls this in place of `batch_exists`. `pool_transfers` state which pages each further pool must have.
+        """
         transfers = pool_transfers or []
         pages = {PoolName.KV: keys}
         for transfer in transfers:
@@ -194,7 +215,10 @@ class HearthHiCache(HiCacheStorage):
     def batch_get_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
-        """Loads pages to `host_indices`, and returns whether each was loaded."""
+        """Loads pages directly into the host pool of keys and values, and returns whether each was loaded.
+
+        SGLang calls this after a lookup, with `host_indices`, the positions that it has allocated for the pages' tokens.
+        """
         transfer = PoolTransfer(PoolName.KV, host_indices, keys=keys)
         return self.batch_get_v2([transfer], extra_info)[PoolName.KV]
 
@@ -202,7 +226,10 @@ class HearthHiCache(HiCacheStorage):
     def batch_set_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
-        """Stores the pages at `host_indices`, and returns whether each is stored."""
+        """Stores pages directly from the host pool of keys and values, and returns whether each is stored.
+
+        SGLang's backup thread calls this with `host_indices`, the positions of the pages' tokens in that pool.
+        """
         transfer = PoolTransfer(PoolName.KV, host_indices, keys=keys)
         return self.batch_set_v2([transfer], extra_info)[PoolName.KV]
 
@@ -210,21 +237,30 @@ class HearthHiCache(HiCacheStorage):
     def batch_get_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
-        """Loads pages of several pools, like `batch_get_v1`."""
+        """Loads pages into several host pools, and returns for each pool whether each page was loaded.
+
+        Each transfer names a pool, the hashes of the pages, and the positions that SGLang has allocated for them.
+        """
         return self._load(_hashes_of(transfers), self._memory_of(transfers), extra_info)
 
     @guarded
     def batch_set_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
-        """Stores pages of several pools, like `batch_set_v1`."""
+        """Stores pages from several host pools, and returns for each pool whether each page is stored.
+
+        Each transfer names a pool, the hashes of the pages, and their positions in the pool.
+        """
         return self._save(_hashes_of(transfers), self._memory_of(transfers), extra_info)
 
     @guarded
     def batch_get(
         self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
     ) -> list[torch.Tensor | None]:
-        """Loads pages to tensors, and returns `None` for each missing page."""
+        """Loads each page into a tensor of `target_locations`, or into a new one. Returns the tensors, with `None` for a miss.
+
+        SGLang calls this without `"interface_v1": 1`, and then copies the tensors to its host pool.
+        """
         tensors = target_locations or [self.mem_pool_host.get_dummy_flat_data_page() for _ in keys]
         results = self._load({PoolName.KV: keys}, {PoolName.KV: tensors})
         return [tensor if is_loaded else None for tensor, is_loaded in zip(tensors, results[PoolName.KV], strict=True)]
@@ -242,7 +278,10 @@ class HearthHiCache(HiCacheStorage):
         target_locations: Any = None,
         target_sizes: Any = None,
     ) -> bool:
-        """Stores pages from tensors, and returns whether all are stored."""
+        """Stores pages from the tensors `values`, and returns whether all are stored.
+
+        SGLang calls this without `"interface_v1": 1`, with copies of the pages in its host pool.
+        """
         results = self._save({PoolName.KV: keys}, {PoolName.KV: values or []})
         return all(results[PoolName.KV])
 
@@ -261,20 +300,24 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def get_stats(self) -> StorageMetrics:
-        """Returns the transfer statistics since the last call."""
+        """Returns the page counts and bandwidths of the transfers since the last call. SGLang exports them as its metrics."""
         stats = self._stats
         self._stats = StorageMetrics()
         return stats
 
     def close(self) -> None:
-        """Closes the connections."""
+        """Ends the background threads and closes the connections. SGLang calls this when it detaches the backend."""
         self._resources.close()
 
     def _memory_of(self, transfers: list[PoolTransfer]) -> PageMemory:
+        """Returns the buffers of the pages that SGLang's transfers name, by pool."""
         return {transfer.name: self._pools[transfer.name].memory(transfer.host_indices) for transfer in transfers}
 
     def _look_up(self, pages: PageHashes, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
-        """Returns whether each page is stored, and starts to execute the hints of the request."""
+        """Waits for the lookup of pages in each pool, and returns whether each page is stored.
+
+        This also starts to execute the request's hints, because SGLang does not report the end of a request to a backend.
+        """
         pools = self._current_pools()
         if pools and extra_info:
             self._execute_hints(pools[PoolName.KV], pages[PoolName.KV], extra_info)
@@ -283,7 +326,10 @@ class HearthHiCache(HiCacheStorage):
         return _run_jobs(pools, pages, lambda batch: batch.client.submit_lookup(batch.page_keys, deadline_ms=deadline_ms))
 
     def _execute_hints(self, pool: PagePool, hashes: list[str], extra_info: HiCacheStorageExtraInfo) -> None:
-        """Starts to execute the hints of a request for its whole prompt, which ends with the pages `hashes`."""
+        """Starts to execute the hints of a request in the background, on the ranks that store pages.
+
+        The hints concern the whole prompt: the pages that SGLang has already, and then `hashes`, which it is looking up.
+        """
         hints = hints_of(extra_info)
         if not hints or not self._config.is_storage_writer:
             return
@@ -293,7 +339,7 @@ class HearthHiCache(HiCacheStorage):
             self._hints.execute(hints, client, keys, pool.page_tokens)
 
     def _load(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
-        """Loads pages into `memory`, and returns whether each was loaded."""
+        """Loads pages into `memory`, waits for them, and returns whether each was loaded."""
         # SGLang does not pass the priority of the request.
         urgency = hints_of(extra_info).urgency(vllm_priority=0)
 
@@ -309,7 +355,10 @@ class HearthHiCache(HiCacheStorage):
         return results
 
     def _save(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
-        """Stores pages from `memory`, and returns whether each is stored."""
+        """Stores pages from `memory`, waits for the puts, and returns whether each page is stored.
+
+        While the pages may depend on earlier weights, nothing is stored, but all pages are reported as stored.
+        """
         pages_before = 0
         if extra_info and extra_info.prefix_keys:
             pages_before = len(extra_info.prefix_keys)
@@ -331,8 +380,10 @@ class HearthHiCache(HiCacheStorage):
         return results
 
     def _retry(self, save: Callable[[], PageResults]) -> PageResults:
-        """Repeats a save during a short stall of the store. SGLang does not repeat it, and the later pages of a prompt
-        are useless without the earlier ones.
+        """Calls `save` until it has stored all pages, for at most `RETRY_SECONDS_MAX`. Returns the results of the last attempt.
+
+        This bridges a short stall of the store. SGLang does not repeat a save, and the later pages of a prompt are useless
+        without the earlier ones.
         """
         # Only a success resets the deadline, so that each save during a long outage has a single attempt.
         if self._retry_until is None:
@@ -349,7 +400,11 @@ class HearthHiCache(HiCacheStorage):
             time.sleep(RETRY_PAUSE_SECONDS)
 
     def _current_pools(self, *, is_save: bool = False) -> dict[str, PagePool] | None:
-        """Returns the pools with the layouts of the current weights; `None` if `WeightChanges.weights_id` has no id."""
+        """Returns the pools with the layouts of the current weights, and switches to these layouts after a change.
+
+        Returns `None` if no page may be transferred now: during an update of the weights, and for a save also while SGLang's
+        caches may have pages of earlier weights.
+        """
         with self._pools_lock:
             weights = self._weights.weights_id(is_save=is_save)
             if weights is None:
@@ -371,12 +426,15 @@ class HearthHiCache(HiCacheStorage):
         self._register_layout()
 
     def _register_layout(self) -> None:
-        """Registers the layout of the current weights in the cluster. The caller holds the lock of the pools."""
+        """Passes the layout of the current weights to the reporter, if this rank has one.
+
+        The caller holds the lock of the pools.
+        """
         if self._reporter and PoolName.KV in self._pools:
             self._reporter.set_layout(describe_layout(self._pools, self._traits["weights"]), self._traits)
 
     def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
-        """Maps a pool to blocks with the layout of the current weights."""
+        """Returns the mapping of SGLang's host pool `name` to blocks of Hearth, with the layout of the current weights."""
         part_bytes = part_bytes_of(host_pool)
         head_groups = None
         if self._is_copied and part_bytes and name == PoolName.KV:
@@ -393,7 +451,10 @@ class HearthHiCache(HiCacheStorage):
         return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
 
     def _record_stats(self, results: PageResults, seconds: float, page_counts: list[int], bandwidths: list[float]) -> None:
-        """Appends a transfer to two lists of SGLang's metrics, if it collects any. *Units*: bandwidths are GiB per second."""
+        """Adds a finished load or save to SGLang's metrics, if these are enabled and any page was transferred.
+
+        Appends the number of pages to `page_counts`, and the speed in GiB per second to `bandwidths`.
+        """
         moved_pages = {name: pool_results.count(True) for name, pool_results in results.items()}
         if self._config.enable_storage_metrics and any(moved_pages.values()):
             moved_bytes = sum(count * self._pools[name].page_bytes for name, count in moved_pages.items())
@@ -406,8 +467,10 @@ def _hashes_of(transfers: list[PoolTransfer]) -> PageHashes:
 
 
 def _run_jobs(pools: Mapping[str, PagePool] | None, pages: PageHashes, submit: Callable[[BlockBatch], Job]) -> PageResults:
-    """Submits jobs for the blocks of all pages, waits for them, and returns whether each page succeeded completely. Without
-    `pools`, every page is a miss.
+    """Looks up, loads or stores pages, and waits for the results. `submit` starts the job for one batch of blocks.
+
+    Returns for each pool whether each page has succeeded, which requires that all of its blocks have. If `pools` is `None`, no
+    job runs and every page fails.
     """
     if pools is None:
         return {name: [False] * len(hashes) for name, hashes in pages.items()}
@@ -434,10 +497,14 @@ def _run_jobs(pools: Mapping[str, PagePool] | None, pages: PageHashes, submit: C
 
 
 def _block_batches(pool_name: str, pool: PagePool, hashes: list[str]) -> Iterator[BlockBatch]:
-    """Divides the blocks of some pages into batches that each fit into one call of the client."""
+    """Divides the blocks of the pages `hashes` into batches that each fit into one call of a client.
+
+    Each block of a page, such as K or V, has its own client. So a batch has that one block of consecutive pages.
+    """
     keys = [key_of(page_hash) for page_hash in hashes]
     for page_range in key_batches(len(keys)):
         for block, client in enumerate(pool.clients):
+            # The buffers are listed page by page, so those of this block are `pool.blocks` apart.
             positions = slice(page_range.start * pool.blocks + block, page_range.stop * pool.blocks, pool.blocks)
             yield BlockBatch(pool_name, client, keys[page_range], page_range.start, positions)
 

@@ -77,7 +77,11 @@ class WeightChanges:
     """The id of the weights of one scheduler, and whether the pages in its caches were computed with them."""
 
     def __init__(self, pool: Any, settings: EngineSettings) -> None:
-        """`pool` is the host pool of HiCache or the allocator of the device's pool. Each flush calls its method `clear`."""
+        """Identifies the weights with which SGLang has started, and begins to observe the requests to its scheduler.
+
+        `pool` is the host pool of the storage backend, or the allocator of the device's pool for the linker. SGLang calls the
+        pool's `clear` whenever it flushes its caches. That method is wrapped here, to notice when no old pages remain.
+        """
         _require_messages()
         model = get_model()
         features = get_exec().features
@@ -122,8 +126,9 @@ class WeightChanges:
 
     @classmethod
     def for_pool(cls, pool: Any, settings: EngineSettings) -> Self:
-        """Returns the observer of a pool, which the first call creates. The pool keeps it, so that it outlives a detached
-        backend.
+        """Returns the `WeightChanges` of a pool, which the first call creates.
+
+        It is kept as an attribute of the pool, so that it continues to observe while SGLang has detached the backend.
         """
         if not hasattr(pool, "hearth_weight_changes"):
             pool.hearth_weight_changes = cls(pool, settings)
@@ -154,7 +159,11 @@ class WeightChanges:
             return self._versions.id
 
     def observe(self, request: Any, handle: Callable[[], Any]) -> Any:
-        """Calls SGLang's handler of a request, records the request's effect, and returns the handler's reply."""
+        """Calls `handle`, SGLang's handler of a request, and returns its reply. Records how the request affects weights and
+        caches.
+
+        This runs on the scheduler's thread for every message to the scheduler, including control messages.
+        """
         kind = type(request).__name__
         if kind in COMPUTING_REQUESTS:
             self._has_pages = True
@@ -168,7 +177,11 @@ class WeightChanges:
         return self._observe_update(kind, request, handle)
 
     def _observe_update(self, kind: str, request: Any, handle: Callable[[], Any]) -> Any:
-        """Calls the handler of a request that may change the weights. A failed update counts as a change too."""
+        """Calls `handle`, the handler of a request of the class `kind` that may change the weights, and returns its reply.
+
+        `weights_id` has no id meanwhile, and the pages in SGLang's caches count as old from now on. A failed update counts as a
+        change too, because it may have replaced some tensors.
+        """
         with self._lock:
             self._is_updating = True
             if self._has_pages:
@@ -203,7 +216,12 @@ class WeightChanges:
         return kind in self._settings.harmless
 
     def _end_update(self, kind: str, request: Any, began_ns: int, *, has_succeeded: bool) -> None:
-        """Records what is known about the weights after a request that may have changed them."""
+        """Records what is known about the weights after a request of the class `kind` that may have changed them.
+
+        Weights that were read from disk since `began_ns` are identified by their files now. Any other change, and the request's
+        weight version, stay pending until `weights_id` is next called. A *session* is an update that consists of several
+        requests, between SGLang's requests to begin and to end it.
+        """
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
         # In a named run, the version identifies the weights in place of their files.
         has_run_version = bool(version and self._settings.run)
@@ -233,13 +251,20 @@ class WeightChanges:
             self._is_updating = False
 
     def _set_version(self, version: str) -> None:
-        """Records the version of the current weights. The caller holds the lock."""
+        """Records the version that a trainer has given to the current weights, for `_apply_pending_update`.
+
+        The caller holds the lock.
+        """
         self._version = version
         self._pending_version = version
         self._awaits_version = False
 
     def _apply_pending_update(self) -> None:
-        """Gives the weights a new id after an update: that of its version in a named run, and otherwise a random one."""
+        """Gives the weights a new id if an update is pending.
+
+        With the setting `run` and a new weight version, the id is derived from both, so that the engines of the run share pages.
+        Otherwise it is random.
+        """
         if self._settings.run and self._pending_version and self._pending_version != self._recorded_version:
             self._versions.record_version(self._pending_version)
             self._recorded_version = self._pending_version
@@ -276,7 +301,7 @@ def _identify_update(request: Any, began_ns: int) -> Checkpoint:
 
 
 def _require_messages() -> None:
-    """Checks that this release of SGLang has all `MESSAGE_FIELDS`."""
+    """Raises an error unless this release of SGLang has all classes and fields in `MESSAGE_FIELDS`."""
     from sglang.srt.managers import io_struct
 
     for kind, names in MESSAGE_FIELDS.items():
@@ -284,7 +309,11 @@ def _require_messages() -> None:
 
 
 def _observe_dispatcher() -> bool:
-    """Passes all later requests to the observers. Returns whether the scheduler is already handling requests."""
+    """Wraps the dispatcher through which SGLang's scheduler handles every request, so that all `WeightChanges` observe them.
+
+    The dispatcher is wrapped once in a process. Returns whether the engine was already running, in which case its weights may
+    have changed unobserved.
+    """
     # Imported late, because the scheduler's module imports the cache.
     from sglang.srt.managers.scheduler import TypeBasedDispatcher
 
@@ -302,7 +331,10 @@ def _observe_dispatcher() -> bool:
 
 
 def _dispatch(self: Any, obj: Any) -> Any:
-    """Replaces `TypeBasedDispatcher.__call__`, and has its parameters. `obj` is a request."""
+    """Handles the request `obj` with SGLang's original dispatcher, within `observe` of each `WeightChanges`. Returns the reply.
+
+    This replaces `TypeBasedDispatcher.__call__`, and therefore has the names of its parameters.
+    """
     handle = partial(self.hearth_dispatch, obj)
     # Each observer wraps the handler of the previous one, so SGLang handles the request once.
     for observer in list(_observers):

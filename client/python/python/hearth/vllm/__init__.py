@@ -33,8 +33,11 @@ join_logger("vllm")
 
 
 def install_plugin() -> None:
-    """The entry point among vLLM's general plugins. A worker with a `HearthConnector` then reserves the ring of the GPU
-    transport before vLLM measures the memory that is left for its cache. Other engines are not affected.
+    """Wraps the initialisation of vLLM's workers, so that a worker with a `HearthConnector` reserves GPU memory for Hearth.
+
+    vLLM calls this entry point in each of its processes when it loads its plugins. The GPU transport must allocate its memory
+    before vLLM measures how much is left for the KV cache, and vLLM creates connectors only after that. Engines without a
+    `HearthConnector` are not affected.
     """
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
         internals = import_module(".internals", __name__)
@@ -54,8 +57,11 @@ def install_plugin() -> None:
 
 
 def _reserve(wrapper: Any) -> None:
-    """Opens the GPU transport of a worker that has just got its device, if its engine uses a `HearthConnector`."""
-    # The text includes the members of a `MultiConnector`.
+    """Opens the GPU transport of a worker that has just got its device, if its engine uses a `HearthConnector`.
+
+    `wrapper` is vLLM's `WorkerWrapperBase`, which has the worker and the engine's configuration.
+    """
+    # The text of the configuration also names the members of a `MultiConnector`, vLLM's way to combine several connectors.
     if "HearthConnector" not in str(wrapper.vllm_config.kv_transfer_config):
         return
     # Workers for CPUs have no device.
@@ -75,8 +81,10 @@ def _checked_class(name: str) -> Any:
 
 
 def __getattr__(name: str) -> Any:
-    """Imports a class when vLLM uses it. Returns a substitute that transfers nothing if this release of vLLM lacks something
-    that the class needs.
+    """Imports one of `CLASSES` when vLLM looks up the name from its `--kv-transfer-config` in this module.
+
+    If this release of vLLM lacks something that the class needs, the result is a substitute that transfers nothing, so that the
+    engine still starts.
     """
     if name not in CLASSES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

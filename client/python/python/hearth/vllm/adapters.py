@@ -48,26 +48,37 @@ _paths_by_name: dict[str, str] = {}
 
 
 def adapter_of(request: Request) -> bytes:
-    """Returns the id of the request's LoRA adapter; empty if it has none. Never raises, because vLLM would exit."""
+    """Returns the id of the request's LoRA adapter, which is the prefix of its keys; empty if the request has no adapter.
+
+    The first call for a path reads the adapter's files. This never raises, because vLLM would exit.
+    """
     if request.lora_request is None:
         return b""
     return _identify(request.lora_request).id
 
 
 def has_adapter(request: Request, adapter: bytes) -> bool:
-    """Returns whether a request is still computed with the adapter of this id, which `adapter_of` has returned."""
+    """Returns whether the LoRA adapter of a request still has the id `adapter`, which `adapter_of` has returned earlier.
+
+    If it does not, the adapter may have been replaced, and the request's blocks must not be stored under that id.
+    """
     return request.lora_request is None or _adapters[request.lora_request.path].id == adapter
 
 
 def check_adapter_files(request: Request) -> None:
-    """Notices a change of the files of a request's adapter since `adapter_of`. Workers read them when the request runs."""
+    """Gives the LoRA adapter of a request a new random id if its files have changed since they were last checked.
+
+    The scheduler calls this when the request starts to run, because the workers may read the files only then.
+    """
     if request.lora_request is not None:
         _adapter_at(request.lora_request.path)
 
 
 def add_adapter(lora: LoRARequest, load: Callable[[], Any]) -> Any:
-    """Lets the workers load an adapter, and returns the result of `load`. This reads the adapter's files, so that its first
-    request does not have to.
+    """Runs `load`, vLLM's call that makes the workers load a LoRA adapter, and returns its result.
+
+    This also digests the adapter's files, so that its first request does not have to. The adapter gets a new random id if its
+    files cannot be identified or have changed during the load.
     """
     # Without a folder, the workers first download the files.
     version_before_load = _version(lora.path)
@@ -85,8 +96,9 @@ def forget_adapter_number(number: int) -> None:
 
 
 def forget_unknown_adapters() -> None:
-    """Gives new ids to the adapters whose files are unknown, such as those that a trainer passes as tensors, because they
-    may have been replaced.
+    """Gives a new random id to each adapter that is not identified by its files, such as one that a trainer passes as tensors.
+
+    This is called when the engine's caches are reset, because such an adapter may have been replaced without any other sign.
     """
     for adapter in _adapters.values():
         if not adapter.is_digest:
@@ -101,14 +113,19 @@ def list_adapters() -> list[EngineAdapter]:
 
 
 def _identify(lora: LoRARequest) -> Adapter:
-    """Returns the adapter of a LoRA request, and records the number and the name under which the engine uses it."""
+    """Returns what is known about the adapter that vLLM's `lora` names, and records its number and its name in the engine.
+
+    If that number has so far stood for another path, one of the two adapters gets a new random id, because the workers may
+    compute it with the weights of the other.
+    """
     former_path = _paths_by_number.get(lora.lora_int_id, lora.path)
     _paths_by_number[lora.lora_int_id] = lora.path
     adapter = _adapter_at(lora.path)
     _record_use(lora)
 
     if former_path != lora.path:
-        # The workers know adapters only by number. They keep the former one unless the request replaces it.
+        # The workers know adapters only by number. With `load_inplace`, the new weights replace those of the former path. Without
+        # it, the workers keep the former weights for the new path.
         if lora.load_inplace:
             _adapters[former_path].make_unknown()
         else:
@@ -117,7 +134,7 @@ def _identify(lora: LoRARequest) -> Adapter:
 
 
 def _record_use(lora: LoRARequest) -> None:
-    """Makes an adapter the most recently used one, and forgets the name of the oldest beyond the limit."""
+    """Marks an adapter as the most recently used one for `list_adapters`, and drops the oldest beyond `REPORTED_ADAPTERS_MAX`."""
     _paths_by_name.pop(lora.name, None)
     _paths_by_name[lora.name] = lora.path
     if len(_paths_by_name) > REPORTED_ADAPTERS_MAX:
@@ -145,7 +162,10 @@ def _adapter_at(path: str) -> Adapter:
 
 
 def _version(path: str) -> tuple[tuple[str, int], ...] | None:
-    """Returns the name and the time of the last change of each file in a folder; `None` if it cannot be read."""
+    """Returns a value that changes whenever a file in an adapter's folder does; `None` if the folder cannot be read.
+
+    The value has the name and the time of the last change of each file.
+    """
     try:
         folder = Path(os.path.expanduser(path))
         change_times = [(file.name, file.stat().st_ctime_ns) for file in folder.iterdir()]

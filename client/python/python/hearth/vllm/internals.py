@@ -51,15 +51,20 @@ def check_release() -> None:
 
 
 def model_runner(config: VllmConfig) -> int:
-    """Returns the version of the model runner. Since 0.34, vLLM has only the second one."""
+    """Returns which of vLLM's two model runners, 1 or 2, executes the steps in the workers.
+
+    Since 0.34, only the second exists.
+    """
     if RELEASE >= (0, 34) or config.use_v2_model_runner:
         return 2
     return 1
 
 
 def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
-    """Returns the number of tokens that a page number stands for in a group of layers. With decode context parallelism,
-    each rank has a part of these tokens in its page of that number.
+    """Returns the number of a prompt's tokens that one page number stands for in a group of layers.
+
+    A *group* consists of layers with the same kind of cache, which share their page numbers. With decode context parallelism,
+    these tokens are divided among the ranks, each of which has a page with that number.
     """
     layers = cache.kv_cache_groups[group]
     description = layers if HAS_GROUP_MANAGERS else layers.kv_cache_spec
@@ -70,7 +75,10 @@ def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
 
 
 def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
-    """Returns the number of tokens for each hash of a request. Since 0.32, the description of the cache has it."""
+    """Returns the number of tokens by which each of a request's `block_hashes` advances, which may be less than a page.
+
+    Since 0.32, the description of the cache has this number.
+    """
     if RELEASE >= (0, 32):
         return cache.hash_block_size
     _, tokens_per_hash = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
@@ -78,7 +86,10 @@ def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
 
 
 def hash_lookahead_tokens(config: VllmConfig) -> int:
-    """Returns the number of tokens after a block that its hash covers. Since 0.35, they are those that a draft model reads."""
+    """Returns how many tokens after the end of a block are included in its hash.
+
+    Since 0.35, vLLM includes the tokens that a draft model for speculative decoding reads ahead. Earlier releases include none.
+    """
     return config.num_hash_lookahead_tokens if RELEASE >= (0, 35) else 0
 
 
@@ -97,7 +108,10 @@ def has_state(cache: KVCacheConfig, group: int) -> bool:
 
 
 def has_all_pages(cache: KVCacheConfig) -> bool:
-    """Returns whether all layers attend to all tokens, so that a request has pages for each of them."""
+    """Returns whether the model has a single group of layers that all attend to all tokens.
+
+    A request then keeps a page for each of its tokens, so the engine can continue it after any of them.
+    """
     if len(cache.kv_cache_groups) != 1:
         return False
     if HAS_GROUP_MANAGERS:
@@ -106,8 +120,10 @@ def has_all_pages(cache: KVCacheConfig) -> bool:
 
 
 def begins_with_full_attention(cache: KVCacheConfig) -> bool:
-    """Returns whether there is one group of layers, and its first layer attends to all tokens. Unlike `has_all_pages`, this is
-    the same in the scheduler and in the workers, although the scheduler knows only the first of different layers in a group.
+    """Returns whether the model has a single group of layers, whose first layer attends to all tokens.
+
+    Use this instead of `has_all_pages` where the scheduler and the workers must agree. Before 0.35, the scheduler knows only the
+    first layer of a group with different layers.
     """
     if HAS_GROUP_MANAGERS:
         return has_all_pages(cache)
@@ -115,12 +131,12 @@ def begins_with_full_attention(cache: KVCacheConfig) -> bool:
 
 
 def _is_full_attention(spec: KVCacheSpec) -> bool:
-    """Returns whether a layer attends to all tokens. Subclasses do not count."""
+    """Returns whether vLLM's description of a layer's cache is exactly that of full or latent attention, and not a subclass."""
     return type(spec) in (kv_cache_interface.FullAttentionSpec, MLAAttentionSpec)
 
 
 def layer_specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
-    """Returns the kinds of caches of a worker's layers in a group, also if the group combines different ones."""
+    """Returns vLLM's descriptions of the caches in a group of layers. A group may combine layers with different ones."""
     layers = cache.kv_cache_groups[group]
     if HAS_GROUP_MANAGERS:
         return list(layers.kv_cache_specs.values())
@@ -142,7 +158,10 @@ def check_kind(cache: KVCacheConfig, group: int) -> None:
 
 
 def window_of(cache: KVCacheConfig, group: int) -> Window | None:
-    """Returns the window of a group of layers with attention, if vLLM releases the pages behind it."""
+    """Returns the window of a group whose layers all have sliding or chunked attention; `None` for any other group.
+
+    vLLM releases the pages behind such a window while the request runs.
+    """
     kinds = _kinds_of(cache, group)
     is_sliding = kinds.issubset(SLIDING_KINDS)
     is_chunked = kinds.issubset(CHUNKED_KINDS)
@@ -167,13 +186,17 @@ def _kinds_of(cache: KVCacheConfig, group: int) -> set[str]:
 
 
 def is_loading(request: Request) -> bool:
-    """Returns whether a request waits for a load. When that ends, vLLM has added the loaded pages to its own cache."""
+    """Returns whether vLLM holds a request back until its load has ended.
+
+    When the wait is over, vLLM has added the loaded pages to its own cache, where other requests find them.
+    """
     return bool(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
 
 
 def keep_checkpoint(request: Request, tokens: int) -> None:
-    """Makes vLLM add the windows and states of a request after `tokens` tokens to its own cache. By default, it adds only
-    those at the end of the prompt.
+    """Makes vLLM keep the windows and states that a request has after `tokens` tokens in its own cache, for other requests.
+
+    By default, vLLM keeps only those at the end of the prompt.
     """
     request.shared_prefix_boundary = tokens
 
@@ -195,8 +218,10 @@ class LazyPageNumbers:
 
 
 def hints_of(request: "Request | ReqContext") -> Envelope | None:
-    """Returns the hints of a request. vLLM's HTTP interfaces can only set `kv_transfer_params`, where Dynamo's name for
-    the envelope is `kv_hint`.
+    """Returns the envelope with the hints of a request; `None` if it has none.
+
+    A caller of vLLM's HTTP interfaces cannot set the field `kv_hints`, and passes the envelope in `kv_transfer_params`. Dynamo
+    names it `kv_hint` there.
     """
     if request.kv_hints:
         return request.kv_hints
@@ -213,11 +238,11 @@ def must_skip_store(request: Request) -> bool:
 
 
 def computed_tokens_min(cache: KVCacheConfig) -> int:
-    """Returns the number of tokens at the end of a prompt that a load must leave to the engine.
+    """Returns the number of tokens at the end of a prompt that must not be loaded, because the engine has to compute them.
 
-    The last token is always computed, because the next token is predicted from it. A single token runs on the kernels for
-    decoding, which round differently. So vLLM leaves two tokens after a hit in its own cache if layers with a state have to
-    give reproducible results (`VLLM_BATCH_INVARIANT`), but does not apply that limit to connectors.
+    That is usually 1, because the next token is predicted while the last one is computed. It is 2 if layers with a state have to
+    give reproducible results (`VLLM_BATCH_INVARIANT`), because a single token would run on the kernels for decoding, which round
+    differently. vLLM applies that limit to hits in its own cache, but not to connectors.
     """
     if RELEASE < (0, 36):
         return 1
@@ -231,8 +256,10 @@ def computed_tokens_min(cache: KVCacheConfig) -> int:
 
 
 def dropped_blocks(config: VllmConfig) -> int:
-    """Returns the number of blocks at the end of a stored prefix that must be computed again, because a draft model's cache in
-    them depends on the following token. Since 0.35 there are none, because hashes include that token.
+    """Returns the number of blocks at the end of a stored prefix that must be computed instead of loaded: 0 or 1.
+
+    With speculative decoding such as EAGLE, the draft model's cache in a block depends on the token after the block, which may
+    differ in this prompt. Since 0.35 no block is dropped, because hashes include that token.
     """
     if RELEASE >= (0, 35) or config.speculative_config is None:
         return 0
@@ -240,14 +267,17 @@ def dropped_blocks(config: VllmConfig) -> int:
 
 
 def claim_chunks(job: "TransferJob") -> bool:
-    """Reserves the host memory for a load of the tier, which happens on demand since 0.36. Returns whether that succeeded."""
+    """Makes vLLM allocate the host memory into which the tier loads the chunks of `job`. Returns whether that succeeded.
+
+    Before 0.36, vLLM has allocated the memory before it submits the job.
+    """
     if RELEASE < (0, 36):
         return True
     return job.materialize()
 
 
 def has_draft_model(config: VllmConfig) -> bool:
-    """Returns whether a draft model has caches of its own."""
+    """Returns whether the engine uses speculative decoding with a draft model, which has KV caches of its own."""
     speculative = config.speculative_config
     return speculative is not None and speculative.method not in WITHOUT_DRAFT_MODEL
 
@@ -258,13 +288,18 @@ def stores_states(config: VllmConfig) -> bool:
 
 
 def returns_routed_experts(config: VllmConfig) -> bool:
-    """Returns whether answers include the experts of each token. vLLM keeps these only for tokens that it has computed."""
+    """Returns whether the engine's answers list the experts that a mixture-of-experts model has chosen for each token.
+
+    vLLM has this list only for tokens that it has computed, so such an engine must not load any.
+    """
     return bool(config.aux_output_config.enabled)
 
 
 def ignores_failed_experts(config: VllmConfig) -> bool:
-    """Returns whether the calling worker completes a step without the experts of a rank that has failed. vLLM raises an
-    error only when it reads the output of that step.
+    """Returns whether the calling worker would complete a step although another rank with experts of the model has failed.
+
+    This concerns mixture-of-experts models with fault tolerance. The pages of such a step are wrong, but vLLM raises an error
+    only when it reads the step's output. So the connector has to call `have_experts_failed` before it saves them.
 
     Raises:
         InterfaceError: The worker cannot report such a failure.
@@ -279,7 +314,7 @@ def ignores_failed_experts(config: VllmConfig) -> bool:
 
 
 def have_experts_failed() -> bool:
-    """Returns whether the queued steps lack the experts of a rank. Waits until the device has computed these steps."""
+    """Returns whether a rank with experts has failed during the queued steps. Waits until the device has computed these steps."""
     return bool(_expert_exchange().query_fault())
 
 
@@ -321,19 +356,22 @@ def attention_backends(config: VllmConfig) -> set[str]:
 
 
 def root_hash() -> bytes:
-    """Returns the parent of a prompt's first block with the hash function `sha256_cbor`."""
+    """Returns the value that vLLM uses as the parent hash of a prompt's first block, with the hash function `sha256_cbor`."""
     seed = kv_cache_utils.resolve_none_hash_seed(hashing.sha256_cbor)
     return hashing.sha256_cbor(seed)
 
 
 def event_hash(block_hash: bytes) -> Any:
-    """Returns a hash in the form in which the engine publishes it."""
+    """Returns the hash of a block in the form that vLLM's KV events have."""
     return kv_cache_utils.maybe_convert_block_hash(block_hash)
 
 
 def event_extra_keys(request: Request, first: int, end: int, block_tokens: int) -> list[tuple[Any, ...] | None] | None:
-    """Returns the further parts of the hashes of blocks as the engine publishes them; `None` if no block has any."""
-    # One call for all blocks saves the calls for each in the usual case.
+    """Returns the field `extra_keys` of a KV event about the blocks from `first` to `end`; `None` if no block has any.
+
+    Extra keys are what vLLM hashes in addition to a block's tokens, such as its LoRA adapter or its images.
+    """
+    # Most requests have no extra keys, which one call for the whole range shows.
     if not _extra_keys(request, first * block_tokens, end * block_tokens):
         return None
     extra_keys = [_extra_keys(request, block * block_tokens, (block + 1) * block_tokens) for block in range(first, end)]
@@ -343,11 +381,16 @@ def event_extra_keys(request: Request, first: int, end: int, block_tokens: int) 
 
 
 def _extra_keys(request: Request, first_token: int, end_token: int) -> tuple[Any, ...] | None:
+    """Returns what vLLM hashes in addition to the tokens from `first_token` to `end_token` of a request, if anything."""
     return kv_cache_utils.generate_block_hash_extra_keys(request, first_token, end_token, 0)[0]
 
 
 def running_core() -> Any:
-    """Returns the `EngineCore` that is creating the caller; `None` without one. vLLM does not pass it to connectors."""
+    """Returns the `EngineCore` among the callers of this function; `None` if there is none.
+
+    That object owns vLLM's scheduler and workers. vLLM does not pass it to connectors, but creates them while it constructs the
+    core, so a connector's constructor finds it on the call stack.
+    """
     from vllm.v1.engine.core import EngineCore
 
     frame = inspect.currentframe()
@@ -379,7 +422,7 @@ class WeightMethods:
 
 
 def weight_methods_of(core: Any) -> WeightMethods:
-    """Returns the methods of an `EngineCore` that reveal a change of its weights."""
+    """Returns the methods of an `EngineCore` and its members whose calls reveal a change of the weights, for wrapping."""
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
     executor = core.model_executor

@@ -33,10 +33,10 @@ class BlockGeometry:
         return self.segment_blocks * self.block_tokens
 
     def hashes(self, request: "Request", first: int, end: int, blocks: int = 1) -> list[bytes]:
-        """Divides a request's prompt into runs of `blocks` blocks, and returns the known hashes of the runs from `first` to
-        `end`.
+        """Returns one hash for each run of `blocks` blocks in a request's prompt, for the runs from `first` to before `end`.
 
-        A hash covers all tokens up to its end, so the last hash within a run identifies the run.
+        With the default, a run is one block. With `segment_blocks`, it is a segment. A hash covers all tokens up to its end, so
+        the last of vLLM's hashes within a run identifies the run. Runs that vLLM has not hashed yet are left out.
         """
         hashes_per_run = blocks * self.block_tokens // self.hash_tokens
         last_of_first_run = (first + 1) * hashes_per_run - 1
@@ -76,8 +76,10 @@ class StoredBlockEvents:
         self._events: list[KVCacheEvent] = []
 
     def expect_segments(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
-        """Registers segments of a request, starting with segment `first`, that are about to be stored. `parent` is the key of
-        the segment before them.
+        """Prepares the events for segments that the workers are about to store. `record_stored` publishes them later.
+
+        `keys` are those of consecutive segments of the request, from position `first` on. `parent` is the key of the segment
+        before them.
         """
         for index, key in enumerate(keys, first):
             event = self._event_of(request, index)
@@ -108,7 +110,11 @@ class StoredBlockEvents:
         )
 
     def record_stored(self, parts: list[StoredPart], current_weights: str) -> None:
-        """Records stored parts. A worker may store its part twice, if another one had to skip the segment."""
+        """Records the parts of segments that the workers have stored, and publishes the segments that are complete now.
+
+        Parts of other weights than `current_weights` are ignored. A part may be reported twice, because all workers repeat a
+        segment that one of them had to skip.
+        """
         for weights, part, key in parts:
             segment = self._pending.get(key)
             if segment is not None and weights == current_weights:
@@ -116,7 +122,10 @@ class StoredBlockEvents:
                 self._publish(key)
 
     def _publish(self, first_key: bytes) -> None:
-        """Publishes a segment if it is ready, and then the segments that have waited for it."""
+        """Queues the event of a segment for `take`, if all of its parts are stored and its parent is published.
+
+        A complete segment whose parent is still pending is noted at that parent, and is published directly after it.
+        """
         candidate_keys = [first_key]
         while candidate_keys:
             key = candidate_keys.pop()
@@ -143,7 +152,7 @@ class StoredBlockEvents:
 
 
 class PublishedChunks:
-    """The chunks that this engine has published as stored."""
+    """The KV events of `HearthTier`, and the chunks that they have published as stored."""
 
     def __init__(self, medium: Medium, locality: Locality | None) -> None:
         self._medium = medium
@@ -152,7 +161,7 @@ class PublishedChunks:
         self._events: list[OffloadingEvent] = []
 
     def record_stored(self, keys: Iterable[OffloadKey]) -> None:
-        """Records stored chunks."""
+        """Queues an event that these chunks are stored, except for those that are published already."""
         distinct_keys = dict.fromkeys(keys)
         unpublished = [key for key in distinct_keys if key not in self._keys]
         self._keys.update(dict.fromkeys(unpublished))
@@ -161,7 +170,7 @@ class PublishedChunks:
         self._add_event(unpublished, is_removed=False)
 
     def record_removed(self, keys: Iterable[OffloadKey]) -> None:
-        """Records chunks that are no longer stored."""
+        """Queues an event that these chunks are removed, except for those that were not published as stored."""
         published = [key for key in keys if key in self._keys]
         for key in published:
             del self._keys[key]

@@ -75,7 +75,10 @@ class WorkerRegistration:
 
 @lru_cache(LAYOUTS_MAX)
 def with_weights(layout: Layout, weights: str) -> Layout:
-    """Returns the layout of the blocks that are computed with the weights of this name."""
+    """Returns `layout` for the blocks that are computed with certain weights. `weights` is an `EngineWeights.name`.
+
+    The first call for these weights logs the command that erases their blocks.
+    """
     _log_model(layout.model + weights)
     return replace(layout, model=layout.model + weights)
 
@@ -97,8 +100,10 @@ def worker_registration(
     windows: list[Window],
     has_states: bool,
 ) -> WorkerRegistration:
-    """Returns the registration of this worker with its layout and rank. `shapes` describe the page of each layer, by group.
-    `order` is a digest of the order of the bytes in its parts. `windows` are those of the groups in checkpoints.
+    """Returns the layout, the traits and the rank of the calling worker, which the worker sends to the scheduler.
+
+    `shapes` describe the page of each layer, by group of layers. `order` is a digest of the order of the bytes in a stored block.
+    `windows` are the windows that checkpoints store, and `has_states` is whether the model has recurrent layers.
     """
     ranks = ranks_of_worker(config)
     traits = engine_traits(config, settings) | {
@@ -110,7 +115,7 @@ def worker_registration(
     if windows:
         traits["windows in checkpoints"] = ", ".join(str(window.tokens) for window in windows)
     if not has_states:
-        # vLLM sets this variable for NIXL, also if no layer has a state.
+        # The variable affects only states. vLLM also sets it for a model without states if the engine uses the NIXL connector.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
 
     # The rank of decode context parallelism is left out, because the other ranks determine it.
@@ -130,14 +135,15 @@ def worker_registration(
 
 
 def _describe_layers(shapes: list[Any]) -> str:
-    """Describes the pages of a group's layers, with the length of each run of equal ones."""
+    """Returns the shapes of the pages in a group of layers as text. Consecutive equal shapes are combined: `32 of SHAPE`."""
     runs = [f"{len(list(alike))} of {shape}" for shape, alike in groupby(shapes)]
     return ", ".join(runs)
 
 
 def tier_registration(spec: "OffloadingSpec", config: VllmConfig, settings: Settings, chunk_bytes: int) -> WorkerRegistration:
-    """Returns the registration for the tier below vLLM's own cache in host memory, whose chunks have the data of all
-    workers.
+    """Returns the layout and the traits of the chunks that `HearthTier` stores.
+
+    A chunk is the unit of vLLM's own cache in host memory, which `spec` describes. It has the data of all workers.
     """
     cache = spec.config.cache
     parallel = spec.config.parallel
@@ -175,7 +181,11 @@ def has_random_hashes(config: VllmConfig) -> bool:
 
 
 def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
-    """Returns the traits that do not depend on the cache of a worker or on the weights."""
+    """Returns the traits of an engine that depend on neither its weights nor the cache of a worker.
+
+    Traits are the properties that determine the bytes of a block. These come from the engine's settings, environment variables
+    and plugins, from the model's configuration, and from the release of vLLM.
+    """
     classification = Classification(CLASSIFICATION, settings.harmless)
     model = config.model_config
     values = dict(classification.fields(config))
@@ -217,8 +227,10 @@ def _plugins() -> dict[str, str]:
 
 
 def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
-    """Returns the environment variables that may affect blocks. Those that vLLM declares have the value that vLLM has parsed,
-    so that an explicit default is equal to an unset variable.
+    """Yields the name and the value of each environment variable that may affect blocks.
+
+    A variable that vLLM declares is yielded last with the value that vLLM has parsed, which replaces its text in the caller's
+    dictionary. So a variable that is set to its default equals an unset one.
     """
     yield from classification.variables(os.environ, "VLLM_").items()
     for name in envs.environment_variables:
@@ -231,17 +243,20 @@ def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
 
 
 def _architecture(file: str, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the entries of a model's configuration as settings, whose names begin with that of its file."""
+    """Returns the entries of a model's configuration as settings with names such as `config.json: hidden_size`."""
     return {f"{file}: {key}": value for key, value in without_file_keys(config).items()}
 
 
 def _dtype(config: VllmConfig) -> str:
+    """Returns the data types of the model and of its KV cache, as text for the layout."""
     return f"{config.model_config.dtype}, cache {config.cache_config.cache_dtype}"
 
 
 def _attention(config: VllmConfig, device: torch.device) -> str:
-    """Describes the attention backends, which determine the arrangement of the cache. On a CPU it also depends on the
-    available instructions.
+    """Returns the type of the device and the worker's attention backends, as text for the layout.
+
+    The backends are vLLM's implementations of attention, which determine how the bytes of a page are arranged. On a CPU that also
+    depends on the available instructions.
     """
     backends = attention_backends(config)
     if device.type == "cpu":
@@ -251,15 +266,19 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
 
 
 def engine_id_of(config: VllmConfig) -> str:
-    """Returns the id of the engine, which its frontend knows too. vLLM appends the data-parallel rank to it."""
+    """Returns the id of the engine without the suffix `_dpN`, which vLLM appends for each data-parallel rank.
+
+    The result is equal in the engine's HTTP frontend, which exports it as a metric, and in all ranks, which report under it.
+    """
     return re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)
 
 
 def export_engine_id(
     vllm_config: VllmConfig, metric_types: dict[type, Any], labelnames: list[str], per_engine_labelvalues: dict[int, list[Any]]
 ) -> None:
-    """Shows the id of the engine in its `/metrics`, by which a gateway finds the engine's reports. The parameters are those of
-    a connector's `build_prom_metrics`.
+    """Adds a gauge with the id of the engine to its `/metrics`, by which a gateway finds the engine's reports.
+
+    The parameters are those that vLLM passes to a connector's `build_prom_metrics`.
     """
     gauge = metric_types[Gauge](
         name="vllm:hearth_engine_info",

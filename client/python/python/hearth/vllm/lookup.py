@@ -28,7 +28,10 @@ class RetryingLookup:
         """The current attempt."""
 
     def results(self) -> BlockResults | None:
-        """Returns the results; `None` while the lookup is running. Starts the next attempt if one is due."""
+        """Returns the results; `None` while the lookup is running. Never waits.
+
+        The caller has to poll this method, because it also starts the next attempt after the client was overloaded.
+        """
         if self._results is not None or not self.job.done():
             return self._results
 
@@ -44,7 +47,7 @@ class RetryingLookup:
         return None
 
     def finished_results(self) -> BlockResults:
-        """Returns the results of a lookup for which `results` has already returned them."""
+        """Returns the results of a finished lookup. An earlier call of `results` must have returned them."""
         assert self._results is not None, "the lookup is still running"
         return self._results
 
@@ -61,14 +64,15 @@ class ChainLookup:
     """A lookup of all parts of consecutive blocks, in as few calls of the client as possible."""
 
     def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
-        """With `is_use`, the lookup delays the eviction of the blocks."""
+        """Starts the lookup of `keys`. With `is_use`, it counts as a use of the blocks, which delays their eviction."""
         self.calls: list[RetryingLookup] = []
         for batch in key_batches(len(keys), client.parts):
             self.calls.append(RetryingLookup(client, keys[batch], timeout_ms, is_use=is_use))
 
     def statuses(self) -> list[str]:
-        """Returns the slowest tier with a part of each block, or the reason why a part was not found. All calls must
-        have results.
+        """Returns a status for each key: the slowest tier that has one of its parts, or the reason why a part was not found.
+
+        All of `calls` must have returned their results.
         """
         statuses = []
         for call in self.calls:

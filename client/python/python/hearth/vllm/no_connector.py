@@ -7,9 +7,14 @@ from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiCo
 
 
 class NoConnector(MultiConnector):
-    """vLLM's `MultiConnector` without members. It transfers nothing, and has the interface of the installed release."""
+    """A connector that transfers nothing.
+
+    It is vLLM's `MultiConnector`, which forwards each call to a list of member connectors, with an empty list. It therefore has
+    the interface of whichever release is installed.
+    """
 
     def __init__(self, vllm_config: Any, *args: Any, **kwargs: Any) -> None:
+        """Passes a copy of the engine's configuration, with an empty list of members, to `MultiConnector`."""
         config = copy(vllm_config)
         config.kv_transfer_config = copy(config.kv_transfer_config)
         config.kv_transfer_config.kv_connector_extra_config = {"connectors": []}
@@ -17,11 +22,15 @@ class NoConnector(MultiConnector):
         config.scheduler_config = copy(config.scheduler_config)
         config.scheduler_config.disable_hybrid_kv_cache_manager = True
         super().__init__(config, *args, **kwargs)
+        # HMA is vLLM's hybrid memory allocator, which manages several groups of layers. An idle connector supports it.
         self._all_support_hma = True
 
 
 def _use_default_class_methods() -> None:
-    """Replaces the class methods of `MultiConnector`, which look for its members in the engine's configuration."""
+    """Gives `NoConnector` the class methods of vLLM's base class for connectors.
+
+    Those of `MultiConnector` would look for a list of members in the engine's configuration, which has none.
+    """
     connector_base = MultiConnector.__bases__[0]
     for name, member in vars(connector_base).items():
         if isinstance(member, classmethod):

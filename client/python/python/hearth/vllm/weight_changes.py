@@ -86,10 +86,10 @@ class CachedPrompts:
 
 
 class EngineWeights:
-    """The current weights of an engine, and the prompts for which its own cache may have blocks of earlier ones.
+    """The current weights of an engine, and the prompts for which its own cache may have blocks of earlier weights.
 
-    vLLM keeps such blocks until its cache is reset. Blocks that are computed after them belong to no weights, and must
-    not be stored.
+    vLLM keeps such blocks until its cache is reset. A request that may use them is *stale*: the blocks that it computes mix two
+    versions of the weights, and must not be stored.
     """
 
     def __init__(
@@ -138,21 +138,26 @@ class EngineWeights:
 
     @property
     def is_trained(self) -> bool:
-        """Whether the weights have changed or are expected to. Blocks from other connectors may then be of other weights."""
+        """Whether the weights have changed or are expected to. Blocks from other connectors may then belong to other weights."""
         return self._is_in_named_run or self._versions.changes > 0
 
     def traits(self) -> dict[str, str]:
-        """Returns the traits that `name` consists of."""
+        """Returns the properties that identify the current weights. `name` is their digest."""
         return {"weights": self._versions.id} | self._other_traits
 
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
-        """Records that the engine's cache has blocks of a request, and whether they depend on earlier weights."""
+        """Records that vLLM's own cache may now have blocks of a request, so that `is_stale` recognizes its prompt later.
+
+        The argument `is_stale` is whether these blocks already depend on earlier weights. The others do after the next change.
+        """
         prompts = self._stale if is_stale else self._current
         prompts.add(request.block_hashes[:1], has_media=bool(request.mm_features))
 
     def is_stale(self, request: Request, *, is_cached: bool) -> bool:
-        """Returns whether a request that starts now may use results of earlier weights. `is_cached` is whether it may
-        find blocks in the engine's own cache.
+        """Returns whether a request that starts now may reuse results of earlier weights from vLLM's own caches.
+
+        Such results are the blocks of a prompt with the same first block, and the embeddings of media such as images. `is_cached`
+        is whether the request may find any blocks in vLLM's cache. The first stale request logs a warning.
         """
         has_stale_blocks = self._stale.has_others or not self._stale.first_blocks.isdisjoint(request.block_hashes[:1])
         uses_stale_media = self._stale.has_media and bool(request.mm_features)
@@ -167,19 +172,27 @@ class EngineWeights:
         return is_stale
 
     def record_external_reset(self) -> None:
-        """Records that vLLM has reset the connector, which is the only sign of a change in an engine that is not watched."""
+        """Records that vLLM has reset its connector, as a possible change of the weights.
+
+        This matters only if the engine's methods are not wrapped. Otherwise `_reset_prefix_cache` records the reset.
+        """
         if self._core is None:
             self._record_reset(includes_store=True, is_explicit=True)
 
     def close(self) -> None:
-        """Stops watching the engine, so that no reference keeps its memory allocated."""
+        """Removes the wrappers from the engine's methods, so that no reference from this object keeps the engine's memory
+        allocated.
+        """
         for owner, name in self._wrapped:
             vars(owner).pop(name, None)
         self._wrapped = []
         self._core = None
 
     def _watch(self, core: Any) -> None:
-        """Wraps the methods through which the weights can change. Each hook gets the original method as its first argument."""
+        """Replaces the methods of vLLM's `EngineCore` through which the weights can change with hooks of this object.
+
+        Each hook gets the original method as its first argument, calls it, and records the effect.
+        """
         # The hooks read these names during the engine's own calls, which an error would abort.
         require_members(LoRARequest, "name", "path", "lora_int_id", "load_inplace")
         methods = weight_methods_of(core)
@@ -212,7 +225,10 @@ class EngineWeights:
         *rest: Any,
         **options: Any,
     ) -> Any:
-        """Runs a method or a function in all workers, and records a change unless the call is known to be harmless."""
+        """The hook for `collective_rpc`, with which vLLM runs a method or a function in all workers. `call` is the original.
+
+        Records a change of the weights unless the method is known to be harmless. Returns the result of `call`.
+        """
         run = partial(call, method, timeout, args, kwargs, *rest, **options)
         if not isinstance(method, str):
             self._record_change("the workers have run a function, which may change the weights")
@@ -226,7 +242,10 @@ class EngineWeights:
         return run()
 
     def _call_with_arguments(self, run: Callable[[], Any], method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Runs one of the methods in `PARAMETERS`, and records the effect that it has with these arguments."""
+        """Calls `run`, which runs `method` in the workers, records its effect on the weights, and returns its result.
+
+        `method` is one of `PARAMETERS`, whose effect depends on the arguments.
+        """
         names = PARAMETERS[method]
         if len(args) > len(names) or any(name not in names for name in kwargs):
             self._record_change(f"the workers of vLLM {vllm.__version__} have run {method} with unknown arguments {list(kwargs)}")
@@ -252,7 +271,11 @@ class EngineWeights:
         return run()
 
     def _reload(self, reload: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        """Lets the workers reload their weights, and identifies the new ones if they come from a checkpoint."""
+        """Calls `reload`, which runs `reload_weights` in the workers, and gives the new weights their id.
+
+        Weights from the files of a checkpoint are identified by these files. After tensors from the caller, and after a failure,
+        the id is random.
+        """
         is_from_files = arguments.get("weights_iterator") is None
         path = arguments.get("weights_path")
         if is_from_files and path:
@@ -276,7 +299,11 @@ class EngineWeights:
         return result
 
     def _update_config(self, update: Callable[[], Any], overrides: Any) -> Any:
-        """Records new settings of the workers. Those that select a checkpoint take effect with the next reload."""
+        """Calls `update`, which runs `update_config` in the workers, and records the settings that it changes.
+
+        `overrides` has the new values by section of vLLM's configuration. Settings that select the model's files take effect with
+        the next reload.
+        """
         former_source = dict(self._source)
         if isinstance(overrides, Mapping):
             for section, values in overrides.items():
@@ -291,7 +318,11 @@ class EngineWeights:
             raise
 
     def _record_settings(self, section: str, values: Mapping[str, Any]) -> None:
-        """Records new values in one section of the configuration. A setting that selects no checkpoint becomes a trait."""
+        """Records new values in one section of vLLM's configuration.
+
+        A setting that selects the model's files is kept for the next reload. Any other setting may affect blocks, so it changes
+        `name` at once.
+        """
         for name, value in values.items():
             if name in self._source:
                 self._source[name] = value
@@ -300,13 +331,19 @@ class EngineWeights:
                 self._apply_change()
 
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Lets the model load tensors. That is a change of its own, unless it is part of a reload."""
+        """The hook for the model's `load_weights`, which a trainer in the engine's process may call directly.
+
+        Records an unknown change of the weights, unless the call is part of a reload, which `_reload` records.
+        """
         if not self._is_reloading:
             self._record_change("the model has loaded other tensors")
         return load(*args, **kwargs)
 
     def _set_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
-        """Sets the engine's weight version, and applies the change that this may imply."""
+        """The hook for `set_weight_version`, with which a trainer names the weights that it has loaded.
+
+        This may change `name`.
+        """
         set_version(weight_version)
         former_changes = self._versions.changes
         self._versions.record_version(weight_version)
@@ -314,8 +351,10 @@ class EngineWeights:
             self._apply_change()
 
     def _reset_for_pause(self, reset: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Runs the reset with which vLLM pauses or sleeps. It always includes the connector, so it is no sign of changed
-        weights.
+        """The hook for `_reset_caches`, with which vLLM empties its caches when it pauses or sleeps.
+
+        vLLM includes the connector in that reset without being asked to. The flag keeps `_reset_prefix_cache`, which runs
+        meanwhile, from taking this for a sign of changed weights.
         """
         self._is_pausing = True
         try:
@@ -329,7 +368,10 @@ class EngineWeights:
         reset_running_requests: bool = False,  # noqa: FBT001, FBT002 (vLLM dictates the signature)
         reset_connector: bool = False,  # noqa: FBT001, FBT002
     ) -> bool:
-        """Resets the engine's own cache, and records that. Returns whether the cache is empty now."""
+        """The hook for `reset_prefix_cache`, which empties vLLM's own KV cache, and with `reset_connector` external caches too.
+
+        Records the reset, and returns vLLM's result: whether the reset has succeeded.
+        """
         is_empty = reset(reset_running_requests, reset_connector)
         is_explicit = reset_connector and not self._is_pausing
         if is_empty or is_explicit:
@@ -337,7 +379,7 @@ class EngineWeights:
         return is_empty
 
     def _record_reset(self, *, includes_store: bool, is_explicit: bool, is_empty: bool = True) -> None:
-        """Records a reset of the engine's caches.
+        """Records a reset of the engine's caches, which may imply changed weights. Once the caches are empty, no prompt is stale.
 
         Args:
             includes_store: Whether vLLM has reset its connector too.
@@ -358,6 +400,7 @@ class EngineWeights:
             self._stale = CachedPrompts(has_media=self._stale.has_media)
 
     def _record_change(self, cause: str) -> None:
+        """Gives the weights a random id after an unknown change, and updates `name`. `cause` is a clause for the log."""
         self._versions.record_change(cause)
         self._apply_change()
 
@@ -377,14 +420,17 @@ class EngineWeights:
 
 
 def _creation_time_ns(config: VllmConfig) -> int | None:
-    """Returns when vLLM has created a configuration, which is before it reads the weights; `None` if that is unknown."""
+    """Returns the `time.time_ns()` at which vLLM has created its configuration; `None` if that is unknown.
+
+    The engine reads its weights after that time, so files that have changed since cannot identify them.
+    """
     # vLLM's id of a configuration begins with this time.
     digits = re.match(r"\d{19}", config.instance_id)
     return int(digits[0]) if digits else None
 
 
 def _draft_model_digest(config: VllmConfig, settings: Settings, began_ns: int | None) -> str:
-    """Identifies the weights and the other files of the draft model."""
+    """Returns a digest of the weights and the other files of the draft model for speculative decoding."""
     speculative = config.speculative_config
     load = speculative.draft_load_config or config.load_config
     source = _source_of(speculative.draft_model_config, load)
@@ -393,7 +439,7 @@ def _draft_model_digest(config: VllmConfig, settings: Settings, began_ns: int | 
 
 
 def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
-    """Returns the settings that select a checkpoint."""
+    """Returns the settings that determine from which files vLLM reads a model's weights."""
     return {
         "model": model.model,
         "model_weights": model.model_weights,
@@ -404,17 +450,19 @@ def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
 
 
 def _path_of(source: Mapping[str, Any]) -> Any:
+    """Returns the path or the name of the weights in a result of `_source_of`."""
     # For a model in a bucket, `model` is a temporary folder without the weights.
     return source["model_weights"] or source["model"]
 
 
 def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
-    """Identifies the checkpoint that the engine has read since `began_ns` with the settings `source`.
+    """Returns the identity of the model's files that the engine has read since `began_ns`. `source` is from `_source_of`.
 
     Raises:
         UnknownWeightsError: The settings do not determine the files, or these cannot be identified.
     """
     load_format = source["load_format"]
+    # With this format, vLLM generates the weights and reads none.
     if load_format == "dummy":
         return Checkpoint(weights="made up", other_files="not read")
     if load_format is None:
@@ -429,6 +477,7 @@ def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
     if load_format == "auto" and has_mistral_files:
         # vLLM then prefers these files to the usual ones.
         load_format = "mistral"
+    # The digest covers all files of the folder, so the id also has to name the format that selects among them.
     if load_format in OTHER_FILE_FORMATS:
         return replace(checkpoint, weights=f"{checkpoint.weights} as {load_format}")
     return checkpoint

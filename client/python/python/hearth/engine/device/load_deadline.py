@@ -33,6 +33,7 @@ class LoadDeadline:
     """Time behind other loads."""
 
     def __post_init__(self) -> None:
+        """Sets the first deadline, by which some blocks must have arrived."""
         if self.compute_seconds is None:
             slack_seconds = self.stall_seconds
         else:
@@ -46,14 +47,15 @@ class LoadDeadline:
         return self.compute_seconds * size_bytes / max(1, self.size_bytes)
 
     def rank(self, urgency: str) -> float:
-        """Returns the key by which a worker orders its loads. The lowest is served first, which favours urgent, short and old
-        loads.
+        """Returns the key by which a worker orders its loads. The load with the lowest key is served first.
+
+        The key is the load's start plus the time for which later loads may overtake it. That favours urgent, short and old loads.
         """
         length_seconds = self.saved_seconds(self.size_bytes) + self.stall_seconds
         return self.began + WAIT_FACTORS[urgency] * length_seconds
 
     def record_progress(self, size_bytes: int, now: float) -> None:
-        """Records that bytes of this load have arrived."""
+        """Extends the deadline by the time to compute `size_bytes` that have arrived, to at most `stall_seconds` from now."""
         self.at = min(self.at + self.saved_seconds(size_bytes), now + self.stall_seconds)
 
     def record_wait(self, since: float, saved_seconds: float, now: float) -> None:

@@ -114,7 +114,7 @@ class SegmentLoader:
     """Loads blocks into the caches of a worker. The public methods are for the engine's thread, and only `close` waits."""
 
     def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
-        """`timeout_ms` is the longest time for which a load waits without progress."""
+        """Starts the loader's thread. `timeout_ms` is the longest time for which a load waits without progress."""
         self._caches = caches
         self._staging = staging
         self._stream = stream
@@ -140,8 +140,11 @@ class SegmentLoader:
         on_result: Callable[[LoadResult], None],
         other_events: Sequence[torch.Event] = (),
     ) -> None:
-        """Starts loads, each with a client for each of its transfers. They wait for the work in the engine's current stream and
-        for `other_events`, and do not read their page numbers earlier. The loader's thread calls `on_result` once for each.
+        """Passes loads to the loader's thread, and returns at once. Each load comes with one client for each of its transfers.
+
+        A load starts only after the work that is now in the engine's current stream and after `other_events`, because that work
+        may still write its pages. Its page numbers are not read earlier either. The loader's thread calls `on_result` once for
+        each load, when nothing writes to its pages any more.
         """
         start_events = [self._stream.record_engine_event(), *other_events]
         new_loads = [RunningLoad(planned, clients, on_result, start_events, end=planned.key_count) for planned, clients in loads]
@@ -149,7 +152,10 @@ class SegmentLoader:
         os.eventfd_write(self._wake_fd, 1)
 
     def cancel(self, requests: Iterable[str]) -> None:
-        """Ends the loads of these requests soon. They still have a result."""
+        """Asks the loader's thread to end the loads of these requests, and returns at once.
+
+        `on_result` is still called for each.
+        """
         self._cancelled += requests
         os.eventfd_write(self._wake_fd, 1)
 
@@ -181,7 +187,11 @@ class SegmentLoader:
         self._fail_all()
 
     def _advance(self) -> None:
-        """Does all work that is possible now."""
+        """Runs one round of the loader's thread, without waiting.
+
+        The round takes new loads and cancellations, processes the gets and copies that have ended, stops late loads, requests
+        further blocks, and reports the loads that are finished.
+        """
         # Cancellations are read before new loads. Otherwise one could be read before its load, and would be lost.
         cancelled_requests = set()
         for _ in range(len(self._cancelled)):
@@ -208,7 +218,10 @@ class SegmentLoader:
             self._finish(load)
 
     def _pause_seconds(self) -> float | None:
-        """Returns the time until more work is possible, unless a get ends or a message arrives; `None` without any load."""
+        """Returns how long the loader's thread may sleep before its next round; `None` for no limit, if there is no load.
+
+        The end of a get and a message from the engine's thread wake it earlier. Events of the device do not, and are polled.
+        """
         waits_for_device = bool(self._copies) or any(load.deadline is None for load in self._loads)
         if waits_for_device:
             return POLL_SECONDS
@@ -226,15 +239,17 @@ class SegmentLoader:
             batch.load.copy_count -= 1
 
     def _start(self, load: RunningLoad) -> None:
-        """Gives a load its deadline, from which time on its blocks may be requested."""
+        """Gives a load its deadline, after the engine's earlier work has ended. Only loads with a deadline request blocks."""
         size_bytes = sum(len(transfer.keys) * self._key_bytes(transfer) for transfer in load.planned.transfers)
         load.deadline = LoadDeadline(
             size_bytes, load.planned.compute_seconds, stall_seconds=self._timeout_ms / 1_000, began=time.monotonic()
         )
 
     def _request_in_order(self, now: float) -> None:
-        """Requests the next batches of the loads by their priority. A load holds back all later ones until it has requested
-        all of its keys, unless it stalls.
+        """Starts further gets for the loads, in the order of their priority and within the limits of bytes in flight.
+
+        A load holds back all later ones until it has requested all of its keys. A load that has received nothing for
+        `STALL_SECONDS` does not, because the blocks of the others may be on another node.
         """
         ranked_loads = [(load.deadline.rank(load.planned.urgency), load) for load in self._loads if load.deadline]
         ranked_loads.sort(key=itemgetter(0))
@@ -252,7 +267,8 @@ class SegmentLoader:
             earlier_loads_bytes += load.in_flight_bytes
 
     def _request(self, load: RunningLoad, bytes_max: int) -> None:
-        """Requests batches of a load until `bytes_max` are in flight or the staging memory is full."""
+        """Starts gets for the next keys of a load, until the load has `bytes_max` in flight or the staging memory is full."""
+        # The positions in `load` count the keys of all its transfers, one transfer after the other.
         transfer_start = 0
         for transfer, client in zip(load.planned.transfers, load.clients, strict=True):
             transfer_end = transfer_start + len(transfer.keys)
@@ -271,7 +287,10 @@ class SegmentLoader:
             transfer_start = transfer_end
 
     def _submit_get(self, load: RunningLoad, client: Client, transfer: SegmentTransfer, rows: torch.Tensor) -> None:
-        """Starts the get of a load's next keys, which `transfer` has, with the staging memory `rows`."""
+        """Starts one get into the staging memory `rows`, and records it in `load`.
+
+        `transfer` has exactly the keys of this get.
+        """
         buffers = self._stream.load_buffers(self._caches[transfer.cache], transfer.pages, rows)
         job = client.submit_get(
             transfer.keys, buffers, deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
@@ -285,7 +304,10 @@ class SegmentLoader:
         load.jobs.append(job)
 
     def _receive(self, job: Job, now: float) -> None:
-        """Copies the blocks of a get to their pages, up to the first missing one."""
+        """Processes a get that has ended: starts to copy its blocks from the staging memory to their pages.
+
+        A missing block ends the whole load at that position, and cancels the load's later gets.
+        """
         batch = self._batches.pop(job)
         load = batch.load
         hit_count = job.result().prefix
@@ -310,7 +332,10 @@ class SegmentLoader:
         load.copy_count += 1
 
     def _record_arrival(self, batch: LoadBatch, size_bytes: int, now: float) -> None:
-        """Extends the deadline of the load to which bytes belong, and of the loads that had to wait for them."""
+        """Records that `size_bytes` of a batch have arrived.
+
+        Extends the deadline of the batch's load, and the deadlines of the other loads that had to wait for these bytes.
+        """
         own_deadline = batch.load.deadline
         assert own_deadline is not None, "a load has a deadline before its first get"
         batch.load.arrived_bytes += size_bytes
@@ -323,7 +348,7 @@ class SegmentLoader:
         for load in self._loads:
             if load is batch.load or load.deadline is None:
                 continue
-            # If a load has requested its blocks earlier and still waits, its own node is slow. That is not excused.
+            # A load whose older get still has no result waits for a slow node and not for this batch, so it gets no more time.
             has_older_get = bool(load.jobs) and self._batches[load.jobs[0]].requested_at < batch.requested_at
             if not has_older_get:
                 load.deadline.record_wait(busy_since, own_deadline.saved_seconds(size_bytes), now)
@@ -343,7 +368,10 @@ class SegmentLoader:
         load.on_result(LoadResult(load.planned, keys=load.end, size_bytes=load.arrived_bytes, seconds=seconds))
 
     def _fail_all(self) -> None:
-        """Ends all loads without any block, once neither the client nor the device accesses their memory."""
+        """Ends all running loads as complete misses, after an error or when the loader closes.
+
+        Their gets are cancelled and their copies awaited first, so that nothing writes to their pages after the result.
+        """
         for job in self._batches:
             job.cancel()
         try:

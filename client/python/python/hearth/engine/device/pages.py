@@ -38,10 +38,17 @@ class AllocationRuns(NamedTuple):
 
 
 class CacheAllocation:
-    """The memory of some layers as an array of equal units, and the units that belong to a block."""
+    """One allocation of the engine's cache, viewed as an array of equal *units* of bytes.
+
+    Every run of a page consists of whole units. One indexed copy of units can therefore move the pages of many layers.
+    """
 
     def __init__(self, memory: torch.Tensor, runs: list[PageRun], unit_bytes: int, first_byte: int) -> None:
-        """`memory` has all bytes of the allocation. `first_byte` is the start of its layers in a block."""
+        """Prepares the tables from which `index` computes the positions of a block's units.
+
+        `memory` has all bytes of the allocation, and `runs` are the pieces of a block in it. `first_byte` is the offset at which
+        these pieces begin in a stored block.
+        """
         # The widest type of which a unit has a whole number.
         element_type = ELEMENT_TYPES[gcd(unit_bytes, max(ELEMENT_TYPES))]
         unit_count = len(memory) // unit_bytes
@@ -61,26 +68,36 @@ class CacheAllocation:
         self._strides = torch.from_numpy(strides // unit_bytes).to(memory.device)
 
     def index(self, pages: torch.Tensor) -> torch.Tensor:
-        """Returns the positions of all units of some blocks. *Shape* of `pages`: blocks, and the page numbers of one."""
+        """Returns the indices in `units` of all units of some blocks, in the order in which the blocks are stored.
+
+        *Shape* of `pages`: blocks, and the page numbers of one block.
+        """
         # PyTorch broadcasts a single column to all units.
         page_of_unit = pages if pages.shape[1] == 1 else pages.index_select(1, self._columns)
         # One kernel computes `offset + page * stride`.
         return torch.addcmul(self._offsets, page_of_unit, self._strides).view(-1)
 
     def as_units(self, rows: torch.Tensor) -> torch.Tensor:
-        """Returns contiguous bytes in the shape of `units`."""
+        """Returns a view of the contiguous bytes `rows` with the element type and the row length of `units`, for an indexed
+        copy.
+        """
         return rows.view(self.units.dtype).view(-1, self.units.shape[1])
 
 
 class CachePages:
-    """The layers of a worker that are stored together. A block has each of their pages in the order of its memory.
+    """The caches of those layers of a worker that are stored together, and the copies between their pages and blocks.
 
-    One indexed copy serves all layers, groups and requests in an allocation. An engine has one allocation for all layers, or
-    one for each. All operations are queued in the current stream.
+    A block has the bytes of one or more pages of each layer, in the order in which they lie in memory. An engine has one
+    allocation for all layers, or one for each. One indexed copy serves all layers, groups and requests in an allocation. All
+    operations are queued in the current stream.
     """
 
     def __init__(self, groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> None:
-        """`groups` are the caches of the layers. *Shape* of each: pages, and the content of a page."""
+        """Determines where the bytes of a block are in the engine's memory.
+
+        `groups` has the cache of each layer, by groups of layers that share their page numbers. *Shape* of each cache: pages, and
+        the content of a page. `pages_per_block` has the number of each group's pages in one block.
+        """
         self._pages_per_block = pages_per_block
         self._on_gpu: GpuCache | None = None
         self._runs = _runs_by_allocation(groups, pages_per_block)
@@ -122,7 +139,10 @@ class CachePages:
         self._on_gpu = GpuCache(gpu, allocations, runs, columns=sum(self._pages_per_block), null_page=0)
 
     def gpu_blocks(self, pages: Sequence[Sequence[int]], count: int) -> list[GpuBlock]:
-        """Returns the buffers of `count` keys for the GPU transport, among which the pages are divided evenly."""
+        """Returns `count` buffers with which the GPU transport reads or writes pages directly, one buffer for each key.
+
+        `pages` are the page numbers of each group of layers. They are divided evenly among the buffers.
+        """
         assert self._on_gpu is not None, "use_gpu is called first"
         page_numbers = self._by_block(pages).ravel().tolist()
         return self._on_gpu.blocks(page_numbers, count)
@@ -132,8 +152,9 @@ class CachePages:
         return torch.cuda.current_stream(self.device).cuda_stream
 
     def last_block(self, page_count: int) -> list[list[int]]:
-        """Returns for each group the page numbers of one block for tests. It has the last pages of a cache of `page_count`
-        pages.
+        """Returns the page numbers of one block for the self-test, by group of layers.
+
+        The block consists of the last pages of a cache with `page_count` pages.
         """
         # Page 0 is left out, because it is never written.
         descending_pages = range(page_count - 1, 0, -1)
@@ -145,7 +166,10 @@ class CachePages:
         return pages
 
     def gather(self, pages: Sequence[Sequence[int]], buffer: torch.Tensor) -> None:
-        """Copies blocks to a buffer of their size. `pages` are the page numbers of each group, block by block."""
+        """Queues the copy of blocks from their pages to `buffer`, which is on the same device and has exactly their size.
+
+        `pages` are the page numbers of each group of layers, block by block.
+        """
         numbers = torch.from_numpy(self._by_block(pages))
         if self.device.type != "cpu":
             # A copy from memory that is not pinned may make the engine's thread wait for its stream.
@@ -163,7 +187,10 @@ class CachePages:
             rows[:, allocation.bytes_in_block] = units.view(torch.uint8).view(len(rows), -1)
 
     def scatter(self, buffer: torch.Tensor, pages: Sequence[Sequence[int]]) -> None:
-        """Copies the blocks in a buffer to their pages, except to page 0, which all requests share."""
+        """Queues the copy of the blocks in `buffer` to their pages. This is the reverse of `gather`.
+
+        Page 0 is never written: it is a placeholder that all requests share, and marks bytes that are not wanted.
+        """
         by_block = self._by_block(pages)
         has_null_page = not by_block.all()
         # The numbers are not pinned: while a step is queued, PyTorch would allocate new pinned memory for every batch.
@@ -181,7 +208,10 @@ class CachePages:
             allocation.units.index_copy_(0, index, units)
 
     def _by_block(self, pages: Sequence[Sequence[int]]) -> np.ndarray:
-        """Combines the page numbers of all groups. *Shape* of the result: blocks, and the page numbers of one."""
+        """Rearranges the page numbers of each group of layers into a table with one row for each block.
+
+        A row has the block's pages of the first group, then those of the second, and so on. `PageRun.column` indexes it.
+        """
         groups = zip(pages, self._pages_per_block, strict=True)
         arrays = [np.array(numbers, np.int64).reshape(-1, count) for numbers, count in groups]
         return arrays[0] if len(arrays) == 1 else np.hstack(arrays)
@@ -200,7 +230,10 @@ def memory_order(cache: torch.Tensor) -> list[int]:
 
 
 def _runs_by_allocation(groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> list[AllocationRuns]:
-    """Returns the runs of a block, sorted into the allocations that contain them."""
+    """Returns the runs (contiguous pieces) of one block in all layers, grouped by the allocation that contains them.
+
+    The arguments are those of the constructor of `CachePages`.
+    """
     by_address: dict[int, AllocationRuns] = {}
     for group, caches in enumerate(groups):
         first_column = sum(pages_per_block[:group])
@@ -215,7 +248,11 @@ def _runs_by_allocation(groups: list[list[torch.Tensor]], pages_per_block: list[
 
 
 def _runs(cache: torch.Tensor, column: int) -> list[PageRun]:
-    """Returns the contiguous pieces of a layer's page, in the order of their memory."""
+    """Returns the contiguous pieces of one page in a layer's `cache`, in the order of their memory.
+
+    A page has several pieces if its bytes are not adjacent, for example if all keys of the cache precede all values. `column` is
+    the position of the page among those of a block.
+    """
     # These count elements, as PyTorch does.
     run_length = 1
     run_offsets = [cache.storage_offset()]

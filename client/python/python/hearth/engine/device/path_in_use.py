@@ -17,7 +17,10 @@ class PathInUse:
     """The slowest path that carries a considerable share of the loads, among the local or the remote ones."""
 
     def __init__(self, paths: Sequence[str], tested_paths: Sequence[str], loaded_bytes: Mapping[str, int], now: float) -> None:
-        """Starts with the fastest of `paths` that the self-test has confirmed. `loaded_bytes` are the totals by path."""
+        """Starts with the fastest of `paths` that is among the self-test's `tested_paths`.
+
+        `paths` are ordered from the fastest to the slowest. `loaded_bytes` has the bytes that each path has loaded so far.
+        """
         self._paths = paths
         self.current = next((path for path in paths if path in tested_paths), None)
         """`None` until a block has arrived on one of the paths."""
@@ -28,7 +31,11 @@ class PathInUse:
         self._path_of_last_period = self.current
 
     def update(self, loaded_bytes: Mapping[str, int], now: float) -> None:
-        """Ends the period if it is long enough and has loads, and changes `current` if the last two periods agree on a path."""
+        """Follows the path that loads take, from the total bytes that each path has loaded so far.
+
+        A period of measurement ends once it has lasted `PERIOD_SECONDS` and has loads. Its result is the slowest path that has
+        carried at least `SHARE_MIN` of its bytes. `current` changes when two periods in a row have the same result.
+        """
         period_bytes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
         total_bytes = sum(period_bytes.values())
         if now < self._period_start + PERIOD_SECONDS or total_bytes == 0:

@@ -64,7 +64,7 @@ class StagedPut(NamedTuple):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether other engines wait for this put."""
+        """Whether this put has the first key of a transfer for which other engines wait. Such a put is sent last."""
         return self.save.transfer.is_awaited and self.positions[0] == 0
 
 
@@ -98,9 +98,13 @@ class SegmentSaver:
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
 
     def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor) -> bool:
-        """Copies the worker's share of the blocks that a step has computed, and stores them once the copies are complete.
+        """Starts to save this worker's share of some transfers, and returns without waiting.
 
-        Blocks that do not fit into the staging memory are skipped. Returns false if the GPU transport has refused a copy.
+        The copies from the pages to staging memory are queued in the current stream, so later work in that stream may overwrite
+        the pages. The saver's thread stores the blocks once they are copied, with the clients that `client_for` returns.
+
+        Segments that do not fit into the staging memory are skipped, and `take_skipped` returns them. The result is false only if
+        the GPU transport has refused a copy.
         """
         staged = self._stage_all(transfers)
 
@@ -110,7 +114,8 @@ class SegmentSaver:
                 end_event = self._stream.to_host([save.blocks for save in saves])
                 copied_batches.append(CopiedBatch(end_event, saves))
         except Exception:
-            # For example, the device has no memory left. Later saves need the staging memory.
+            # For example, the device has no memory left. The puts count as failed, which releases their staging memory for later
+            # saves.
             self._stream.synchronize()
             for save in staged:
                 self._unsent.extend(save.puts())
@@ -122,7 +127,10 @@ class SegmentSaver:
         return all(save.blocks.is_complete for save in staged)
 
     def process_completions(self) -> list[StoredPart]:
-        """Releases the memory of completed puts, and counts their results. Returns the stored parts of segments."""
+        """Releases the staging memory of the puts that have ended, and counts their results. The adapter calls this regularly.
+
+        Returns the parts of segments that these puts have stored, for KV events.
+        """
         stored = []
         for job in self._queue.drain():
             put = self._sent.pop(job)
@@ -138,11 +146,14 @@ class SegmentSaver:
 
     @property
     def free_bytes(self) -> int:
-        """Size of the further blocks that can be saved now."""
+        """The staging memory that further saves can use now; 0 while `JOBS_MAX` puts are in flight."""
         return self._staging.free_bytes if self._free_jobs else 0
 
     def take_skipped(self) -> dict[tuple[str, int], int]:
-        """Returns the runs of segments that were skipped since the last call, as `{(request, end_segment): first_segment}`."""
+        """Returns the segments that did not fit into the staging memory since the last call, so that the adapter can retry them.
+
+        Each run of consecutive segments is an entry `(request, end_segment): first_segment`, with positions in the prompt.
+        """
         skipped = self._skipped
         self._skipped = {}
         return skipped
@@ -167,7 +178,11 @@ class SegmentSaver:
         self.process_completions()
 
     def _finish_put(self, put: StagedPut, results: list[bool]) -> list[StoredPart]:
-        """Records the end of a put, and returns the parts that it has stored. `results` is empty if it was not sent."""
+        """Counts the results of a put, and releases the staging memory of its save if it was that save's last put.
+
+        `results` has whether each key was stored, and is empty if the put was never sent. Returns the stored parts of segments.
+        Checkpoints are left out, because they have no KV events.
+        """
         save = put.save
         save.finished_puts += 1
         if save.finished_puts == len(save.put_rows):
@@ -205,7 +220,10 @@ class SegmentSaver:
         return staged
 
     def _stage_checkpoint(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
-        """Reserves staging memory for the parts of a checkpoint that this worker writes. They are useless unless all fit."""
+        """Reserves staging memory for the parts of one checkpoint that this worker writes.
+
+        Skips all of them if the free memory is too small, because an incomplete checkpoint is useless.
+        """
         own_parts = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
         needed_units = sum(count_units(self._key_bytes(transfer)) for transfer, _ in own_parts)
         if needed_units * UNIT_BYTES > self.free_bytes:
@@ -218,7 +236,10 @@ class SegmentSaver:
         return staged
 
     def _stage(self, transfer: SegmentTransfer, part: WorkerPart) -> list[StagedSave]:
-        """Reserves staging memory and jobs for the keys that this worker writes. Skips the keys that do not fit."""
+        """Reserves staging memory and jobs for the keys of a transfer that this worker writes, and divides them into puts.
+
+        Returns one `StagedSave` for each contiguous piece of memory. The keys that do not fit are recorded as skipped.
+        """
         cache = self._caches[transfer.cache]
         key_bytes = self._key_bytes(transfer)
         # The keys of a put must be consecutive. A worker that takes turns with others has no consecutive keys.
@@ -245,7 +266,10 @@ class SegmentSaver:
         return staged
 
     def _record_skipped(self, transfer: SegmentTransfer, first_position: int) -> None:
-        """Records that the keys of a transfer from a position on did not fit. Only segments are passed again later."""
+        """Records that the keys of a transfer from `first_position` on did not fit into the staging memory.
+
+        Segments are remembered for `take_skipped`. A checkpoint is only counted, because it is not retried.
+        """
         if transfer.is_checkpoint:
             self._counts["save_skipped_blocks"] += transfer.counted_blocks
             return
@@ -256,7 +280,7 @@ class SegmentSaver:
         self._skipped[run] = min(first_segment, self._skipped.get(run, first_segment))
 
     def _batches(self, staged: list[StagedSave]) -> Iterator[list[StagedSave]]:
-        """Combines the saves of all requests into as few copies as the buffer on the device allows, which usually is one."""
+        """Groups saves into batches that each fit into the buffer on the device, and so take one copy. Usually there is one."""
         batch: list[StagedSave] = []
         size_bytes = 0
         # Adjacent saves from one cache are gathered together.
@@ -272,7 +296,7 @@ class SegmentSaver:
             yield batch
 
     def _send(self, batches: list[CopiedBatch], client_for: ClientFor) -> None:
-        """Stores the batches of a step. Runs on the saver's thread.
+        """Starts the puts of each batch as soon as the device has copied it to staging memory. Runs on the saver's thread.
 
         The segments for which other engines wait are stored last, so that these engines then find all others too.
         """
@@ -305,7 +329,7 @@ class SegmentSaver:
                 job.wait(max(0, deadline - time.monotonic()))
 
     def _put(self, put: StagedPut, client_for: ClientFor) -> None:
-        """Starts a put with those of its blocks that were copied."""
+        """Submits a put to the client, without the blocks whose copy has failed. `process_completions` receives its result."""
         transfer = put.save.transfer
         buffers = put.save.blocks.buffers(put.rows)
         if len(buffers) == 0:
@@ -332,12 +356,15 @@ class SegmentSaver:
 
 
 def _own_positions(transfer: SegmentTransfer, part: WorkerPart) -> range:
-    """Returns the positions of the keys in a transfer that this worker writes."""
+    """Returns the positions of the keys in a transfer that this worker writes. Workers with equal data take turns."""
     return part.own_positions(transfer.depth, len(transfer.keys))
 
 
 def _split_into_puts(row_count: int, put_keys_max: int, *, is_first_awaited: bool) -> list[slice]:
-    """Returns the rows of each put. An awaited first row has a put of its own, because it is stored last."""
+    """Divides `row_count` rows of staging memory into puts of at most `put_keys_max` rows, and returns the rows of each put.
+
+    If other engines wait for the first row, that row has a put of its own, because it is stored last.
+    """
     puts = []
     first_shared_row = 0
     if is_first_awaited:
@@ -349,12 +376,13 @@ def _split_into_puts(row_count: int, put_keys_max: int, *, is_first_awaited: boo
 
 
 def _log_failure(sending: Future[None]) -> None:
+    """Logs the exception of a call of `SegmentSaver._send`, if it has raised one."""
     if error := sending.exception():
         log.error("blocks were not saved, and their staging memory stays in use", exc_info=error)
 
 
 def _pages_at(transfer: SegmentTransfer, positions: range) -> Sequence[Sequence[int]]:
-    """Returns the page numbers of some keys in each group of layers."""
+    """Returns the page numbers of the keys at `positions` in a transfer, by group of layers."""
     if len(positions) == len(transfer.keys):
         return transfer.pages
     pages = []

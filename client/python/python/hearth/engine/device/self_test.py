@@ -57,7 +57,9 @@ class SelfTestResult:
 
 
 def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -> SelfTestResult:
-    """Runs `check_paths` in a new process.
+    """Runs `check_paths` in a new process, and waits for its result.
+
+    A CUDA kernel that faults ruins the context of its process, so the worker does not run the test itself before this has passed.
 
     Raises:
         DeviceError: The test has failed, crashed or taken too long.
@@ -123,7 +125,9 @@ def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResul
 
 
 def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
-    """Checks that the kernel reads and writes a block of a cache as PyTorch does. The pages keep their content.
+    """Checks that the GPU transport's CUDA kernel reads and writes the same bytes of a cache as PyTorch does.
+
+    The test uses the last of the cache's `page_count` pages, and restores their content.
 
     Raises:
         DeviceError: The GPU has failed, or the bytes differ.
@@ -156,8 +160,11 @@ def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
 
 
 def _check_transport(gpu: Gpu, client: Client, transport: str, memory: torch.Tensor, cache: CachePages) -> str | None:
-    """Sends the pages 3 and 2 of each layer to a node, and loads them into the pages 1 and 0. Returns the path of the load;
-    `None` if no node that answers has the transport.
+    """Checks that random bytes arrive unchanged after a round trip from `cache` to a node by `transport`.
+
+    `memory` has the bytes of `cache`. The pages 3 and 2 of each layer are sent, and loaded into the pages 1 and 0. Returns the
+    path that the load has taken; `None` if no node that answers has the transport. Wrong bytes through GPUDirect disable
+    GPUDirect and repeat the test. On any other path they raise `DeviceError`.
     """
     memory.copy_(_pattern(memory.numel(), memory.device).view_as(memory))
     expected = memory.clone()
@@ -192,7 +199,10 @@ def _pattern(size_bytes: int, device: torch.device) -> torch.Tensor:
 
 
 def main() -> None:
-    """Prints the result as JSON, or the reason for a failure as the last line of the standard error."""
+    """Runs the self-test as a program.
+
+    Prints the result as JSON, or the reason for a failure as the last line of standard error.
+    """
     parser = argparse.ArgumentParser(description="Checks the paths between the nodes of Hearth and a GPU.")
     parser.add_argument("addr", nargs="+", help="HOST:PORT of nodes, that of this host first")
     parser.add_argument("--device", type=torch.device, default="cuda:0")

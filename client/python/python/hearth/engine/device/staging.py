@@ -35,7 +35,10 @@ class StagedBlocks:
         return self.snapshots is None or len(self.snapshots) == len(self.rows)
 
     def buffers(self, keys: slice) -> Any:
-        """Returns the buffers for the put of some rows. The last ones are missing if they could not be copied."""
+        """Returns the buffers from which a put sends the rows `keys`.
+
+        There are fewer buffers than rows if the GPU transport could not copy the last rows.
+        """
         if self.snapshots is None:
             return self.rows[keys].numpy()
         return self.snapshots[keys]
@@ -60,9 +63,9 @@ class StagingBuffer:
         self._memory = torch.empty(self.size_bytes, dtype=torch.uint8, device=memory_device, pin_memory=is_pinned)
 
     def take(self, count: int, item_bytes: int) -> torch.Tensor | None:
-        """Reserves adjacent memory for `count` items, or for fewer if there is not enough space; `None` without any space.
+        """Reserves contiguous memory for `count` items, or for fewer if there is not enough space. The caller releases it.
 
-        *Shape*: items, and the bytes of one.
+        Returns a tensor with one row of `item_bytes` for each reserved item; `None` if not even one item fits.
         """
         count = min(count, self.free_bytes // item_bytes)
         while count:
@@ -109,15 +112,20 @@ class CopyStream:
             torch.accelerator.set_device_index(self.device.index)
 
     def record_engine_event(self) -> torch.Event | None:
-        """Returns an event after the work that the engine has queued so far. Call it on the engine's thread."""
+        """Returns an event that passes when the work that the engine has queued so far is done; `None` on a CPU.
+
+        Call it on the engine's thread.
+        """
         return torch.accelerator.current_stream().record_event() if self._stream else None
 
     def to_host(self, batch: list[StagedBlocks]) -> torch.Event | None:
-        """Copies one batch to staging memory, and returns the event of its end. Call it on the engine's thread. The batch
-        must fit into `batch_bytes` when the size of each element is rounded up to `UNIT_BYTES`.
+        """Starts to copy the pages of a batch to their staging memory. Returns the event of the copy's end; `None` on a CPU.
 
-        The device gathers the pages in the engine's stream, so the next step may overwrite them. The much slower copy to the
-        host runs beside that step.
+        Call it on the engine's thread. The batch must fit into `batch_bytes` when the size of each element is rounded up to
+        `UNIT_BYTES`.
+
+        The device gathers the pages in the engine's stream, so the next step may overwrite them. The much slower copy to the host
+        runs beside that step.
         """
         if self._stream is None:
             for blocks in batch:
@@ -142,7 +150,10 @@ class CopyStream:
         return rows.numpy()
 
     def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> torch.Event | None:
-        """Copies one batch from staging memory to pages that the engine does not use, and returns the event of its end."""
+        """Starts to copy the staging memory `rows` to pages. Returns the event of the copy's end; `None` on a CPU.
+
+        The copy does not wait for the engine's stream, so the engine must not be using these pages.
+        """
         if self._stream is None:
             cache.scatter(rows, pages)
             return None
@@ -158,8 +169,9 @@ class CopyStream:
             self._stream.synchronize()
 
     def _gather(self, batch: list[StagedBlocks]) -> list[torch.Tensor]:
-        """Gathers the pages of a batch in the buffer on the device, with one copy for adjacent elements of the same cache.
-        Returns the bytes of each element in that buffer.
+        """Queues the copies of a batch's pages into the contiguous buffer on the device.
+
+        Returns the slice of that buffer for each element of the batch. Adjacent elements of the same cache share one copy.
         """
         sources: list[torch.Tensor] = []
         end_byte = 0
@@ -180,8 +192,10 @@ class CopyStream:
 
 
 class DirectStream(CopyStream):
-    """The GPU transport in place of PyTorch's copies. A get ends with its blocks in their pages, and a put waits for its
-    snapshots, so there are no events.
+    """A `CopyStream` that leaves all copies to the GPU transport instead of PyTorch.
+
+    A get writes directly to the pages. A put sends *snapshots*, which are the transport's own copies of pages, and waits for them
+    itself. So the methods return no events.
     """
 
     def __init__(self, device: torch.device, batch_bytes: int, gpu: Gpu) -> None:
@@ -192,6 +206,10 @@ class DirectStream(CopyStream):
         self._has_failed = False
 
     def to_host(self, batch: list[StagedBlocks]) -> None:
+        """Starts a snapshot of each block in the engine's stream, and puts the snapshots into the elements of `batch`.
+
+        If the GPU transport refuses, the elements get no snapshots, and their blocks are not saved.
+        """
         try:
             gpu_blocks = []
             for blocks in batch:
@@ -210,9 +228,11 @@ class DirectStream(CopyStream):
             first_row = end_row
 
     def load_buffers(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> Any:
+        """Returns the pages themselves as the buffers of a get, one buffer for each row."""
         return cache.gpu_blocks(pages, len(rows))
 
     def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> None:
+        # There is nothing to copy, because the get has already written the pages.
         return None
 
 
@@ -222,7 +242,7 @@ def count_units(size_bytes: int) -> int:
 
 
 def _joined_pages(members: list[StagedBlocks]) -> list[list[int]]:
-    """Returns for each group of layers the page numbers of all members, one member after the other."""
+    """Concatenates the page numbers of all `members`, separately for each group of layers, so that one copy serves them all."""
     pages_by_member = [blocks.pages for blocks in members]
     pages_by_group = zip(*pages_by_member, strict=True)
     return [list(chain.from_iterable(of_group)) for of_group in pages_by_group]

@@ -41,7 +41,10 @@ class WorkerPart:
     """The worker writes each segment for which `position in the prompt % writers == turn`."""
 
     def own_positions(self, depth: int, count: int) -> range:
-        """Returns which of `count` consecutive segments this worker writes, if the first is segment `depth` of its prompt."""
+        """Returns the indices of the segments that this worker writes, among `count` consecutive segments of a prompt.
+
+        `depth` is the position of the first of these segments in the prompt. Workers with equal data take turns by that position.
+        """
         first_position = (self.turn - depth) % self.writers
         return range(first_position, count, self.writers)
 
@@ -72,20 +75,22 @@ class SegmentTransfer:
 
     @property
     def counted_blocks(self) -> int:
-        """Number of blocks that each key adds to the metrics. A window or a state adds one. Only the first piece of the layers
-        counts, so that no block is counted twice.
+        """Number of blocks that each key of this transfer adds to the metrics.
+
+        A segment counts as the engine's blocks in it, and a window or a state as one block. If the layers are divided into
+        pieces, only the transfer of the first piece counts, so that no block is counted twice.
         """
         if self.cache.piece > 0:
             return 0
         return self.key_blocks if self.cache.group == SEGMENT_GROUPS else 1
 
     def has_all_pages(self) -> bool:
-        """Returns whether the engine has not released any of the pages."""
+        """Returns whether the engine still has all pages of this transfer, so that they can be saved."""
         # A released page has the number 0.
         return all(all(numbers) for numbers in self.pages)
 
     def cut(self, first: int, end: int) -> "SegmentTransfer":
-        """Returns the segments from `first` to `end`, counted from the first one of this transfer."""
+        """Returns a transfer with only the keys `keys[first:end]` and their pages."""
         if first == 0 and end >= len(self.keys):
             return self
         pages = []
@@ -112,9 +117,7 @@ class PlannedLoad:
         return sum(len(transfer.keys) for transfer in self.transfers)
 
     def count_blocks(self, keys: int) -> tuple[int, int]:
-        """Splits the load after its first `keys` keys. Returns the number of blocks, as metrics count them, before and after
-        that point.
-        """
+        """Returns the numbers of loaded and of missing blocks for the metrics, if only the first `keys` keys have arrived."""
         leading_blocks = 0
         other_blocks = 0
         remaining_keys = keys

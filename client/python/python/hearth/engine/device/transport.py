@@ -68,7 +68,7 @@ class DeviceTransport:
             self._use_portable_path('only NVIDIA GPUs have a faster path; "gpu_transport": "portable" removes this message')
 
     def connect(self) -> Client:
-        """Returns a client with connections of its own, which the caller closes."""
+        """Returns a client with connections of its own, which the caller closes. The first call reuses that of the self-test."""
         if self._first_client is None:
             return Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
         client = self._first_client
@@ -115,7 +115,10 @@ class DeviceTransport:
         return {path: size - previous_bytes[path] for path, size in self._counted_bytes.items()}
 
     def report_changes(self) -> None:
-        """Reports the paths again if loads take other paths than at the last report."""
+        """Determines which paths the loads now take, and why any is slower than it could be.
+
+        If either has changed since the last report, this logs both and rewrites the file for `hearth doctor`.
+        """
         if self.gpu is None or self._local_path is None or self._remote_path is None:
             return
         loaded_bytes = self.gpu.loaded_bytes
@@ -162,7 +165,7 @@ class DeviceTransport:
         self._test_result = self_test.check_paths(self.gpu, self._first_client, self._device)
 
     def _use_portable_path(self, reason: str) -> None:
-        """Releases the GPU transport, and reports the reason."""
+        """Releases the GPU transport, so that PyTorch copies the blocks from now on. Logs `reason` as a warning."""
         if self._first_client:
             self._first_client.close()
         self.gpu = None
@@ -170,7 +173,7 @@ class DeviceTransport:
         self._report(["the portable path"], [reason])
 
     def _remote_problems(self, remote: PathInUse) -> list[str]:
-        """Returns why loads from other hosts take a slower path than they could."""
+        """Returns a message on why loads from other hosts take a slower path than they could; an empty list if they do not."""
         result = self._test_result
         if result.rdma_problem and remote.fastest in (None, "tcp"):
             return [result.rdma_problem]
@@ -210,7 +213,10 @@ def is_nvidia(device: torch.device) -> bool:
 
 
 def _check_fits_into_ring(cache: CachePages, key_blocks: int, page_count: int) -> None:
-    """Raises `hearth.Error` unless `key_blocks` blocks of a cache fit into the ring of the GPU transport together."""
+    """Raises `hearth.Error` unless `key_blocks` blocks of a cache, the most under one key, fit into the ring together.
+
+    The ring is the GPU memory through which the GPU transport passes blocks.
+    """
     # Only the size matters, so the pages of one block are repeated.
     pages = [group_pages * key_blocks for group_pages in cache.last_block(page_count)]
     cache.gpu_blocks(pages, 1)
@@ -224,7 +230,7 @@ def _describe_path(path: str, rates: dict[str, float]) -> str:
 
 
 def _remove_unlocked_reports(folder: Path) -> None:
-    """Removes the reports of workers that were killed."""
+    """Removes the files for `hearth doctor` that killed workers have left. A running worker holds a lock on its file."""
     for path in folder.glob("*.gpu"):
         with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK)) as file:
             # This raises an error as long as the worker runs.
@@ -233,7 +239,10 @@ def _remove_unlocked_reports(folder: Path) -> None:
 
 
 def _write_locked_report(folder: Path, text: str) -> StatusFile:
-    """Writes a new report. It gets its final name only when it is locked and complete."""
+    """Writes a new file for `hearth doctor`, and returns it open and locked.
+
+    The file gets its final name only then, so that other workers do not remove it, and no reader finds it incomplete.
+    """
     # Process ids are not unique among containers.
     new_path = folder / f"{os.urandom(8).hex()}.new"
     file = new_path.open("x")

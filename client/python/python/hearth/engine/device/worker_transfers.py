@@ -41,7 +41,9 @@ class StagingSizes:
 
     @classmethod
     def of_parts(cls, settings: DeviceSettings, part_sizes: Sequence[int]) -> Self:
-        """Returns the largest sizes that the settings allow. `part_sizes` has the bytes of each cache under one key.
+        """Returns the largest sizes of the staging memory and of its copies that the settings allow.
+
+        `part_sizes` has, for each of the worker's caches, the size of its part of one segment or checkpoint.
 
         Raises:
             ConfigError: A part is too large, or the staging memory is too small.
@@ -140,6 +142,9 @@ def pinned_size(size_bytes: int) -> int:
 
 
 def _half_of_staging(settings: DeviceSettings) -> int:
-    """Returns the largest power of two within half of `staging_bytes`."""
+    """Returns the limit of the staging memory in one direction: half of `staging_bytes`, rounded down to a power of two.
+
+    With any other size, PyTorch would pin more memory than the setting allows, because it rounds up to a power of two.
+    """
     greater_power_of_two = 1 << settings.staging_bytes.bit_length()
     return greater_power_of_two // 4

@@ -13,7 +13,10 @@ log = logging.getLogger("hearth")
 
 
 def log_differences(model: str, traits: Mapping[str, str], other_traits: Sequence[str]) -> None:
-    """Logs a warning for each engine that cannot share blocks with this one. `other_traits` are JSON objects."""
+    """Warns if other engines of `model` have other traits than this engine, and therefore share no blocks with it.
+
+    `other_traits` has a JSON object for each of them. Equal differences are logged once.
+    """
     mismatches = []
     for text in other_traits:
         try:
@@ -31,7 +34,7 @@ def log_differences(model: str, traits: Mapping[str, str], other_traits: Sequenc
 
 
 def format_traits(traits: Mapping[str, str]) -> str:
-    """Formats traits for a layout."""
+    """Returns traits as text for a `Layout`, one on each line. A change of this format makes stored blocks unreachable."""
     return "\n".join(f"{name}: {value}" for name, value in traits.items())
 
 

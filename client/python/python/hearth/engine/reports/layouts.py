@@ -53,7 +53,10 @@ class EngineLayout:
 
     @classmethod
     def of_weights(cls, kind: str, layout: Layout, weights: str) -> Self:
-        """Returns a description without keys. A purge erases all layouts with the `model` of `layout`."""
+        """Returns a description that has only the kind of adapter, the weights and the purge tag. The caller adds the keys.
+
+        The purge tag is the start of the id that all layouts with the `model` of `layout` have, so a purge erases them all.
+        """
         return cls(kind, purge_tag=layout.id[:MODEL_TAG_BYTES].hex(), weights=weights)
 
 

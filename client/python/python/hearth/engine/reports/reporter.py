@@ -76,8 +76,10 @@ class EngineReporter:
         self._thread.start()
 
     def set_layout(self, layout: EngineLayout, traits: Mapping[str, str]) -> None:
-        """Registers the layout that the engine uses from now on. `traits` are the properties that determine the bytes of its
-        blocks. Those of the first layout are compared with other engines, and differences are logged.
+        """Makes the reporting thread register the layout that the engine uses from now on. Returns at once.
+
+        `traits` are the properties that determine the bytes of the engine's blocks. Those of the first layout are compared with
+        the traits of other engines, and differences are logged.
         """
         with self._lock:
             if not self._layouts:
@@ -99,7 +101,7 @@ class EngineReporter:
             self._tokens["computed"] += computed
 
     def count_saved(self, seconds: float) -> None:
-        """Counts the estimated time in which the engine would have computed tokens from Hearth."""
+        """Adds to the reported time that Hearth has saved. `seconds` is the estimated time to compute the tokens of a load."""
         with self._lock:
             self._saved_seconds += seconds
 
@@ -115,7 +117,10 @@ class EngineReporter:
         self._thread.join(timeout_seconds)
 
     def _send(self) -> float | None:
-        """Sends a report. Returns the seconds until the next one; `None` after the last."""
+        """Sends one report and waits for the answer. Returns the seconds until the next report; `None` if the thread is to end.
+
+        A report has one layout. If several wait for their registration, the oldest is sent, and the next report follows at once.
+        """
         with self._lock:
             layout = self._layouts[0] if self._layouts else None
             has_later_layout = len(self._layouts) > 1
@@ -135,6 +140,7 @@ class EngineReporter:
 
         interval_ms, other_traits = answer
         if traits is not None:
+            # The traits are sent and compared only until the first answer.
             self._traits = None
             log_differences(self._models[0], traits, other_traits)
         with self._lock:
@@ -145,7 +151,7 @@ class EngineReporter:
         return None if is_last else interval_ms / 1_000
 
     def _take_report(self, layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:
-        """Returns a `ReportEngineRequest`. The caller holds the lock."""
+        """Returns the fields of a `ReportEngineRequest`, and empties the list of measured steps. The caller holds the lock."""
         prefills = list(self._prefills)
         self._prefills.clear()
         return {
@@ -165,7 +171,10 @@ class EngineReporter:
 
 
 def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
-    """Sends the reports of a reporter until it is closed or no longer referenced."""
+    """Sends the reports of a reporter until it is closed or no longer referenced. This is the reporting thread.
+
+    `wake` ends the pause between two reports early, for a new layout or for the last report.
+    """
     while reporter := reference():
         pause_seconds = reporter._send()
         # A reference during the pause would keep the reporter alive.

@@ -43,7 +43,9 @@ class DevicePool:
 
     @classmethod
     def of_engine(cls, params: Any, components: set[Any]) -> Self:
-        """Describes the pool in SGLang's `CacheInitParams`. `components` are the kinds of data in its radix tree.
+        """Describes this rank's KV cache on the device, from the `CacheInitParams` that SGLang passes to a linker.
+
+        `components` are the kinds of data that SGLang caches for the model, such as full attention, windows or states.
 
         Raises:
             ConfigError: The linker cannot serve this engine.
@@ -71,7 +73,7 @@ class DevicePool:
 
     @property
     def part(self) -> WorkerPart:
-        """This rank's part of a segment."""
+        """This rank's part of a segment. Ranks with equal pages have the same part, and take turns to write it."""
         return WorkerPart(index=self.rank // self.replicas, writers=self.replicas, turn=self.rank % self.replicas)
 
     @property
@@ -102,10 +104,14 @@ def _check_engine(params: Any, components: set[Any]) -> None:
 
 
 def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tensor]:
-    """Returns all tensors of a pool. *Shape* of each: pages, and the content of a page."""
+    """Returns all tensors of SGLang's KV pool as views with one row for each page.
+
+    Raises `ConfigError` if the pool has data or an arrangement that the linker does not support.
+    """
     # The first dimension of a tensor counts either tokens or pages.
     by_token: list[torch.Tensor] = []
     by_page: list[torch.Tensor] = []
+    # With ordinary attention (MHA), each layer has a tensor of keys and one of values. With latent attention it has one.
     if type(pool) is MHATokenToKVPool:
         if pool.k_scale_buffer is not None or pool.native_k_scale_buffer is not None:
             _refuse("a quantized cache with separate scales")
@@ -119,6 +125,7 @@ def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tenso
         if pool.kv_scale_buffer is not None:
             _refuse("a quantized cache with separate scales")
         by_token = list(pool.kv_buffer)
+    # DeepSeek's sparse attention (DSA) is latent attention with a further tensor of index keys.
     if type(pool) is DSATokenToKVPool:
         if pool.index_kpool != 1:
             _refuse("sparse attention with pooled keys")
@@ -134,7 +141,10 @@ def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tenso
 
 
 def _count_head_replicas(pool: Any, rank_count: int) -> int:
-    """Returns the number of consecutive ranks with the same KV head; 1 if that is not certain."""
+    """Returns how many consecutive tensor parallel ranks have the same KV head, and so equal pages; 1 if that is not certain.
+
+    Heads are repeated if the model has fewer KV heads than the engine has ranks.
+    """
     if rank_count == 1 or pool.head_num > 1 or get_model().model_impl not in ("auto", "sglang"):
         return 1
     model = process_model_config()
@@ -144,6 +154,7 @@ def _count_head_replicas(pool: Any, rank_count: int) -> int:
 
 
 def _refuse(feature: str) -> NoReturn:
+    """Raises the `ConfigError` that the linker does not support `feature`, with the alternative."""
     raise ConfigError(
         f"HearthLinker does not support {feature}; use Hearth's backend for HiCache, whose flags "
         "`hearth engine-config sglang` prints"

@@ -46,14 +46,19 @@ _save_call: ContextVar[WrappedCall] = ContextVar("the caller of a save, and its 
 
 
 def caller_of_lookup() -> LookupCaller:
-    """Returns the origin of the current lookup."""
+    """Returns the SGLang object that has requested the current lookup, and the position of the lookup in its prompt.
+
+    This works only within `HearthLinker.submit_lookup`, around which the wrapper from `install_hooks` records both.
+    """
     call = _lookup_call.get()
     return LookupCaller(call.wrapper, tokens_before=call.argument.prefix_len)
 
 
 def slots_up_to_save() -> torch.Tensor:
     """Returns the position of each token in the device's pool, from the start of the prompt to the end of the current save.
-    SGLang keeps all of them until the save has ended.
+
+    This works only within `HearthLinker.offload`, around which the wrapper from `install_hooks` records the saved node. SGLang
+    keeps all of these tokens in place until the save has ended.
     """
     call = _save_call.get()
     return call.wrapper.cache.path_device_indices(call.argument)
@@ -61,7 +66,11 @@ def slots_up_to_save() -> torch.Tensor:
 
 @cache
 def install_hooks() -> None:
-    """Wraps SGLang's methods, once in a process.
+    """Wraps three methods of SGLang, once in a process.
+
+    The wrappers of `prefetch` and `_offload_node`, from which SGLang calls the linker, record their arguments for
+    `caller_of_lookup` and `slots_up_to_save`. The wrapper of `pause_generation` ends all transfers if the pause retracts the
+    running requests, which returns them to the queue.
 
     Raises:
         InterfaceError: A method has other parameters.
@@ -103,9 +112,10 @@ def install_hooks() -> None:
 
 
 def end_transfers(tree: Any) -> None:
-    """Discards the loads of a radix tree, and waits until its saves have copied their pages. Neither waits for the store.
+    """Cancels all loads of SGLang's cache `tree`, and waits until SGLang has collected them and all saves.
 
-    All ranks have the same transfers and collect them with collectives, so all leave the loop together.
+    SGLang refuses to flush its cache until then. The wait does not depend on the store, because a save ends once its pages are
+    copied. All ranks have the same transfers and collect them with collective operations, so all leave the loop together.
     """
     wrapper = tree.linker
     for request in list(wrapper.prefetches):

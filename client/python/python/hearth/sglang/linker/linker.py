@@ -70,12 +70,16 @@ class HearthLinker(UnifiedCacheLinker):
 
     @staticmethod
     def _check_interface() -> None:
-        """Raises `InterfaceError` unless SGLang calls the linker as it expects."""
+        """Raises `InterfaceError` unless SGLang calls the linker as it expects. Also installs the linker's wrappers in SGLang."""
         require_overrides(HearthLinker, "__init__")
         install_hooks()
 
     def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> LookupFuture | None:
-        """Starts a lookup, whose result has each number of the pages that this rank can load. `None` is a miss."""
+        """Starts to look up the pages of a prompt that follow those in SGLang's own cache. Returns `None` for an immediate miss.
+
+        SGLang calls this for a request in its queue, and polls the returned future. The future's result lists every number of
+        pages that this rank can load. SGLang then calls `prefetch` for the greatest number that all ranks have listed.
+        """
         if self._store is None or self._guard.has_failed:
             return None
         with self._guard:
@@ -89,16 +93,21 @@ class HearthLinker(UnifiedCacheLinker):
         return None
 
     def lookup(self, rid: str, transfers: list[PoolTransfer]) -> list[int]:
-        """Confirms a shorter prefix than this rank has found, which SGLang requests if another rank has found less.
+        """Confirms that all pages of `transfers` can be loaded, by returning their number.
 
-        The store is not asked again, because the scheduler would have to wait. The load fails if a segment is missing.
+        SGLang calls this before a load that is shorter than this rank's result of `submit_lookup`, because another rank has found
+        less. The store is not asked again, because the scheduler would have to wait. The load fails if a segment is missing.
         """
         with self._guard:
             return [len(transfers[0].keys)]
         return []
 
     def prefetch(self, transfers: list[PoolTransfer]) -> Future[bool] | None:
-        """Starts a load, whose result is whether all pages have arrived. `None` is a miss."""
+        """Starts to load pages into the device memory that SGLang has allocated for them. Returns `None` for an immediate miss.
+
+        SGLang calls this after a lookup with a hit, and polls the returned future, whose result is whether all pages have
+        arrived. If they have on all ranks, SGLang adds them to its cache. Otherwise it computes them.
+        """
         if self._store is None or self._guard.has_failed:
             return None
         with self._guard:
@@ -107,7 +116,11 @@ class HearthLinker(UnifiedCacheLinker):
         return None
 
     def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
-        """Starts the save of one node of the radix tree. Always accepts it, because all ranks must have the same saves."""
+        """Starts to save the pages of one node of SGLang's radix tree, which is a run of tokens that it has cached.
+
+        Returns true, which means that the save is accepted, even if nothing can be saved: all ranks must have the same queue of
+        saves. SGLang keeps the pages until it has collected the result with `pop_completed_offload`.
+        """
         save = completed_save(is_saved=False)
         # SGLang offers all nodes again that were not saved, so an outage must cost little for each.
         if self._store and not self._guard.has_failed and not self._store.is_unavailable:
@@ -118,14 +131,20 @@ class HearthLinker(UnifiedCacheLinker):
         return True
 
     def num_completed_offloads(self) -> int:
-        """Returns the number of the oldest saves that no longer need their pages."""
+        """Returns how many saves have ended, counted from the oldest up to the first that still needs its pages.
+
+        SGLang polls this, and collects as many results with `pop_completed_offload` as all ranks have.
+        """
         for index, save in enumerate(self._saves):
             if not save.done():
                 return index
         return len(self._saves)
 
     def pop_completed_offload(self) -> bool:
-        """Returns whether the oldest save has succeeded."""
+        """Removes the oldest save, which has ended, and returns whether its pages were copied for storing.
+
+        SGLang may evict the pages after this call. After a failure, it offers them again later.
+        """
         save = self._saves.popleft()
         if error := save.exception():
             log.error("pages were not saved to Hearth", exc_info=error)
@@ -133,23 +152,26 @@ class HearthLinker(UnifiedCacheLinker):
         return save.result()
 
     def load(self, rid: str, transfers: list[PoolTransfer]) -> bool:
-        """Refuses a load layer by layer."""
+        """Refuses the load. SGLang calls this only in its mode `layer_wise`, which this linker does not use."""
         return False
 
     def start_layer_wise_loading(self) -> int:
-        """Returns SGLang's value for a step without loads."""
+        """Returns -1, which is SGLang's value for a step without loads in the mode `layer_wise`. This linker never has any."""
         return -1
 
     def finish_layer_wise_loading(self, counter_index: int) -> bool:
-        """Returns true, because no step has loads that could fail."""
+        """Returns true, which means that no load of a step has failed. This linker has no loads in the mode `layer_wise`."""
         return True
 
     def cancel_queued_load(self, rid: str) -> bool:
-        """Returns false, because no load layer by layer is ever queued."""
+        """Returns false, which means that nothing was cancelled. This linker queues no loads in the mode `layer_wise`."""
         return False
 
     def reset(self) -> None:
-        """Ends all accesses to the device's pool, before SGLang empties it."""
+        """Cancels all lookups and loads, and waits until no load or save accesses the device's pool.
+
+        SGLang calls this before it empties its cache. No blocks are removed from Hearth.
+        """
         for lookup in self._lookups:
             lookup.cancel()
         if self._store:
@@ -164,7 +186,10 @@ class HearthLinker(UnifiedCacheLinker):
         self._resources.close()
 
     def _record_events(self) -> list[torch.Event]:
-        """Returns events after the work that the engine has queued so far."""
+        """Returns events that pass when the work that SGLang has queued on the device so far is done.
+
+        A transfer waits for them, because that work may still compute its page numbers or use its pages.
+        """
         # There is no event for the forward pass if it runs in the current stream.
         return [event for event in self.record_transfer_ready() if event is not None]
 

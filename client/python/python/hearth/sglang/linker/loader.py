@@ -23,13 +23,16 @@ class LoadFuture(Future[bool]):
         self._name = name
 
     def cancel(self) -> bool:
-        """Ends the load soon. Returns false, because the future still gets a result."""
+        """Asks the loader to end the load early. SGLang calls this when it no longer wants the pages.
+
+        Returns false, because the future is not cancelled: it gets its result once nothing writes to the pages any more.
+        """
         if not self.done():
             self._loader.cancel([self._name])
         return False
 
     def record_result(self, result: LoadResult) -> None:
-        """Completes the future."""
+        """Completes the future with whether all keys were loaded. The loader's thread calls this when the load has ended."""
         self.set_result(result.keys == result.planned.key_count)
 
 
@@ -41,7 +44,10 @@ class RankLoads:
         self._futures: list[LoadFuture] = []
 
     def submit(self, transfer: SegmentTransfer, client: Client, start_events: Sequence[torch.Event]) -> Future[bool]:
-        """Starts a load after `start_events`. Its transfer must have a unique name as its `request`."""
+        """Starts a load that waits for the device's `start_events`, and returns the future that SGLang polls.
+
+        `transfer.request` must be unique, because the load is cancelled by that name.
+        """
         future = LoadFuture(self._loader, transfer.request)
         planned = PlannedLoad(transfer.request, [transfer])
         self._loader.submit([(planned, [client])], future.record_result, start_events)
@@ -51,7 +57,7 @@ class RankLoads:
         return future
 
     def stop_all(self) -> None:
-        """Ends all loads without waiting for the store."""
+        """Cancels all loads, and waits until none writes to its pages any more. That does not depend on the store."""
         for future in self._futures:
             future.cancel()
         wait(self._futures)

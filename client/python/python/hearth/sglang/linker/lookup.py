@@ -30,13 +30,17 @@ class Leader:
 
 
 class LookupFuture:
-    """The methods of a future that SGLang calls, all from the scheduler's thread.
+    """The result of a lookup, with those methods of a future that SGLang calls, all from the scheduler's thread.
 
-    SGLang calls the lookup and the load of a request together a *prefetch*.
+    SGLang calls the lookup and the load of a request together a *prefetch*. If another request's prefetch has the pages that this
+    lookup has found, that prefetch is the *leader*, and this future is done only after it has ended.
     """
 
     def __init__(self, found: Future[list[int]], hashes: list[str], caller: LookupCaller, guard: Guard) -> None:
-        """`found` has each number of the pages with `hashes` at which a stored segment ends, in ascending order."""
+        """Wraps the running lookup `found` of the pages with `hashes`.
+
+        The result of `found` lists, in ascending order, each number of these pages at which a stored segment ends.
+        """
         self._found = found
         self._hashes = hashes
         self._wrapper = caller.wrapper
@@ -49,7 +53,7 @@ class LookupFuture:
         self._leader: Leader | None = None
 
     def cancel(self) -> bool:
-        """Ends the lookup at once."""
+        """Makes the future done and cancelled at once, which SGLang treats as a miss."""
         self._is_cancelled = True
         self._is_done = True
         return True
@@ -59,7 +63,10 @@ class LookupFuture:
         return self._is_cancelled
 
     def done(self) -> bool:
-        """Returns whether the result is known. Once it is, that never changes, which SGLang asserts."""
+        """Returns whether the lookup has ended, and no other request is still fetching the same pages.
+
+        SGLang polls this, and calls `result` once it is true on all ranks. It stays true from then on, which SGLang asserts.
+        """
         if not self._is_done and self._found.done():
             # An error must not keep the request waiting.
             self._is_done = True
@@ -70,9 +77,13 @@ class LookupFuture:
         return self._is_done
 
     def result(self) -> list[int]:
-        """Returns each number of pages that this rank can load now. SGLang allocates them directly after this call."""
+        """Returns every number of pages that this rank can load now. SGLang allocates the pages directly after this call.
+
+        Numbers that would leave too little of the pool to running requests are left out. The list is empty if the lookup has
+        waited for another request's load, whose pages this request finds in SGLang's own cache.
+        """
         if self._leader is not None:
-            # After a failed load, the request does not wait for a second deadline either.
+            # This holds even if that load has failed, so that the request does not wait for a second deadline.
             return []
         with self._guard:
             tree = self._wrapper.cache
@@ -83,7 +94,10 @@ class LookupFuture:
         return []
 
     def _choose_leader(self) -> None:
-        """Chooses the prefetch to wait for, unless the former choice is still good."""
+        """Sets `_leader` to another request's prefetch that fetches the pages which this lookup has found, or to `None`.
+
+        The former leader stays as long as it is worth waiting for, even after it has ended.
+        """
         if not self._found.result():
             return
         if self._leader and self._is_worth_waiting_for(self._leader.prefetch):
@@ -102,11 +116,15 @@ class LookupFuture:
                 return
 
     def _is_worth_waiting_for(self, prefetch: Any) -> bool:
-        """Returns whether a prefetch has the last page that this lookup has found, and is not much longer."""
+        """Returns whether another request's `prefetch` includes the last page that this lookup has found.
+
+        A prefetch that SGLang has discarded does not count, nor does a load that is much longer than this request's would be.
+        """
         if prefetch.discard:
             return False
         found_pages = self._found.result()[-1]
-        # SGLang shortens the key to the stored pages when it starts the load.
+        # `key` has the tokens of the other prompt, of which SGLang had `device_hit_len` in its own cache. When SGLang starts the
+        # load, it shortens `key` to the stored pages and clears `lookup_future`.
         other_pages = (len(prefetch.key) - prefetch.device_hit_len) // self._page_tokens
         is_loading = prefetch.lookup_future is None
         if is_loading and other_pages > SHARED_LENGTH_FACTOR * found_pages:

@@ -15,12 +15,15 @@ class NoLinker(UnifiedCacheLinker):
         self.pools: dict[str, object] = {}
 
     def lookup(self, *args: Any, **kwargs: Any) -> list[int]:
+        """Returns that no number of pages can be loaded, so that SGLang computes the prompt."""
         return []
 
     def start_layer_wise_loading(self, *args: Any, **kwargs: Any) -> int:
+        """Returns -1, which is SGLang's value for a step without loads."""
         return -1
 
     def num_completed_offloads(self, *args: Any, **kwargs: Any) -> int:
+        """Returns that SGLang has no result of a save to collect."""
         return 0
 
 

@@ -33,9 +33,10 @@ class RankSaves:
     def submit(
         self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event]
     ) -> Future[bool]:
-        """Queues the save of this rank's share of some segments, which starts after `start_events`.
+        """Queues the save of this rank's share of some segments, which starts after the device's `start_events`.
 
-        The result is whether all of them were copied. Otherwise SGLang passes the pages again at their next use.
+        The future is done when the pages are copied to staging memory, before they are stored. Its result is whether all of them
+        were copied. Otherwise SGLang offers the pages again at their next use.
         """
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         return self._thread.submit(self._save, transfer, part, client, start_events, deadline)
@@ -47,7 +48,11 @@ class RankSaves:
     def _save(
         self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event], deadline: float
     ) -> bool:
-        """Copies segments to staging memory as it becomes free, until `deadline`. Returns whether all were copied."""
+        """Copies the segments of a transfer to staging memory, from which the saver stores them. Runs on this object's thread.
+
+        While the staging memory is full, this retries until `deadline`, a time of `time.monotonic`. Returns whether all segments
+        were copied. The device no longer reads their pages by then.
+        """
         for event in start_events:
             event.synchronize()
 
@@ -75,7 +80,7 @@ class RankSaves:
 
 
 def completed_save(*, is_saved: bool) -> Future[bool]:
-    """Returns the future of a save that has ended without any work."""
+    """Returns a future that already has the result `is_saved`, for a save that copies nothing."""
     future: Future[bool] = Future()
     future.set_result(is_saved)
     return future

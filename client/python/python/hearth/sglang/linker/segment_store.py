@@ -85,8 +85,10 @@ class SegmentStore:
         return self._transfers.save_client.is_unavailable
 
     def lookup(self, hashes: list[str], tokens_before: int) -> Future[list[int]] | None:
-        """Starts the lookup of pages that follow `tokens_before` tokens of a prompt. The result has each number of these pages
-        that this rank can load. Returns `None` if there is nothing to look up.
+        """Starts to look up the segments that end in the pages `hashes`, which follow `tokens_before` tokens of a prompt.
+
+        The future's result lists every number of these pages that this rank can load: one for each stored segment before the
+        first missing one. Returns `None` if no segment ends in these pages, or while the weights are being updated.
         """
         pages_before = tokens_before // self._pool.page_tokens
         ends = self._segment_ends(pages_before, len(hashes))
@@ -101,11 +103,17 @@ class SegmentStore:
         return self._lookups.submit(_stored_ends, jobs, ends)
 
     def load(self, hashes: list[str], slots: torch.Tensor, record_events: RecordEvents) -> Future[bool] | None:
-        """Starts to load pages that end with a segment. `slots` are the positions of their tokens in the device's pool."""
+        """Starts to load the pages `hashes`, the last of which ends a segment. Returns `None` while the weights are being
+        updated.
+
+        `slots` are the positions of the pages' tokens in the device's pool. The future's result is whether all pages have
+        arrived.
+        """
         if not self._follow_weights():
             return None
 
-        # The engine already has the first pages of the first segment. They get the number 0, which no load writes.
+        # The load ends with a segment, but may begin within one, whose first pages the engine already has. These get the number
+        # 0, which no load writes.
         skipped_pages = -len(hashes) % self._segment_pages
         keys = _segment_keys(hashes, self._segment_ends(skipped_pages, len(hashes)))
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
@@ -116,8 +124,11 @@ class SegmentStore:
         return self._loads.submit(transfer, client, record_events())
 
     def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_events: RecordEvents) -> Future[bool]:
-        """Starts to save the segments that end in some pages. `prompt_slots` are the positions of all tokens of the prompt
-        up to the end of these pages.
+        """Starts to save this rank's share of the segments that end in the pages `hashes`.
+
+        `prompt_slots` are the positions in the device's pool of all tokens from the start of the prompt to the end of these
+        pages. The future's result is whether the segments were copied to staging memory. It is false at once while the pages may
+        depend on earlier weights.
         """
         if not self._follow_weights(is_save=True):
             return completed_save(is_saved=False)
@@ -127,7 +138,8 @@ class SegmentStore:
         depth = pages_before // self._segment_pages
         part = self._pool.part
         if self._weights.is_unknown:
-            # Each rank then has a random id for its weights, and cannot load what another one has stored.
+            # Each rank then has its own random id for the weights, and cannot load what another rank has stored. So each writes
+            # all segments, instead of taking turns.
             part = WorkerPart(part.index)
         if not part.own_positions(depth, len(keys)):
             return completed_save(is_saved=True)
@@ -142,7 +154,7 @@ class SegmentStore:
         return self._saves.submit(transfer, part, client, record_events())
 
     def stop_loads(self) -> None:
-        """Ends all loads without waiting for the store."""
+        """Cancels all loads, and waits until none writes to its pages any more. That does not depend on the store."""
         self._loads.stop_all()
 
     def _start_transfers(self, resources: ExitStack) -> None:
@@ -161,8 +173,10 @@ class SegmentStore:
         resources.callback(self._saves.close)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
-        """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt. Each end is a
-        number of pages, counted from the first of the `page_count` pages.
+        """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt.
+
+        Each end counts pages from the first of the `page_count` pages. With 4 pages in a segment, 6 pages before and 7 pages, the
+        ends are 2 and 6.
         """
         first_end = self._segment_pages - pages_before % self._segment_pages
         return range(first_end, page_count + 1, self._segment_pages)
@@ -173,7 +187,11 @@ class SegmentStore:
         return first_slots // self._pool.page_tokens
 
     def _transfer_of(self, keys: list[bytes], pages: torch.Tensor, depth: int = 0) -> SegmentTransfer:
-        """Describes a transfer, whose page numbers are valid only after the events that are recorded next."""
+        """Returns the transfer of the segments `keys` from or to `pages`. `depth` is the first segment's position in its prompt.
+
+        The page numbers are on the device, and are copied to the host asynchronously. So the caller must record events after this
+        call, and the transfer must wait for them.
+        """
         self._used.add(keys)
         # The scheduler's thread does not wait for this copy.
         on_host = pages.to("cpu", non_blocking=True).numpy()
@@ -186,7 +204,11 @@ class SegmentStore:
         return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part.index)
 
     def _follow_weights(self, *, is_save: bool = False) -> bool:
-        """Selects the layout of the current weights. Returns false if `WeightChanges.weights_id` has no id."""
+        """Switches to the layout of the current weights if they have changed. Returns whether pages may be transferred now.
+
+        They may not during an update of the weights. They may not be saved either while SGLang's cache may have pages of earlier
+        weights.
+        """
         weights = self._weights.weights_id(is_save=is_save)
         if weights is None:
             return False
@@ -197,7 +219,7 @@ class SegmentStore:
         return True
 
     def _set_layout(self) -> None:
-        """Derives the layout from the traits, and registers it in the cluster."""
+        """Derives `_layout` from the current traits. The first rank also reports it, so that the router can compute its keys."""
         pool = self._pool
         weights = self._traits["weights"]
         segment_tokens = self._segment_pages * pool.page_tokens
@@ -226,12 +248,14 @@ class SegmentStore:
 
 
 def _segment_keys(hashes: list[str], ends: range) -> list[bytes]:
-    """Returns the keys of the segments with these ends. The key of a segment is the hash of its last page."""
+    """Returns the keys of the segments that end after each number of pages in `ends`. A key is the hash of the last page."""
     return [key_of(hashes[end - 1]) for end in ends]
 
 
 def _stored_ends(jobs: list[Job], ends: range) -> list[int]:
-    """Waits for the lookups of consecutive segments, and returns the ends of those before the first missing one."""
+    """Waits for `jobs`, the lookups of consecutive segments, and returns the `ends` of the segments before the first missing
+    one.
+    """
     stored_count = 0
     for job in jobs:
         results = job.result()

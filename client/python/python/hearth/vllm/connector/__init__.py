@@ -1,4 +1,12 @@
-"""The KV connector `HearthConnector`: its scheduler part plans transfers, and its worker parts execute them."""
+"""The KV connector `HearthConnector`: its scheduler part plans transfers, and its worker parts execute them.
+
+A connector is vLLM's plugin for an external KV cache. vLLM works in *steps*. Its scheduler chooses the requests of a step and
+allocates their pages, and each worker then runs one forward pass. The scheduler part sends a `TransferPlan` to the workers with
+each step, and they answer with a `WorkerReport` in its output.
+
+vLLM divides a model's layers into *groups* with the same kind of cache. A request has one list of page numbers for each group. A
+*block* is the shortest run of tokens that has whole pages in every group.
+"""
 
 from .connector import HearthConnector
 

@@ -35,7 +35,7 @@ class LayerGroups:
 
     @classmethod
     def of_cache(cls, config: VllmConfig, cache: KVCacheConfig) -> "LayerGroups":
-        """Classifies the groups of an engine.
+        """Decides for each of vLLM's groups of layers whether it is stored in segments or in checkpoints.
 
         Raises:
             ConfigError: The model has no attention.
@@ -80,8 +80,9 @@ class LayerGroups:
         return self.block_tokens // self.page_tokens[group]
 
     def window_pages(self, group: int, end: int) -> range:
-        """Returns the positions of the pages that a group with a window needs to continue after `end` blocks. The range is
-        never empty.
+        """Returns which pages of a group with a window a request needs to continue after `end` blocks.
+
+        The result has positions in the request's list of pages, and is never empty.
         """
         end_page = end * self.pages_per_block(group)
         first_token = self.windows[group].first_token(end * self.block_tokens)
@@ -97,9 +98,10 @@ class LayerGroups:
 
 
 def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]) -> dict[CacheId, CachePages]:
-    """Divides the layers of a worker into parts. A pipeline stage may have no layers of some groups.
+    """Divides the layers of a worker into the sets that are each stored as one part of a segment or a checkpoint.
 
-    `tensors` are the caches of each group's layers. *Shape* of each: pages, and the content of a page.
+    `tensors` are the caches of each group's layers. *Shape* of each: pages, and the content of a page. With pipeline parallelism,
+    a worker may have no layers of some groups.
     """
     caches = {}
     pages_per_block = [groups.pages_per_block(group) for group in groups.in_segments]

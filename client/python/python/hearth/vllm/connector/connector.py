@@ -94,14 +94,22 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         require_members(KVConnectorTransferResults, "finished_recving", "failed_recving")
 
     def __init_subclass__(cls) -> None:
+        """Registers each subclass with vLLM under its own name, as `HearthConnector` itself is registered."""
         _register(cls)
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """False, because a block that was not saved can be computed again."""
+        """False, so that vLLM need not recompute a preempted request for the sake of its saves.
+
+        A lost save is only a later miss.
+        """
         return False
 
     def shutdown(self) -> None:
+        """Closes the scheduler or worker part, after which the connector transfers nothing.
+
+        vLLM calls this when the engine ends, and the guard calls it after the adapter's first error.
+        """
         part = self._scheduler or self._worker
         self._scheduler = None
         self._worker = None
@@ -111,15 +119,25 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     # Methods in the scheduler.
 
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
+        """Keeps vLLM's allocator of pages, from which the scheduler part reads the pages to save.
+
+        vLLM calls this at its start.
+        """
         super().bind_kv_cache_manager(kv_cache_manager)
         if self._scheduler:
             self._scheduler.cache_manager = kv_cache_manager
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
+        """Returns how many tokens of a request Hearth can load, and whether the load is asynchronous.
+
+        vLLM calls this whenever it tries to schedule a waiting request, of which its own cache has `num_computed_tokens`. If the
+        number is `None`, vLLM skips the request and asks again in a later step. If it is positive, vLLM allocates pages for these
+        tokens, and holds the request back until the workers report the end of the load.
+        """
         if self._scheduler:
             with self._guard:
-                # Nothing is loaded if another connector receives the whole prompt from a prefill engine, because that
-                # engine keeps its blocks until then.
+                # With disaggregated prefill, another connector fetches the whole prompt from the engine that has computed it.
+                # That engine keeps its blocks until they are fetched, so Hearth must not load them instead.
                 is_remote = self._is_in_multi_connector and _has_remote_prefill(request)
                 tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
                 # Every load is asynchronous: its request waits while others run.
@@ -128,6 +146,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return 0, False
 
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
+        """Plans the load of `num_external_tokens` tokens, if there are any, into the pages `blocks`.
+
+        vLLM calls this after it has allocated pages for a waiting request. It calls it again, without external tokens, when the
+        request starts after its load.
+        """
         if num_external_tokens:
             self._unplanned_loads.add(request.request_id)
         if self._scheduler:
@@ -135,6 +158,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._scheduler.plan_load(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
+        """Returns the loads and saves that start in a step.
+
+        vLLM calls this after it has scheduled the step, and passes the result to `bind_connector_metadata` in every worker.
+        """
         waiting_requests = self._unplanned_loads
         self._unplanned_loads = set()
         if self._scheduler:
@@ -144,25 +171,36 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return TransferPlan(loads=[], saves=[], failed_loads=waiting_requests)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
+        """Passes the combined results of all workers to the scheduler part. vLLM calls this when the output of a step arrives."""
         if self._scheduler:
             with self._guard:
                 self._scheduler.take_output(connector_output)
 
     def reset_cache(self) -> bool:
+        """Records that a caller has reset the engine's external caches, which may mean that the weights have changed.
+
+        No blocks are removed from Hearth. The result is always true, because false would make vLLM report a failed reset.
+        """
         if self._scheduler:
             with self._guard:
                 self._scheduler.reset()
         return True
 
     def take_events(self) -> Iterable[KVCacheEvent]:
+        """Returns the new KV events about stored blocks. vLLM calls this after each step, and publishes them to routers."""
         return self._scheduler.take_events() if self._scheduler else []
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
+        """The form of `request_finished_all_groups` for a single group of layers, which vLLM's older interface has."""
         return self.request_finished_all_groups(request, (block_ids,))
 
     def request_finished_all_groups(
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
+        """Removes the state of a request. vLLM calls this once when the request has ended, before it frees the pages.
+
+        The result is whether vLLM must keep the pages for a running save, and parameters to add to the request's answer.
+        """
         if self._scheduler:
             with self._guard:
                 self._scheduler.forget(request)
@@ -172,17 +210,22 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     # Methods in a worker.
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        """Prepares the worker's transfers. vLLM calls this at its start, with the allocated cache of each layer by name."""
         if self._worker:
             with self._guard:
                 self._worker.register(kv_caches)
 
     def handle_preemptions(self, kv_connector_metadata: KVConnectorMetadata) -> None:
-        # This is vLLM's first call in each step.
+        """Records that a step begins, because this is vLLM's first call to a worker's connector in each step.
+
+        vLLM provides the hook for saves that still read pages which the step will overwrite. Hearth's saves read copies.
+        """
         if self._worker:
             self._failures.begin_step()
 
     def bind_connector_metadata(self, connector_metadata: KVConnectorMetadata) -> None:
-        # vLLM has queued the zeroing of new pages by now, but not the work of the step.
+        """Receives the scheduler part's plan for a step, and starts its loads. vLLM calls this before the step's forward pass."""
+        # Loads wait for the work that the device has queued by now. That includes vLLM's zeroing of new pages, but not the step.
         super().bind_connector_metadata(connector_metadata)
         assert isinstance(connector_metadata, TransferPlan)
         self._plan = connector_metadata
@@ -190,15 +233,26 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             self._worker.begin_step(self._plan)
 
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
-        """Does nothing, because the loads have started before the step."""
+        """Does nothing. vLLM's hook for the start of loads comes after `bind_connector_metadata`, which has started them."""
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """Does nothing, because a request runs only after its blocks are loaded."""
+        """Does nothing.
+
+        vLLM calls this before each layer's attention, but a request runs only after all its blocks are loaded.
+        """
 
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: "AttentionMetadata", **kwargs: Any) -> None:
-        """Does nothing: with microbatches, a layer is incomplete at this point."""
+        """Does nothing, because `wait_for_save` saves all layers at once.
+
+        vLLM calls this in each layer's attention. If it divides a step into microbatches, the layer is incomplete at that point.
+        """
 
     def wait_for_save(self) -> None:
+        """Starts the saves of the step's plan. vLLM calls this in every step, after it has queued the forward pass.
+
+        Despite its name, this does not wait for the store, because the pages are copied first. The saves are dropped if a failed
+        step may have left wrong bytes in their pages.
+        """
         if self._worker is None:
             return
         self._failures.end_step()
@@ -208,29 +262,45 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             self._worker.save(self._plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+        """Returns the requests whose loads have ended in this worker, and those among them whose loads have failed as a whole.
+
+        vLLM calls this at the end of each step. It lets a request run once all workers have reported it, and computes a failed
+        one from the start. `finished_req_ids` are the requests that have ended meanwhile, whose loads are cancelled.
+        """
         if self._worker is None:
             return KVConnectorTransferResults()
         finished, failed = self._worker.finished_loads(finished_req_ids)
         return KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
 
     def get_block_ids_with_load_errors(self) -> set[int]:
+        """Returns the pages that incomplete loads have not written.
+
+        vLLM calls this after `get_transfer_results`, and computes each affected request from its first such page on.
+        """
         return self._worker.take_invalid_pages() if self._worker else set()
 
     def build_connector_worker_meta(self) -> WorkerReport | None:
+        """Returns this worker's report for the scheduler part, if it has one.
+
+        vLLM calls this at the end of each step, merges the reports of all workers, and passes them to `update_connector_output`.
+        """
         return self._worker.take_report() if self._worker else None
 
     # Metrics.
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
+        """Returns the counters since the last call. vLLM collects them after each step, in the scheduler and in every worker."""
         part = self._scheduler or self._worker
         return part.take_stats() if part else None
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> KVConnectorStats:
+        """Rebuilds counters from their dictionary, in which form vLLM sends them to the process that logs them."""
         return HearthStats(data or {})
 
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> KVConnectorPromMetrics:
+        """Creates Hearth's Prometheus metrics. vLLM calls this at its start, and passes all later counters to their `observe`."""
         # This runs in the process of the frontend, which transfers nothing.
         with Guard("vLLM", consequence="has no metrics of Hearth"):
             export_engine_id(*args, **kwargs)
@@ -254,14 +324,21 @@ class StepFailures:
         self._first_safe_step = 0
 
     def begin_step(self) -> None:
-        """Records the start of a step. The previous step has failed unless it is complete."""
+        """Records the start of a step.
+
+        If the previous step has not reached a successful `end_step`, it has failed. The steps that the scheduler may already have
+        queued behind it then save nothing.
+        """
         if not self._is_step_complete:
             self._first_safe_step = self._step + self._queued_steps_max
         self._step += 1
         self._is_step_complete = False
 
     def end_step(self) -> None:
-        """Records that all work of a step is queued. vLLM's first model runner also ends a step that raises an error."""
+        """Records that all work of a step is queued on the device.
+
+        vLLM's first model runner also gets here while an exception of the step propagates. Such a step counts as failed.
+        """
         self._is_step_complete = sys.exception() is None
 
     def may_have_wrong_pages(self) -> bool:
@@ -305,13 +382,13 @@ def check_transfer_config(transfer: KVTransferConfig) -> None:
 
 
 def _has_remote_prefill(request: "Request") -> bool:
-    """Returns whether a prefill engine has computed the prompt of a request."""
+    """Returns whether another engine has computed the prompt of a request, and holds its blocks for this one to fetch."""
     parameters = request.kv_transfer_params or {}
     return bool(parameters.get("do_remote_prefill"))
 
 
 def _register(connector: type) -> None:
-    """Registers a connector under its name, by which a `MultiConnector` finds the class of its metrics."""
+    """Adds a connector class to vLLM's registry, in which a `MultiConnector` finds the class for its metrics by name."""
     # The name is taken if the module is imported a second time.
     with suppress(ValueError):
         KVConnectorFactory.register_connector(connector.__name__, connector.__module__, connector.__name__)

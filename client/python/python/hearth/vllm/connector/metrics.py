@@ -42,13 +42,16 @@ class HearthStats(KVConnectorStats):
         return HearthStats(taken) if taken else None
 
     def reset(self) -> None:
+        """Sets all counters to zero."""
         self.data = {}
 
     def aggregate(self, other: KVConnectorStats) -> "HearthStats":
+        """Adds the counters of `other` to these. vLLM calls this to combine those of several workers or steps."""
         self.count(**other.data)
         return self
 
     def reduce(self) -> dict[str, int | float]:
+        """Returns the counters under the names that vLLM prints in its periodic log line."""
         return {f"Hearth {name.replace('_', ' ')}": count for name, count in self.data.items()}
 
     def is_empty(self) -> bool:
@@ -79,6 +82,7 @@ class HearthPromMetrics(KVConnectorPromMetrics):
         return {engine: metric.labels(*values) for engine, values in self.per_engine_labelvalues.items()}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
+        """Adds the `data` of a `HearthStats` to the metrics of one data-parallel engine. vLLM calls this for each report."""
         for name, count in transfer_stats_data.items():
             self._counters[name][engine_idx].inc(count)
 

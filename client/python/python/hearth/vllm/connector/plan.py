@@ -54,7 +54,10 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """Whether the step had no tokens. Its output may arrive after the next step is planned, and must not count for that one."""
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerReport":
-        """Adds the report of another worker. The worker with the least staging memory determines what can be saved."""
+        """Merges the report of another worker into this one. vLLM calls this to combine the reports about one step.
+
+        A segment needs the parts of all workers, so the earliest skipped segment and the least free staging memory count.
+        """
         assert isinstance(other, WorkerReport)
         for run, first in other.skipped.items():
             self.skipped[run] = min(first, self.skipped.get(run, first))

@@ -22,10 +22,10 @@ GROUP_SIZE_KEY = "n_heads_in_group"
 
 
 def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[int]) -> int:
-    """Returns the number of consecutive ranks with equal caches in all layers of these groups; 1 if that is not certain.
+    """Returns how many consecutive tensor parallel ranks have equal caches in all layers of `groups`; 1 if that is not certain.
 
-    Latent attention has the same cache on all ranks. With fewer KV heads than ranks, each rank has one head, and consecutive
-    ranks have the same one (*Source*: `QKVParallelLinear` of vLLM).
+    Only one of these ranks has to store each block. Latent attention (MLA) has the same cache on all ranks. With fewer KV heads
+    than ranks, each rank has one head, and consecutive ranks have the same one (*Source*: `QKVParallelLinear` of vLLM).
     """
     parallel = config.parallel_config
     if parallel.decode_context_parallel_size > 1:
@@ -37,6 +37,7 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
     replicas = rank_count
     for group in groups:
         for spec in layer_specs(cache, group):
+            # For some layers, vLLM states into how many distinct shards their cache can be divided.
             if isinstance(spec, AttentionSpec) and spec.max_tp_shards:
                 shard_counts = [spec.max_tp_shards]
             elif type(spec).__name__ in SPECS_WITH_HEADS and spec.num_kv_heads == 1:
@@ -49,8 +50,10 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
 
 
 def _kv_head_counts(config: VllmConfig) -> list[int]:
-    """Returns every number of KV heads that a layer may have. An unknown number is given as the number of ranks, with which no
-    two ranks count as equal.
+    """Returns every total number of KV heads that a layer of the model or of its draft model may have.
+
+    The numbers come from the models' configurations. An unknown number is given as the number of ranks, with which no two ranks
+    count as equal.
     """
     unknown_count = config.parallel_config.tensor_parallel_size
     models = [config.model_config]
@@ -72,7 +75,10 @@ def _kv_head_counts(config: VllmConfig) -> list[int]:
 
 
 def _numbers(value: Any, key: str) -> Iterator[tuple[str, int]]:
-    """Returns the positive whole numbers in a configuration, each with the keys that lead to it."""
+    """Yields each positive integer in a nested configuration, with its path of keys such as `.text_config.num_heads`.
+
+    `key` is the path of `value` itself.
+    """
     if isinstance(value, Mapping):
         for name, each in value.items():
             yield from _numbers(each, f"{key}.{name}")

@@ -17,7 +17,7 @@ _reserved: list[tuple[Settings, DeviceTransport]] = []
 
 
 def reserve_transports(config: VllmConfig, device: torch.device) -> None:
-    """Opens a transport for each `HearthConnector` of an engine.
+    """Opens a GPU transport for each `HearthConnector` of an engine, and keeps it until the connector calls `take_transport`.
 
     Raises:
         ConfigError: The settings of a connector are invalid.
@@ -28,7 +28,10 @@ def reserve_transports(config: VllmConfig, device: torch.device) -> None:
 
 
 def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
-    """Returns the reserved transport. Without the plugin it opens one, for which the GPU may have no memory left."""
+    """Returns the transport that Hearth's plugin has opened for a connector with these settings.
+
+    If vLLM has not loaded the plugin, this opens a transport now, for which the GPU may have no memory left.
+    """
     for position, (reserved_for, transport) in enumerate(_reserved):
         if reserved_for == settings:
             del _reserved[position]
@@ -42,8 +45,9 @@ def _open(config: VllmConfig, settings: Settings, device: torch.device) -> Devic
 
 
 def _estimate_step_bytes(config: VllmConfig) -> int:
-    """Returns the bytes that a worker saves after the longest step. The cache does not exist yet, so all layers count as
-    attention with two bytes for an element.
+    """Estimates the bytes that a worker saves after the longest step, which size a buffer of the GPU transport.
+
+    The cache does not exist yet, so the estimate assumes that all layers have attention, with two bytes for an element.
     """
     model = config.model_config
     parallel = config.parallel_config

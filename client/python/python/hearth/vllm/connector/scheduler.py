@@ -96,16 +96,19 @@ class ScheduledRequests:
         return cls(names, first_tokens, token_counts, end_tokens)
 
     def count_pairs(self, step_tokens: int) -> int:
-        """Returns the sum of `load_cost.count_pairs`, which is `count * (first + end + 1) // 2`, over all requests.
-        `step_tokens` is the sum of their counts.
+        """Returns the attention work of the step: the number of pairs of a computed token and a token that it attends to.
+
+        This is the sum of `load_cost.count_pairs`, `count * (first + end + 1) // 2`, over all requests. `step_tokens` is the sum
+        of their counts.
         """
         firsts_plus_ends = map(add, self.first_tokens, self.end_tokens)
         products = map(mul, self.token_counts, firsts_plus_ends)
         return (sum(products) + step_tokens) // 2
 
     def indices_reaching(self, token_by_name: dict[str, float]) -> Iterator[int]:
-        """Returns the indices of the requests whose `end_tokens` are at least their entry in `token_by_name`. A request
-        without an entry is included.
+        """Returns the indices of the requests that reach a certain token in this step, and so need the connector's attention.
+
+        `token_by_name` has that token for each request. A request without an entry is always included.
         """
         thresholds = map(token_by_name.get, self.names, repeat(0))
         has_reached = map(ge, self.end_tokens, thresholds)
@@ -116,6 +119,9 @@ class Scheduler:
     """Plans the transfers of all workers. It waits only for lookups and claims, for a small part of a step.
 
     Positions count the engine's blocks, except where their names say segments or tokens.
+
+    A request passes through `loadable_tokens` (lookup and claim), `plan_load` (it has pages), `plan` (each step, with its saves)
+    and `forget`. `HearthConnector` calls these methods from vLLM's hooks.
     """
 
     def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings) -> None:
@@ -168,21 +174,25 @@ class Scheduler:
         self._counter = PromptCounter(self._reporter, self._cost.compute)
 
     def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
-        """Returns the number of tokens that can be loaded after the `cached_tokens` in the engine's own cache; `None` if the
-        request has to wait for the answer. vLLM calls this in every step until the request has pages.
+        """Returns how many tokens of a request to load after the `cached_tokens` that vLLM has in its own cache.
+
+        The first call starts a lookup. The result is `None` while the request has to wait: for that lookup, for another request
+        or engine that provides the same blocks, or for free pages. vLLM asks again in later steps until the request has pages.
+        `may_load` is false if another connector delivers the prompt.
         """
         tracked = self._tracked(request)
         tracked.cached_tokens = cached_tokens
         tracked.loaded_end_token = 0
         if not may_load:
-            # A prefill engine has counted the prompts that it sends to this one.
+            # The engine that has computed this prompt has already counted it in the hit rate.
             tracked.is_counted = True
         self._follow_weight_changes(tracked)
 
         if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or must_skip_store(request):
             return 0
         if self._format is None:
-            # The workers register after the first step, which is empty if all requests wait here.
+            # Keys are unknown until the workers have reported their layouts with the output of the first step. That step is empty
+            # if all requests wait here. If the reports do not arrive within a few steps, requests are computed.
             return None if self._planned_steps < STEPS_MAX else 0
 
         first = cached_tokens // self._block_tokens
@@ -196,10 +206,13 @@ class Scheduler:
         return self._decide_load(tracked, first, last)
 
     def _follow_weight_changes(self, tracked: TrackedRequest) -> None:
-        """Brings the adapter and the staleness of a request without pages up to date."""
+        """Updates what a waiting request knows about its weights: the id of its LoRA adapter, and whether it is stale.
+
+        A stale request may reuse blocks of earlier weights from vLLM's own cache, and so neither loads nor saves.
+        """
         request = tracked.request
         if not has_adapter(request, tracked.adapter):
-            # The id of the adapter is part of all keys.
+            # The id of the adapter is part of all keys, so the lookups and saves so far are of no use.
             self._end_waits(tracked)
             tracked.adapter = adapter_of(request)
             tracked.save_queue = None
@@ -208,7 +221,11 @@ class Scheduler:
         tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
 
     def _decide_load(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
-        """Returns the number of tokens to load of the blocks from `first` to `last`; `None` if the request has to wait."""
+        """Returns the number of tokens that a request loads, of its blocks from `first` to `last`; `None` if it has to wait.
+
+        It waits for its lookup and its claim, then for another request that is loading the same blocks, and then until its load
+        leaves enough pages free.
+        """
         if tracked.awaited_load and self._shared_loads.has_missed(tracked.awaited_load, tracked, first):
             # The load for which the request has waited has failed. Its own would probably fail too, after a second deadline.
             tracked.has_failed = True
@@ -237,9 +254,9 @@ class Scheduler:
         return (end - first) * self._block_tokens
 
     def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
-        """Starts the lookup of the blocks before `end`, which the engine has in its own cache.
+        """Starts to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
 
-        Those that the store has lost are saved again, because no later segment can be loaded without them.
+        `_prepare_queues` later saves those that Hearth lacks, because no other engine can load a later segment without them.
         """
         segment_count = end // self._segment_blocks
         if segment_count == 0:
@@ -260,14 +277,20 @@ class Scheduler:
             lookup.checkpoints = self._look_up(self._checkpoints, checkpoint_keys, tracked)
 
     def _prompt_end(self, request: "Request") -> int:
-        """Returns the position of the checkpoint at the end of a prompt. It precedes the last token, which is always computed,
-        so that a repetition of the prompt can load it too.
+        """Returns the number of blocks after which a request saves the last checkpoint of its prompt.
+
+        The checkpoint precedes the last token, which is always computed, so that a repetition of the prompt can load it too.
         """
         valid_blocks = request.num_tokens // self._block_tokens - self._dropped_blocks
         return min(self._blocks_before_last_token(request), valid_blocks)
 
     def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
-        """Returns the end of the blocks to load, of those from `first` to `last`; `None` until it is known."""
+        """Returns the block at which the load of a request ends, which needs the blocks from `first` to `last`.
+
+        The result is `None` until the end is known, and at most `first` if nothing is to be loaded. Successive calls start the
+        lookup, wait for it, and claim the missing blocks or wait for the engine that computes them. The end is then the one that
+        saves the most time.
+        """
         lookup = tracked.lookup
         is_new = False
         # The engine may have evicted blocks from its own cache since the lookup began.
@@ -295,6 +318,7 @@ class Scheduler:
         ends = lookup.ends(self._dropped_blocks)
         loadable_end = ends[-1] if ends else lookup.first
         stored_end = lookup.stored_end()
+        # If the stored segments reach well beyond the last checkpoint, the request saves a checkpoint at their end.
         if self._groups.has_checkpoints and is_branch(loadable_end, stored_end, self._block_tokens):
             self._report_missing_checkpoint(loadable_end, stored_end)
             tracked.branch = stored_end - self._dropped_blocks
@@ -320,7 +344,7 @@ class Scheduler:
         )
 
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
-        """Starts the lookup of all parts of the segments that overlap the blocks from `first` to `last`."""
+        """Starts the lookup of the segments that overlap the blocks from `first` to `last`, and of any checkpoints among them."""
         now = time.monotonic()
         keys = self._transfers.segment_keys(tracked, first // self._segment_blocks, ceil(last / self._segment_blocks))
         segments = self._look_up(self._segments, keys, tracked)
@@ -333,10 +357,10 @@ class Scheduler:
         return lookup
 
     def _advance_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, *, is_new: bool) -> bool:
-        """Waits briefly for a lookup, and returns whether it has all results.
+        """Waits briefly for a lookup, and returns whether it has all results. `is_new` is whether this step has started it.
 
-        Checkpoints with several parts take two rounds. The first finds the candidates by one part, and the second looks up
-        all parts of the last candidates.
+        Checkpoints with several parts take two rounds. The first round finds candidates by their first part. This method then
+        starts the second, which looks up all parts of the last `CHECKPOINTS_MAX` candidates.
         """
         self._wait_for_lookup(lookup, is_new=is_new)
         if not lookup.is_finished():
@@ -355,10 +379,12 @@ class Scheduler:
         return lookup.is_finished()
 
     def _advance_turn(self, tracked: TrackedRequest, missing_segment: int, loadable_end: int, last: int) -> bool:
-        """Claims the segments from `missing_segment` on, or waits for the engine that has claimed them.
+        """Advances the claim with which engines avoid computing the same prompt twice. Returns whether the request may start.
 
-        The request can load the blocks up to `loadable_end`, and needs those up to `last`. Returns whether it may start:
-        either the missing segments are its own to compute, or other engines do not store them fast enough.
+        The request can load the blocks up to `loadable_end`, and needs those up to `last`. The first call claims the segments
+        from `missing_segment` on. The request may start once the claim is its own, or if the engine that holds the claim is too
+        slow. If that engine has stored new blocks, this discards the request's lookup and returns false, so that the next lookup
+        finds them.
         """
         is_new = tracked.turn is None
         if tracked.turn is None:
@@ -386,7 +412,10 @@ class Scheduler:
         return True
 
     def _begin_turn(self, tracked: TrackedRequest, missing_segment: int, loadable_end: int, last: int) -> PrefillTurn:
-        """Starts the claim of a request's missing segments, and of its last checkpoint if the model needs one."""
+        """Starts to claim the segments that Hearth lacks for a request, followed by its last checkpoint if the model needs one.
+
+        The arguments are those of `_advance_turn`.
+        """
         keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
         if self._groups.has_checkpoints:
             checkpoint_end = min(last, self._prompt_end(tracked.request))
@@ -405,12 +434,19 @@ class Scheduler:
             self._wait_for(call.job, is_new=is_new)
 
     def _wait_for(self, job: Job, *, is_new: bool) -> None:
-        """Waits briefly for a job. An engine with running requests waits only in the step in which it starts the job."""
+        """Blocks briefly for a lookup or a claim, so that its request need not miss the step that is being planned.
+
+        `is_new` is whether this step has started the job. For an older job, only an engine without running requests waits,
+        because each wait delays these requests.
+        """
         if is_new or self._steps.is_idle:
             job.wait(self._steps.wait_seconds(time.monotonic()))
 
     def plan_load(self, request: "Request", blocks: "KVCacheBlocks", tokens: int) -> None:
-        """Records that a request has pages, and plans to load `tokens` tokens after the computed ones into them."""
+        """Records that vLLM has allocated the pages `blocks` for a request, and adds its load to the next plan.
+
+        `tokens` is the number of tokens to load after the cached ones. It is 0 for a request without a load.
+        """
         tracked = self._tracked(request)
         self._idle_until_token.pop(request.request_id, None)
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
@@ -432,7 +468,11 @@ class Scheduler:
             self._add_load(tracked, lookup, pages)
 
     def _add_load(self, tracked: TrackedRequest, lookup: RequestLookup, pages: Sequence[list[int]]) -> None:
-        """Adds the load of a request to the next plan. It has the blocks between its cached tokens and `loaded_end_token`."""
+        """Builds the transfers that load a request's tokens from `cached_tokens` to `loaded_end_token`, for the next plan.
+
+        `pages` are the request's page numbers by group of layers. The load is also recorded, so that other requests can wait for
+        it, and so that its duration can be compared with the time to compute.
+        """
         first = tracked.cached_tokens // self._block_tokens
         end = tracked.loaded_end_token // self._block_tokens
         # Only these blocks are written. Other requests may be reading the earlier ones.
@@ -443,6 +483,7 @@ class Scheduler:
         if self._groups.has_checkpoints:
             state_pages = {}
             for group in self._groups.states:
+                # The engine continues from the state in the last page before the end of the load.
                 end_page = end * self._groups.pages_per_block(group)
                 state_pages[group] = pages[group][end_page - 1]
             checkpoint_transfers = self._transfers.checkpoint(tracked, pages, state_pages, wanted)
@@ -468,7 +509,11 @@ class Scheduler:
             self._used_blocks.add(transfer.keys)
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
-        """Returns the transfers that start in this step."""
+        """Returns the loads and saves that the workers start in the step that vLLM has just scheduled as `output`.
+
+        The saves concern the blocks that this step will compute. The plan also asks the workers for their layouts until all have
+        registered, and then carries the resulting format once.
+        """
         loads = self._loads
         self._loads = []
         self._planned_steps += 1
@@ -487,7 +532,7 @@ class Scheduler:
         return TransferPlan(loads, saves, new_format, needs_registrations=self._format is None, is_empty=step_tokens == 0)
 
     def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
-        """Returns the segments and the windows that all requests save in a step."""
+        """Returns the saves of a step for all of its requests, except checkpoints with states, which `_plan_states` plans."""
         saves = []
         retried_segments_max = self._count_retried_segments_max(step_tokens)
         for index in scheduled.indices_reaching(self._idle_until_token):
@@ -503,7 +548,7 @@ class Scheduler:
         return saves
 
     def _count_retried_segments_max(self, step_tokens: int) -> int:
-        """Returns how many segments that the workers have skipped earlier may be saved in a step of `step_tokens` tokens.
+        """Returns how many segments a step of `step_tokens` tokens may save again, of those that did not fit into staging memory.
 
         The limits are the free staging memory and the size of the step, so that the copies do not prolong the step.
         """
@@ -515,7 +560,12 @@ class Scheduler:
     def _plan_request(
         self, tracked: TrackedRequest, first_token: int, end_token: int, retried_segments_max: int
     ) -> list[SegmentTransfer]:
-        """Records that a step computes some tokens of a request. Returns the segments and the windows to save."""
+        """Returns the saves of one request for a step that computes its tokens from `first_token` to `end_token`.
+
+        The saves are the segments that the step completes, up to `retried_segments_max` segments that the workers had to skip,
+        and checkpoints of windows. This also renews the request's claim, and records up to which token later steps can skip this
+        call.
+        """
         request = tracked.request
         has_waited = self._admission.remove(request.request_id)
         if has_waited:
@@ -545,7 +595,10 @@ class Scheduler:
         return transfers
 
     def _record_start(self, tracked: TrackedRequest, first_token: int) -> None:
-        """Records that a request starts at a token, or starts again after a preemption."""
+        """Records that a request runs from `first_token` on: for the first time, or again after vLLM has preempted it.
+
+        This counts its prompt in the hit rate, and checks that its adapter and its loaded blocks are of the current weights.
+        """
         tracked.checkpoint_queue = None
         check_adapter_files(tracked.request)
         if not tracked.is_counted:
@@ -553,28 +606,30 @@ class Scheduler:
             self._counter.count_prompt(tracked, first_token)
 
         if self._weights.is_trained:
-            # `cached_tokens` omits the hashes within a block.
+            # `cached_tokens` is rounded down to whole blocks, so vLLM's own cache may have supplied the tokens up to here.
             cached_end_token = tracked.cached_tokens + self._block_tokens - self._hash_tokens
             # Further tokens come from another connector, whose blocks may be of other weights.
             if first_token > max(cached_end_token, tracked.loaded_end_token):
                 tracked.is_stale = True
 
     def _claim_next_step(self, tracked: TrackedRequest, end_token: int) -> bool:
-        """Claims the first segment after a step that ends at `end_token`, if the request holds a claim. Returns whether other
-        engines may wait for the segments of this step.
+        """Moves the claim of a request to the first segment after a step that ends at `end_token`, if the request holds a claim.
+
+        Returns whether other engines may be waiting for the segments of this step.
         """
         if tracked.turn is None:
             return False
         computed_keys = end_token // self._geometry.segment_tokens
-        # The checkpoint follows the segments in a turn.
+        # The key of the checkpoint follows those of the segments in a turn, so a computed checkpoint counts as one more key.
         if tracked.awaited_checkpoint > 0 and tracked.awaited_checkpoint * self._block_tokens <= end_token:
             computed_keys += 1
         return self._shared_prefill.compute(tracked.turn, computed_keys)
 
     def _prepare_queues(self, tracked: TrackedRequest, first_token: int) -> SaveQueue:
-        """Creates the queues of a running request's saves if they are missing, and returns the queue of its segments.
+        """Returns the queue of the segments that a running request has to save. The first call creates it, from `first_token` on.
 
-        Once the lookup of the blocks in the engine's own cache has finished, those that the store lacks are queued too.
+        This also creates the queue of checkpoints, if the connector chooses their positions. Once the lookup that
+        `_look_up_cached_blocks` has started is finished, the blocks that Hearth lacks are queued too.
         """
         is_first_step = tracked.save_queue is None
         if tracked.save_queue is None:
@@ -584,7 +639,8 @@ class Scheduler:
 
         lookup = tracked.cached_lookup
         if lookup is not None:
-            # The wait is for the requests of a prefill engine, which may have no later step in which to save.
+            # On an engine that only computes prompts for others, a request may have no later step in which to save. So this
+            # waits.
             self._wait_for_lookup(lookup, is_new=is_first_step)
             if lookup.is_finished():
                 tracked.cached_lookup = None
@@ -592,7 +648,11 @@ class Scheduler:
         return tracked.save_queue
 
     def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
-        """Returns the checkpoints of a request that computes the blocks from `start` on."""
+        """Returns the positions at which a request that computes the blocks from `start` on saves checkpoints.
+
+        Besides the periodic positions, they are the end of the prompt, the point where it leaves the stored segments, and the end
+        of each range that a hint retains or pins.
+        """
         positions = [self._prompt_end(tracked.request), tracked.branch]
         for hint in tracked.hints:
             if hint.action in ("retain", "pin") and hint.token_end is not None:
@@ -600,7 +660,10 @@ class Scheduler:
         return CheckpointQueue(start, self._checkpoint_interval, positions)
 
     def take_output(self, output: KVConnectorOutput) -> None:
-        """Processes the reports of workers: finished and failed loads, stored blocks, and skipped ones."""
+        """Processes what all workers have returned after a step: their report, and the loads that have finished or failed.
+
+        The arrival of the output also ends the measurement of that step's duration.
+        """
         now = time.monotonic()
         report = output.kv_connector_worker_meta
         is_empty_step = isinstance(report, WorkerReport) and report.is_empty_step
@@ -611,7 +674,8 @@ class Scheduler:
 
         invalid_pages = output.invalid_block_ids
         if invalid_pages:
-            # The load ends with the report of the last worker, possibly several steps later.
+            # The failure is noted now, because the load ends only with the report of the last worker, possibly several steps
+            # later.
             for tracked in self._requests.values():
                 if tracked.load is not None and not invalid_pages.isdisjoint(tracked.load.pages):
                     tracked.has_failed = True
@@ -631,7 +695,7 @@ class Scheduler:
             self._counter.record_step(step, seconds)
 
     def _finish_load(self, name: str, now: float, *, has_failed: bool) -> None:
-        """Records that the load of a request has ended in all workers. Its duration shows the speed of its tier."""
+        """Records that the load of the request `name` has ended in all workers, and updates the measured speed of its tier."""
         tracked = self._requests.get(name)
         if tracked is None or tracked.load is None:
             # The load may be that of another connector.
@@ -671,7 +735,11 @@ class Scheduler:
                 self._count_skipped(end_segment - first_segment)
 
     def _use_format(self, workers: list[WorkerRegistration]) -> None:
-        """Derives the format of the engine's segments from the registrations of all workers."""
+        """Completes the initialisation once all workers have reported their layouts. No transfer is planned before this.
+
+        Derives the length and the parts of the engine's segments, creates everything that depends on them, and registers the
+        layout in the cluster.
+        """
         self._format = SegmentFormat.of_workers(workers)
         self._segment_blocks = self._format.segment_blocks
         self._geometry = BlockGeometry(self._hash_tokens, self._block_tokens, self._segment_blocks)
@@ -697,7 +765,9 @@ class Scheduler:
         self._register_layout(self._format)
 
     def _register_layout(self, segment_format: SegmentFormat) -> None:
-        """Registers the layout of the current weights in the cluster."""
+        """Passes the layout of the current weights to the reporter, so that the cluster's router can compute this engine's
+        keys.
+        """
         weights = self._weights.traits()
         layout = with_weights(segment_format.layout, self._weights.name)
         description = replace(
@@ -709,7 +779,9 @@ class Scheduler:
         self._reporter.set_layout(with_hashing(description, self._config, self._hash_tokens), self._traits | weights)
 
     def _create_clients(self, segment_format: SegmentFormat) -> None:
-        """Creates the clients for the current weights: for all parts, and for the first one."""
+        """Creates the clients for the current weights: for all parts of segments, for all parts of checkpoints, and for the first
+        part of either.
+        """
         weights = self._weights.name
         self._segments = segment_format.client_for(self._client, weights, is_checkpoint=False)
         # Segments and checkpoints share their layout, so this client finds the first part of both.
@@ -718,7 +790,11 @@ class Scheduler:
             self._checkpoints = segment_format.client_for(self._client, weights, is_checkpoint=True)
 
     def _use_new_weights(self) -> None:
-        """Switches to the layouts of the current weights. Requests that have pages keep those of the former weights."""
+        """Switches to the layout of the new weights, and marks the blocks of the former ones for early eviction.
+
+        `EngineWeights` calls this after a change. All requests become stale, so that those with pages of the former weights save
+        nothing more. `loadable_tokens` checks the waiting ones again.
+        """
         if self._format:
             former_clients = [self._segments]
             if self._groups.has_checkpoints:
@@ -735,7 +811,9 @@ class Scheduler:
             tracked.save_queue = None
 
     def reset(self) -> None:
-        """Processes a reset of the engine's external caches."""
+        """Records a reset of the engine's external caches as a possible change of its weights, and drops unpublished KV
+        events.
+        """
         self._weights.record_external_reset()
         if self._stored_events:
             self._stored_events.clear()
@@ -745,7 +823,9 @@ class Scheduler:
         return self._stored_events.take() if self._stored_events else []
 
     def forget(self, request: "Request") -> None:
-        """Removes the state of a finished request, and executes its hints."""
+        """Removes the state of a request that has ended, cancels its lookups, and starts to execute its hints in the
+        background.
+        """
         self._admission.remove(request.request_id)
         self._idle_until_token.pop(request.request_id, None)
         tracked = self._requests.get(request.request_id)
@@ -788,7 +868,7 @@ class Scheduler:
         self._client.close()
 
     def _end_waits(self, tracked: TrackedRequest) -> None:
-        """Cancels the lookups and the claim of a request."""
+        """Cancels and forgets everything for which a request waits: its lookups, its claim, and the load of another request."""
         for lookup in (tracked.lookup, tracked.cached_lookup):
             if lookup is not None:
                 for call in lookup.calls():
@@ -801,15 +881,19 @@ class Scheduler:
         tracked.awaited_load = None
 
     def _may_save(self, tracked: TrackedRequest) -> bool:
-        """Returns whether this engine saves blocks, and those of a request belong to the current weights and adapter."""
+        """Returns whether the blocks of a request may be saved: this engine saves blocks at all, its workers have registered, and
+        the request's blocks belong to the current weights and LoRA adapter.
+        """
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
         return self._is_producer and self._format is not None and is_current
 
     def _plan_saves(
         self, tracked: TrackedRequest, save_queue: SaveQueue, end: int, retried_segments_max: int
     ) -> list[SegmentTransfer]:
-        """Returns the segments of a request to save in a step after which the blocks up to `end` are computed.
-        `retried_segments_max` limits the skipped segments that are passed to the workers again.
+        """Takes the segments that are due from a request's `save_queue`, and returns the transfers that save them.
+
+        `end` is the number of blocks that are computed after this step. `retried_segments_max` limits the segments that the
+        workers have skipped earlier and now get again.
         """
         # Both limits keep each run within one call of the client.
         computed_segments = min(end // self._segment_blocks, save_queue.end + KEYS_MAX)
@@ -824,10 +908,9 @@ class Scheduler:
         return transfers
 
     def _without_released_pages(self, run: SegmentTransfer) -> list[SegmentTransfer]:
-        """Removes the segments whose pages vLLM has released from a run, and counts them as skipped. Returns the remaining
-        runs.
+        """Splits a transfer into the runs of segments whose pages the request still has. The other segments count as skipped.
 
-        vLLM releases the pages behind a window while the request runs. This affects segments if their layers have a window.
+        If the layers in segments have a sliding window, vLLM releases the pages behind it while the request runs.
         """
         if run.has_all_pages():
             return [run]
@@ -846,7 +929,10 @@ class Scheduler:
         return complete_runs
 
     def _plan_run(self, tracked: TrackedRequest, run: SegmentTransfer) -> list[SegmentTransfer]:
-        """Records that consecutive segments are saved. Returns a transfer for each retention among them."""
+        """Splits the save of consecutive segments into one transfer for each retention that the request's hints give them.
+
+        Also records the segments for KV events, and for their demotion after a change of the weights.
+        """
         first = run.depth
         transfers = []
         for start, stop, retention in tracked.hints.retentions(first, first + len(run.keys), self._geometry.segment_tokens):
@@ -862,7 +948,11 @@ class Scheduler:
         return transfers
 
     def _queue_missing_saves(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
-        """Queues the saves of the checkpoints and segments that the engine has in its own cache and `lookup` has not found."""
+        """Queues saves for the segments and the checkpoint that vLLM has in its own cache and Hearth lacks.
+
+        `lookup` is the finished lookup from `_look_up_cached_blocks`. The segments are not queued if another request has just
+        begun to save them.
+        """
         if tracked.checkpoint_queue:
             for end in lookup.missing_checkpoints():
                 tracked.checkpoint_queue.add(end)
@@ -893,8 +983,9 @@ class Scheduler:
         self._recent_saves[key] = time.monotonic()
 
     def _plan_windows(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
-        """Returns the transfers that save a checkpoint at each of `ends`, which are in descending order. The model has windows
-        and no states.
+        """Returns the transfers that save a request's checkpoints after each number of blocks in `ends`, which descends.
+
+        This is for models with windows and no states. A checkpoint that another request has just begun to save is left out.
         """
         transfers = []
         for end in ends:
@@ -911,7 +1002,10 @@ class Scheduler:
         return transfers
 
     def _plan_checkpoint(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
-        """Returns the parts of the checkpoint after `end` blocks; none if the engine has released one of its pages."""
+        """Returns the transfers that save a request's checkpoint after `end` blocks; none if vLLM has released one of its pages.
+
+        `states` has the page with the state at that position, for each group of recurrent layers.
+        """
         pages = self._pages_of(tracked.request.request_id)
         checkpoint = self._transfers.checkpoint(tracked, pages, states, wanted=range(end))
         if not all(transfer.has_all_pages() for transfer in checkpoint):
@@ -921,14 +1015,16 @@ class Scheduler:
         return checkpoint
 
     def _report_released_pages(self) -> None:
+        """Logs once that a save was dropped, because vLLM had already released its pages."""
         if not self._has_reported_released_pages:
             self._has_reported_released_pages = True
             log.info("vLLM has released pages before they were saved to Hearth, so later prompts compute these tokens")
 
     def _plan_states(self, output: SchedulerOutput) -> list[SegmentTransfer]:
-        """Returns the transfers that save the checkpoints of a model with states in a step.
+        """Returns the transfers that save checkpoints in a step, for a model with recurrent layers.
 
-        Only a state at the end of a block whose last token this step computes is saved. The engine overwrites the others.
+        vLLM overwrites a state as the request advances, so the connector cannot choose the positions. It saves the states that
+        vLLM offers in `output`, if they are at the end of a block.
         """
         transfers = []
         for name, offered in output.kv_connector_block_state.boundary_state_offloads.items():
@@ -936,7 +1032,7 @@ class Scheduler:
             if tracked is None or not self._may_save(tracked):
                 continue
             if output.scheduled_spec_decode_tokens.get(name):
-                # With drafts, the page has the state after a rejected token until the step has ended.
+                # With speculative decoding, the page may have the state after a rejected draft token until the step has ended.
                 continue
             for end, state_pages in self._states_to_save(tracked, offered).items():
                 checkpoint = self._plan_checkpoint(tracked, state_pages, end)
@@ -946,7 +1042,9 @@ class Scheduler:
         return transfers
 
     def _states_to_save(self, tracked: TrackedRequest, offered: Sequence[tuple[int, int, int]]) -> dict[int, dict[int, int]]:
-        """Selects the new states at the ends of blocks. vLLM offers each state as `(group, page, end_token)`. The result is
+        """Selects the states to save among those that vLLM offers for a request, each as `(group, page, end_token)`.
+
+        A state is saved if it is at the end of a block whose key is known, and was not loaded from Hearth. The result is
         `{end: {group: page}}`, where `end` counts blocks.
         """
         states: dict[int, dict[int, int]] = {}
@@ -961,7 +1059,7 @@ class Scheduler:
         return states
 
     def _count_skipped(self, segments: int) -> None:
-        """Counts segments that will not be saved."""
+        """Adds `segments` segments that will never be saved to the metric of skipped blocks."""
         self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
 
     def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
@@ -983,7 +1081,7 @@ class Scheduler:
         return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request).blocks]
 
     def _hashed_blocks(self, request: "Request") -> int:
-        """Returns the number of blocks whose keys are known."""
+        """Returns the number of a request's leading blocks that vLLM has hashed. Only these have keys."""
         return len(request.block_hashes) * self._hash_tokens // self._block_tokens
 
     def _blocks_before_last_token(self, request: "Request") -> int:
@@ -997,7 +1095,10 @@ def _publishes_kv_events(config: VllmConfig) -> bool:
 
 
 def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:
-    """Removes the first segments of a load if the request has no pages for them, because they are behind all its windows."""
+    """Returns a load without the leading segments for which the request has no pages.
+
+    vLLM allocates no pages for tokens that are behind the sliding windows of all layers, so these need not be loaded.
+    """
     first = 0
     # The last segment always stays.
     while first < len(load.keys) - 1:

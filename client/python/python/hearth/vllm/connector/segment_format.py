@@ -44,7 +44,9 @@ class SegmentFormat:
 
     @classmethod
     def of_workers(cls, workers: Sequence[WorkerRegistration]) -> "SegmentFormat":
-        """Returns the format of these workers, which are sorted by rank.
+        """Derives the format from the registrations of all workers, which are sorted by rank.
+
+        Each cache of a worker becomes a part. Workers with equal data share that part, and take turns to write it.
 
         Raises:
             ConfigError: There are too many parts.
@@ -76,7 +78,9 @@ class SegmentFormat:
 
     @property
     def has_tails(self) -> bool:
-        """Whether a checkpoint has the blocks since the start of the last segment."""
+        """Whether a checkpoint also has the blocks since the start of its last segment, because that segment may be
+        incomplete.
+        """
         return self.segment_blocks > 1
 
     @property
@@ -92,7 +96,10 @@ class SegmentFormat:
         return max(self.checkpoint_parts, self.segment_parts)
 
     def client_for(self, client: Client, weights: str, *, is_checkpoint: bool, part: int | None = None) -> Client:
-        """Returns a client for one part of the segments or checkpoints of these weights; by default for all parts."""
+        """Returns a client with the connections of `client` for the segments or the checkpoints of the weights named `weights`.
+
+        Its calls concern only the part with the index `part`, or by default all parts that a segment or a checkpoint uses.
+        """
         client = client.with_layout(with_weights(self.layout, weights))
         if part is not None:
             return client.with_parts(self.part_count, part)
@@ -100,7 +107,7 @@ class SegmentFormat:
         return client.with_parts(self.part_count, range(used_parts))
 
     def client_for_transfer(self, client: Client, transfer: SegmentTransfer, part: WorkerPart) -> Client:
-        """Returns the client with which a worker transfers its part."""
+        """Returns the client with which a worker loads or saves its `part` of a transfer, under the trace of the request."""
         index = part.index
         if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:
             # In a checkpoint, the parts with the last blocks follow those with windows and states.
@@ -109,7 +116,10 @@ class SegmentFormat:
         return client.with_trace(transfer.traceparent)
 
     def key_series(self, weights: str) -> list[KeySeries]:
-        """Describes the keys of the segments of these weights, and those of the checkpoints if the model has any."""
+        """Describes at which positions of a prompt the keys of these weights are, so that the router can compute them.
+
+        There is one series for segments, and one for checkpoints if the model has any.
+        """
         layout_id = with_weights(self.layout, weights).id.hex()
         segments = KeySeries(layout_id, self.layout.block_tokens, parts=self.part_count, stored_parts=self.segment_parts)
         if not self.window_and_state_parts:
@@ -125,7 +135,10 @@ class SegmentFormat:
 
 
 def _first_replica(worker: WorkerRegistration) -> WorkerRank:
-    """Returns the first of the ranks whose layers with attention have the same data as those of a worker."""
+    """Returns the lowest rank whose attention layers have the same data as those of `worker`.
+
+    It names the part that they share.
+    """
     *other_ranks, tensor_rank = worker.rank
     first_tensor_rank = tensor_rank - tensor_rank % worker.replicas
     return (*other_ranks, first_tensor_rank)

@@ -60,7 +60,9 @@ class Worker:
         self._was_saver_idle = False
 
     def register(self, layers: LayerCaches) -> None:
-        """Registers the cache after the engine has allocated it.
+        """Prepares the transfers of this worker, after vLLM has allocated `layers`, the cache of each layer by its name.
+
+        Divides the layers into parts, describes them in `registration` for the scheduler, and starts the loader and the saver.
 
         Raises:
             ConfigError: The model has no attention, a layer is too large, or the staging memory is too small.
@@ -89,7 +91,7 @@ class Worker:
         self._start_transfers(groups, caches, cache_bytes=self._cache.num_blocks * page_bytes)
 
     def _describe_caches(self, groups: LayerGroups, caches: dict[CacheId, CachePages]) -> None:
-        """Adds the parts of this worker to its registration."""
+        """Completes `registration` with the parts of this worker, their sizes, and the number of ranks with the same data."""
         registration = self.registration
         for cache, pages in caches.items():
             if cache.group == SEGMENT_GROUPS:
@@ -107,7 +109,8 @@ class Worker:
 
     def _count_segment_blocks(self, groups: LayerGroups) -> int:
         """Returns the greatest number of blocks in a segment that this worker's block size and windows allow."""
-        # Windows are also saved where a prompt leaves the stored segments, so longer segments would cost them hits.
+        # Only models with states get longer segments. A model with only windows also saves a checkpoint where a prompt leaves the
+        # stored segments, so longer segments would cost it hits.
         blocks = count_segment_blocks(
             groups.block_tokens, self.registration.block_bytes, self._settings.segment_tokens, has_checkpoints=bool(groups.states)
         )
@@ -123,9 +126,10 @@ class Worker:
         return blocks
 
     def _pages_of(self, group: int, layers: LayerCaches) -> list[torch.Tensor]:
-        """Returns the caches of a group's layers. *Shape* of each: pages, and the content of a page.
+        """Returns the caches of a group's layers as views with one row for each of the scheduler's pages.
 
-        The kernels of a device may divide a page into several. A layer with a state has several tensors.
+        vLLM's tensors may have several rows for one such page, because an attention kernel may need smaller pages. A layer with a
+        state has several tensors, each of which is an element of the result.
         """
         tensors: list[torch.Tensor] = []
         for name in self._cache.kv_cache_groups[group].layer_names:
@@ -137,7 +141,10 @@ class Worker:
         return [tensor.unflatten(0, (self._cache.num_blocks, -1)) for tensor in tensors]
 
     def _start_transfers(self, groups: LayerGroups, caches: dict[CacheId, CachePages], cache_bytes: int) -> None:
-        """Allocates the staging memory, and starts the loader and the saver."""
+        """Allocates the staging memory, tests the GPU transport on the caches, and starts the loader and the saver.
+
+        `cache_bytes` is the size of the worker's whole KV cache.
+        """
         # Each cache with the greatest number of its blocks under one key.
         parts = []
         for cache, pages in caches.items():
@@ -160,8 +167,10 @@ class Worker:
         self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
 
     def _fit_saves_to_steps(self, sizes: StagingSizes, block_tokens: int, cache_bytes: int) -> StagingSizes:
-        """Adapts the sizes for saves to the engine's steps: the staging memory shrinks to what `STEPS_IN_FLIGHT` steps need,
-        and one copy holds a whole step if possible.
+        """Returns `sizes` with the memory for saves fitted to the engine's longest step.
+
+        The staging memory shrinks to what `STEPS_IN_FLIGHT` steps need. One copy from the device holds a whole step, as far as
+        `DEVICE_BUFFER_DIVISOR` allows for a cache of `cache_bytes`.
         """
         limits = self._config.scheduler_config
         step_blocks = ceil(limits.max_num_batched_tokens / block_tokens)
@@ -175,7 +184,10 @@ class Worker:
         return replace(sizes, save_bytes=save_bytes, save_batch_bytes=max(sizes.part_bytes_max, batch_bytes))
 
     def begin_step(self, plan: TransferPlan) -> None:
-        """Starts the planned loads before the engine queues the work of a step, so that they do not wait for it."""
+        """Takes the scheduler's plan for a step, and starts its loads.
+
+        This runs before vLLM queues the step's forward pass, so that the loads do not wait for that pass.
+        """
         self._format = plan.segment_format or self._format
         self._needs_registration |= plan.needs_registrations
         self._is_empty_step = plan.is_empty
@@ -186,7 +198,7 @@ class Worker:
             self._transfers.loader.submit(own_loads, self._load_results.append)
 
     def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
-        """Returns the transfers of a load for this worker's caches, with their clients."""
+        """Returns a load with only the transfers for this worker's caches, and a client for each of these transfers."""
         assert self._format is not None, "the scheduler plans transfers only after the format"
         transfers = []
         clients = []
@@ -196,7 +208,11 @@ class Worker:
         return replace(load, transfers=transfers), clients
 
     def _own_transfers(self, transfers: list[SegmentTransfer]) -> list[tuple[SegmentTransfer, WorkerPart]]:
-        """Returns a transfer and its part for each piece of the layers that this worker has."""
+        """Converts the scheduler's transfers to those of this worker, each with the part in which its data are stored.
+
+        The scheduler names only a group of layers. This worker may have divided that group into several pieces, each of which
+        gets a transfer, or may have no layer of it.
+        """
         assert self._format is not None, "the scheduler plans transfers only after the format"
         own_transfers = []
         for transfer in transfers:
@@ -210,7 +226,10 @@ class Worker:
         return own_transfers
 
     def save(self, plan: TransferPlan) -> None:
-        """Saves the blocks that this step has computed."""
+        """Processes the saves that have ended, and starts those of `plan`.
+
+        This runs after vLLM has queued the step's forward pass.
+        """
         saver = self._transfers.saver
         stored = saver.process_completions()
         if self._settings.enable_kv_events:
@@ -260,14 +279,16 @@ class Worker:
             self._measured.append(LoadMeasurement(result.planned.request, loaded_blocks, result.seconds))
 
     def take_invalid_pages(self) -> set[int]:
-        """Returns the pages whose load has failed since the last call."""
+        """Returns the pages that incomplete loads have left unwritten since the last call. vLLM computes their tokens."""
         invalid_pages = self._invalid_pages
         self._invalid_pages = set()
         return invalid_pages
 
     def take_report(self) -> WorkerReport | None:
-        """Returns the events since the last call and the free staging memory, for the scheduler; `None` if nothing has
-        changed.
+        """Returns this worker's message to the scheduler after a step; `None` if nothing has changed since the last one.
+
+        The message has the skipped and the stored segments, the durations of loads, the free staging memory, and the worker's
+        registration if the scheduler has asked for it.
         """
         saver = self._transfers.saver
         skipped = saver.take_skipped()
@@ -287,12 +308,12 @@ class Worker:
         return WorkerReport(skipped, self._count_free_blocks(), loads, stored, registrations, self._is_empty_step)
 
     def _count_free_blocks(self) -> int:
-        """Returns the number of the engine's blocks that can be saved now, as far as it depends on this worker."""
+        """Returns how many blocks the engine can save before the staging memory of this worker is full."""
         if self.registration.block_bytes == 0:
             # This worker stores no segments.
             return sys.maxsize
         own_blocks = self._transfers.saver.free_bytes // self.registration.block_bytes
-        # Its replicas store the other blocks.
+        # Ranks with equal data take turns, so this worker stores only one in `replicas` blocks.
         return own_blocks * self.registration.replicas
 
     def take_stats(self) -> HearthStats | None:

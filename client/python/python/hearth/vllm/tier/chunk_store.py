@@ -150,7 +150,11 @@ class ChunkStore:
         self._register_layout()
 
     def add_request(self, req_context: ReqContext) -> None:
-        """Records a new request with its hints and its adapter."""
+        """Records a new request with its hints and its LoRA adapter.
+
+        vLLM passes only a context with the request's name to a tier. The request itself comes from Hearth's
+        `OffloadingConnector`. Without it nothing is recorded, and the request neither loads nor stores chunks.
+        """
         request = current_request()
         if request is None:
             return
@@ -160,7 +164,10 @@ class ChunkStore:
         self._origins[req_context.req_id] = RequestOrigin(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
-        """Returns whether a chunk is stored, or `RETRY` until that is known."""
+        """Returns whether a chunk is stored, or `RETRY` until that is known, upon which vLLM asks again in a later step.
+
+        The first call for a key only notes it. `end_step` then looks up all new keys of the request together.
+        """
         if not self._is_current(req_context):
             return LookupResult.MISS
         results = self._lookup_results.setdefault(req_context.req_id, {})
@@ -188,7 +195,7 @@ class ChunkStore:
                 self._lookups.append(RunningLookup(request, keys, lookup))
 
     def submit_load(self, job_metadata: TransferJob) -> None:
-        """Starts to load chunks into the host memory."""
+        """Starts to load the chunks of vLLM's job into its host memory. `take_finished_jobs` returns the result later."""
         context = job_metadata.req_context
         if context.req_id not in self._origins:
             # The request has ended, and the keys of its chunks depend on its adapter.
@@ -214,7 +221,10 @@ class ChunkStore:
             self._transfers[job] = TransferPart(transfer, run.keys)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
-        """Starts to store chunks of the host memory."""
+        """Starts to store the chunks of vLLM's job from its host memory. `take_finished_jobs` returns the result later.
+
+        The job fails at once if its chunks may depend on earlier weights.
+        """
         context = job_metadata.req_context
         if not self._is_current(context):
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
@@ -253,7 +263,7 @@ class ChunkStore:
         return self._published_chunks.take() if self._published_chunks else ()
 
     def forget_request(self, req_context: ReqContext) -> None:
-        """Removes the state of a finished request, and executes its hints."""
+        """Removes the state of a finished request, counts its prompt in the hit rate, and starts to execute its hints."""
         origin = self._origins.get(req_context.req_id)
         if origin and origin.hits:
             self._count_prompt(origin)
@@ -266,7 +276,7 @@ class ChunkStore:
         self._requested_keys.pop(req_context.req_id, None)
 
     def reset(self) -> None:
-        """Processes a reset of the engine's external caches, after which no job uses the host memory."""
+        """Waits until no job uses the host memory, and records a reset of external caches as a possible change of the weights."""
         self._drain()
         self._weights.record_external_reset()
         self._lookup_results.clear()
@@ -309,7 +319,9 @@ class ChunkStore:
         return client.with_layout(layout, block_bytes=self._chunk_bytes)
 
     def _register_layout(self) -> None:
-        """Registers the layout of the current weights in the cluster."""
+        """Passes the layout of the current weights to the reporter, so that the cluster's router can compute this engine's
+        keys.
+        """
         weights = self._weights.traits()
         layout = with_weights(self._layout, self._weights.name)
         # Models with several groups have windows or states. A load then ends where all groups have a chunk.
@@ -327,7 +339,11 @@ class ChunkStore:
         self._reporter.set_layout(with_hashing(description, self._config, self._tokens_per_hash), self._traits | weights)
 
     def _use_new_weights(self) -> None:
-        """Switches to the layout of the current weights. The requests in progress may have chunks of the former ones."""
+        """Switches to the layout of the new weights, and marks the chunks of the former ones for early eviction.
+
+        `EngineWeights` calls this after a change. The requests in progress may have chunks of the former weights, so they become
+        stale: they neither load nor store any more.
+        """
         self._used_blocks.demote([self._client])
         self._client = self._with_current_layout(self._client)
         self._register_layout()
@@ -340,7 +356,10 @@ class ChunkStore:
             self._weights.record_prompt(origin.request, is_stale=True)
 
     def _restart_after_reset(self) -> None:
-        """Records that the requests in progress are computed from the start, if the engine has emptied its caches."""
+        """Lets all requests in progress load and store again, if vLLM has emptied its caches since the last call.
+
+        Such requests are computed from the start, with the current weights and the current version of their LoRA adapter.
+        """
         if self._resets != self._weights.resets:
             self._resets = self._weights.resets
             for origin in self._origins.values():
@@ -348,7 +367,11 @@ class ChunkStore:
                 origin.adapter = adapter_of(origin.request)
 
     def _is_current(self, context: ReqContext) -> bool:
-        """Returns whether all chunks of a request are of the current weights, and records its prompt as cached."""
+        """Returns whether a request may load and store chunks, because it uses only the current weights and LoRA adapter.
+
+        This also records that vLLM's caches may have the request's prompt, which makes that prompt stale after the next change of
+        the weights.
+        """
         self._restart_after_reset()
         origin = self._origins.get(context.req_id)
         if origin is None:
@@ -371,15 +394,16 @@ class ChunkStore:
         return self._client.with_trace(traceparent_of(context.req_id, headers))
 
     def _salted_keys(self, keys: list[OffloadKey], context: ReqContext) -> list[bytes]:
-        """Returns the keys in Hearth, which include the adapter of the request."""
+        """Converts vLLM's keys of chunks to keys in Hearth, by prefixing the id of the request's LoRA adapter, if it has one."""
         salt = self._origins[context.req_id].adapter
         return [salt + key for key in keys]
 
     def _process_completions(self) -> None:
-        """Processes completed lookups and transfers."""
+        """Records the results of the lookups, gets and puts that have ended. A job of vLLM ends with its last get or put."""
         self._process_lookups()
         for job in self._queue.drain():
             transfer, keys = self._transfers.pop(job)
+            # vLLM calls a load a promotion.
             if transfer.job.is_promotion:
                 self._failed_loads.check(transfer.job.req_context.req_id, job)
             transfer.results.update(zip(keys, job.result(), strict=True))
@@ -387,7 +411,10 @@ class ChunkStore:
                 self._finish(transfer)
 
     def _process_lookups(self) -> None:
-        """Records the results of the lookups that have ended, and keeps the others."""
+        """Records the results of the lookups that have ended, for `lookup` to return.
+
+        A chunk that this engine has published as stored and that is now missing is published as removed.
+        """
         lookups = self._lookups
         self._lookups = []
         for running in lookups:
@@ -403,7 +430,10 @@ class ChunkStore:
                 self._published_chunks.record_removed(key for key, status in statuses if status == "not_stored")
 
     def _finish(self, transfer: TierTransfer) -> None:
-        """Records the result of a job from vLLM once all of its chunks have one. vLLM calls a load a promotion."""
+        """Queues the result of a job of vLLM for `take_finished_jobs`, after all of its chunks have a result.
+
+        vLLM calls a load a promotion, and keeps the chunks that have arrived even if others are missing.
+        """
         job = transfer.job
         transferred_keys = [key for key in transfer.keys if transfer.results[key]]
         if job.is_promotion:
@@ -421,7 +451,10 @@ class ChunkStore:
         self._finished_jobs.append(result)
 
     def _record_load(self, transfer: TierTransfer, loaded_keys: list[OffloadKey]) -> None:
-        """Records the loaded and the missing chunks of a transfer for its request, unless that has ended."""
+        """Counts the loaded tokens of a request, and makes its later lookups miss the chunks that have not arrived.
+
+        Does nothing if the request has ended.
+        """
         request = transfer.job.req_context.req_id
         if request in self._lookup_results:
             # The request must not wait for the missing chunks again, even if a lookup finds them.
@@ -459,10 +492,10 @@ class Chunk(NamedTuple):
 
 
 def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int]) -> Iterator[ChunkRun]:
-    """Splits the chunks of a job into consecutive runs. Chunks without a known position count as the first ones of the
-    prompt.
+    """Splits the chunks of vLLM's job into runs that are consecutive in the prompt, and that each fit into one call.
 
-    `chunk_tokens` has the number of tokens per chunk of each group.
+    A put needs such a run, because Hearth evicts blocks by their position. Chunks without a known position count as the first
+    ones of the prompt. `chunk_tokens` has the number of tokens in a chunk of each group of layers.
     """
     chunks = []
     for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):

@@ -27,6 +27,10 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
+        """Chooses the length of chunks, and creates vLLM's connector with its tiers.
+
+        If this release of vLLM does not allow that choice, Hearth's tiers are left out, and the engine serves without them.
+        """
         transfer = vllm_config.kv_transfer_config
         given_options = dict(transfer.kv_connector_extra_config)
         guard = Guard("vLLM")
@@ -39,11 +43,16 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
             super().__init__(vllm_config, role, kv_cache_config)
 
     def on_new_request(self, request: Request) -> None:
+        """Lets `HearthTier` read a new request through `current_request`, while the base class notifies the tiers of it.
+
+        vLLM calls this when the request is added to its scheduler.
+        """
         with set_current_request(request):
             super().on_new_request(request)
 
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
+        """Adds the engine's id to the Prometheus metrics of vLLM's connector. vLLM calls this at its start."""
         with Guard("vLLM", consequence="has no metrics of Hearth"):
             export_engine_id(*args, **kwargs)
         return super().build_prom_metrics(*args, **kwargs)
@@ -55,16 +64,17 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
 
 
 def without_hearth_tiers(options: dict[str, Any]) -> dict[str, Any]:
-    """Returns the options of the connector with only the other tiers below vLLM's cache in host memory."""
+    """Returns a copy of the connector's options in which `secondary_tiers` has no `HearthTier`."""
     tiers = [tier for tier in options.get("secondary_tiers", ()) if tier.get("type") != "HearthTier"]
     return options | {"secondary_tiers": tiers}
 
 
 def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
-    """Makes a chunk, which has the data of all workers, as long as a segment, unless the user has chosen its length.
+    """Sets the connector's option `blocks_per_chunk` in `config`, so that a chunk is about as long as a segment.
 
-    Pipeline stages might choose different lengths. With a sliding window or a state, longer chunks lose hits. Such engines
-    keep one block in a chunk.
+    A chunk is the unit of vLLM's cache in host memory, and becomes one block of Hearth. The option is left alone if the user has
+    chosen a length. It is also left at one block with pipeline parallelism, whose stages might choose different lengths, and with
+    sliding windows or states, where longer chunks lose hits.
     """
     options = config.kv_transfer_config.kv_connector_extra_config
     parallel = config.parallel_config

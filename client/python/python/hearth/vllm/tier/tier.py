@@ -58,36 +58,51 @@ class HearthTier(IdleTier):
             raise InterfaceError("TransferJob.job_id is missing")
 
     def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
+        """Records a request that vLLM's scheduler sees for the first time. Returns the default policy for storing its chunks."""
         if self._store:
             with self._guard:
                 self._store.add_request(req_context)
         return super().on_new_request(req_context)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        """Returns whether Hearth has a chunk. vLLM calls this for a chunk of a prompt that its host memory lacks.
+
+        After `HIT`, vLLM submits a load of the chunk. After `RETRY`, it asks again in a later step.
+        """
         if self._store:
             with self._guard:
                 return self._store.lookup(key, req_context)
         return super().lookup(key, req_context)
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
+        """Starts the lookups that `lookup` has noted. vLLM calls this each time that it has scheduled a step."""
         if self._store:
             with self._guard:
                 self._store.end_step()
 
     def submit_load(self, job_metadata: TransferJob) -> None:
-        # The idle tier records the job, so that it can fail it after an error of the store.
+        """Starts to load chunks that a lookup has found into vLLM's host memory. `get_finished_jobs` reports the result."""
+        # The base class records the job, so that it can report the job as failed if an error closes the `ChunkStore`.
         super().submit_load(job_metadata)
         if self._store:
             with self._guard:
                 self._store.submit_load(job_metadata)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
+        """Starts to store chunks, which vLLM keeps in its host memory until `get_finished_jobs` reports the result.
+
+        vLLM calls this after it has copied the chunks from the GPU.
+        """
         super().submit_store(job_metadata)
         if self._store:
             with self._guard:
                 self._store.submit_store(job_metadata)
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
+        """Returns the results of the loads and stores that have ended.
+
+        vLLM polls this, and may then use their host memory again.
+        """
         if self._store:
             with self._guard:
                 results = self._store.take_finished_jobs()
@@ -96,9 +111,11 @@ class HearthTier(IdleTier):
         return super().get_finished_jobs()
 
     def take_events(self) -> Iterable[OffloadingEvent]:
+        """Returns the new KV events about stored and removed chunks, which vLLM publishes to routers."""
         return self._store.take_events() if self._store else ()
 
     def on_request_finished(self, req_context: ReqContext) -> None:
+        """Removes the state of a request. vLLM calls this after the request has ended and all of its jobs are submitted."""
         if self._store:
             with self._guard:
                 self._store.forget_request(req_context)
@@ -110,6 +127,10 @@ class HearthTier(IdleTier):
                 self._store.reset()
 
     def shutdown(self) -> None:
+        """Waits for the running jobs and closes the connections, after which the tier is idle.
+
+        vLLM calls this when the engine ends, and the guard calls it after the adapter's first error.
+        """
         store = self._store
         self._store = None
         if store:

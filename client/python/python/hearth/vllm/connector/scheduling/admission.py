@@ -35,7 +35,7 @@ class GroupPages:
     """Limit of the pages of one request."""
 
     def pages_for(self, tokens: int) -> int:
-        """Returns the number of pages with which a request computes `tokens` tokens."""
+        """Returns the number of pages that a request needs in this group to compute a prompt of `tokens` tokens."""
         if self.page_tokens is None:
             return self.pages_max
         return min(self.pages_max, ceil(tokens / self.page_tokens))
@@ -55,11 +55,15 @@ class LoadAdmission:
             tokens = None if has_state(cache, group) else page_tokens(config, cache, group)
             self._groups.append(GroupPages(tokens, request_pages_max(config, cache, group)))
         speculative = config.speculative_config
+        # Speculative decoding needs pages beyond the prompt. The margin is the tokens of two steps: the drafts and one more each.
         self._draft_tokens = 2 * (speculative.num_speculative_tokens + 1) if speculative else 0
         self._waiting: dict[str, PageDemand] = {}
 
     def has_capacity(self, tokens: int) -> bool:
-        """Returns whether a request with a prompt of `tokens` tokens may start a load now."""
+        """Returns whether a request with a prompt of `tokens` tokens may start a load now.
+
+        It may if the cache would still have enough pages to compute any waiting request, should all loads fail.
+        """
         if not self._waiting:
             return True
         held_pages = sum(demand.held for demand in self._waiting.values())
@@ -68,7 +72,10 @@ class LoadAdmission:
         return held_pages + further_pages + self._pages_to_compute(tokens) <= self._capacity
 
     def add(self, request: str, tokens: int, pages: Iterable[list[int]]) -> None:
-        """Records the pages of a request that may wait for a load, also for that of another connector."""
+        """Records that a request with a prompt of `tokens` tokens holds `pages`, by group of layers, and does not run yet.
+
+        This is called for every request that gets pages, because it may also wait for the load of another connector.
+        """
         # Page 0 stands for a position without a page.
         held = sum(len(numbers) - numbers.count(0) for numbers in pages)
         further = max(0, self._pages_to_compute(tokens) - held)
@@ -79,7 +86,7 @@ class LoadAdmission:
         return request in self._waiting
 
     def remove(self, request: str) -> bool:
-        """Records that a request runs or has ended. Returns whether it has waited until now."""
+        """Stops counting the pages of a request that runs or has ended. Returns whether it was still recorded as waiting."""
         return self._waiting.pop(request, None) is not None
 
     def _pages_to_compute(self, tokens: int) -> int:

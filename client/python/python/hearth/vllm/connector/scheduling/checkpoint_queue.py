@@ -17,8 +17,10 @@ where no other prompt continues."""
 
 
 def count_interval_blocks(window_bytes: int, block_bytes: int, segment_blocks: int) -> int:
-    """Returns the distance between periodic checkpoints, which is a whole number of segments. `window_bytes` is the size of
-    all windows, and `block_bytes` that of a block in a segment.
+    """Returns the distance between periodic checkpoints in blocks, which is a whole number of segments.
+
+    The distance makes the segments between two checkpoints `INTERVAL_BYTES_FACTOR` times as large as one checkpoint.
+    `window_bytes` is the size of all windows in a checkpoint, and `block_bytes` that of one block in a segment.
     """
     segment_bytes = segment_blocks * block_bytes
     checkpoint_bytes = window_bytes
@@ -30,8 +32,11 @@ def count_interval_blocks(window_bytes: int, block_bytes: int, segment_blocks: i
 
 
 def is_branch(checkpoint_end: int, stored_end: int, block_tokens: int) -> bool:
-    """Returns whether a prompt should save a checkpoint at `stored_end`, where it leaves the stored segments. Its last stored
-    checkpoint is at `checkpoint_end`.
+    """Returns whether a request should save an additional checkpoint at the block `stored_end`.
+
+    Hearth has the segments of the prompt up to `stored_end`, but its last checkpoint is at `checkpoint_end`, so the blocks in
+    between cannot be loaded. The new checkpoint is worth its size if it doubles the loadable blocks, or adds at least
+    `BRANCH_TOKENS_MIN` tokens.
     """
     gained_blocks = stored_end - checkpoint_end
     if gained_blocks <= 0:
@@ -57,7 +62,7 @@ class CheckpointQueue:
         return min(self._positions | {self._next_periodic})
 
     def add(self, position: int) -> None:
-        """Adds a position. Unlike those of the constructor, it need not be greater than `start`."""
+        """Adds a checkpoint after `position` blocks, which may be among the blocks that the request has found in the cache."""
         self._positions.add(position)
 
     def take(self, end: int) -> list[int]:

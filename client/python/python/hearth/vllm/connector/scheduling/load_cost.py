@@ -39,7 +39,10 @@ class Backoff:
     _seconds: float = 0
 
     def record_failure(self, now: float) -> None:
-        """Starts a pause. Failures during a pause have the same cause as the one before it, and are ignored."""
+        """Starts a pause, which is twice as long as the previous one if that has ended recently.
+
+        A failure during a pause is ignored, because it has the same cause as the failure that has started the pause.
+        """
         if now < self.until:
             return
         is_repeated = now < self.until + BACKOFF_SECONDS_MAX
@@ -64,7 +67,7 @@ class ComputeSpeed:
     _pairs_seconds: float = 0
 
     def record(self, tokens: int, pairs: int, seconds: float) -> None:
-        """Records a step of the engine."""
+        """Adds a step to the fit, which has computed `tokens` tokens with `pairs` pairs of attention in `seconds`."""
         self._tokens_squared = STEP_DECAY * self._tokens_squared + tokens * tokens
         self._pairs_squared = STEP_DECAY * self._pairs_squared + pairs * pairs
         self._tokens_pairs = STEP_DECAY * self._tokens_pairs + tokens * pairs
@@ -72,7 +75,7 @@ class ComputeSpeed:
         self._pairs_seconds = STEP_DECAY * self._pairs_seconds + pairs * seconds
 
     def seconds(self, first: int, last: int) -> float | None:
-        """Returns the time to compute the tokens from `first` to `last` of a prompt; `None` before the first step."""
+        """Estimates the time to compute the tokens from `first` to `last` of a prompt; `None` until a step has been measured."""
         if self._tokens_squared == 0:
             return None
         tokens = last - first
@@ -80,6 +83,7 @@ class ComputeSpeed:
 
         # Cramer's rule solves the two normal equations of the fit.
         determinant = self._tokens_squared * self._pairs_squared - self._tokens_pairs**2
+        # The determinant is nearly 0 if all steps had about the same ratio of pairs to tokens.
         is_solvable = determinant > 1e-6 * self._tokens_squared * self._pairs_squared
         if is_solvable:
             token_seconds = (self._tokens_seconds * self._pairs_squared - self._pairs_seconds * self._tokens_pairs) / determinant
@@ -125,11 +129,13 @@ class LoadCost:
     _tiers: dict[str, TierSpeed] = field(default_factory=dict)
 
     def record_load(self, tier: str, blocks: int, seconds: float, compute_block_seconds: float | None, now: float) -> None:
-        """Records a load that has delivered `blocks` blocks, of which `tier` is the slowest tier. `compute_block_seconds`
-        is the time to compute one of them, if it is known.
+        """Updates the measured speed of a tier with a load that has delivered `blocks` blocks in `seconds`.
 
-        One stall must not make a tier seem slow. So a load that is slower than computing counts only if it began after the
-        end of an earlier such load, with no fast one in between. The next fast load erases the earlier measurements.
+        `tier` is the slowest tier that had one of the blocks. `compute_block_seconds` is the time to compute one block instead,
+        if it is known. A load is *late* if it was slower than computing, or if that time is unknown.
+
+        One stall must not make a tier seem slow. So a late load counts only if it began after the end of an earlier late load,
+        with no fast one in between. The first fast load after a late one erases the earlier measurements.
         """
         speed = self._tiers.setdefault(tier, TierSpeed())
         blocks = max(blocks, LOAD_BLOCKS_MIN)
@@ -149,7 +155,10 @@ class LoadCost:
         speed.blocks = LOAD_DECAY * speed.blocks + blocks
 
     def record_lookup(self, seconds: float, first: int, last: int, now: float) -> None:
-        """Records the time that a request waited for the lookup of the blocks from `first` to `last`."""
+        """Records that a request has waited `seconds` for the lookup of its blocks from `first` to `last`.
+
+        Two slow lookups in a row start a period in which `is_lookup_late` limits the waits. A fast lookup ends that period.
+        """
         is_slow = seconds > max(LOOKUP_SECONDS_MIN, self._lookup_seconds_max(first, last))
         if not is_slow:
             self._slow_lookups = Backoff()
@@ -158,24 +167,31 @@ class LoadCost:
         self._was_lookup_slow = is_slow
 
     def is_lookup_late(self, seconds: float, first: int, last: int, now: float) -> bool:
-        """Returns whether a request should compute the blocks from `first` to `last`, rather than wait `seconds` in total
-        for their lookup.
+        """Returns whether a request should compute its blocks from `first` to `last`, rather than wait `seconds` for their
+        lookup.
+
+        That is the case only while recent lookups were slow, and only if the wait is long compared with the computation.
         """
         return now < self._slow_lookups.until and seconds > self._lookup_seconds_max(first, last)
 
     def _lookup_seconds_max(self, first: int, last: int) -> float:
-        """Returns the time that the lookup of the blocks from `first` to `last` is worth."""
+        """Returns the longest worthwhile wait for the lookup of the blocks from `first` to `last`.
+
+        That is `LOOKUP_SHARE` of the time to compute them, and unlimited until the engine has measured its speed.
+        """
         compute_seconds = self._compute_seconds(first, last)
         if compute_seconds is None:
             return inf
         return LOOKUP_SHARE * compute_seconds
 
     def choose_load_end(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
-        """Returns the end of the load from block `first` on that saves the most time; `first` if no load saves any.
+        """Returns the block at which a load from block `first` on should end to save the most time; `first` if no load saves any.
 
-        `runs` has the end of each run of stored blocks, with its tier. `ends` are the positions at which a request can
-        continue, in ascending order, up to the end of the last run. Later tokens take longer to compute, so only the last end
-        within a run can be the best.
+        `runs` describes the stored blocks, as the end and the tier of each run of blocks on one tier. `ends` are the positions at
+        which the request can continue after a load, in ascending order, up to the end of the last run. Later tokens take longer
+        to compute, so only the last of `ends` within a run can be the best.
+
+        From time to time the result is somewhat greater, so that a tier that was too slow is measured again.
         """
         best_end = first
         best_saved_seconds = 0.0
@@ -198,8 +214,10 @@ class LoadCost:
         return self._extend_for_retry(best_end, runs, ends, now)
 
     def _extend_for_retry(self, best_end: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
-        """Returns the end of a load, which is a little after `best_end` if a tier that was too slow is due for a retry. Only
-        a load can show that the tier is fast again.
+        """Returns `best_end`, or a later one of `ends` if a tier that was too slow is due for another measurement.
+
+        Only a load can show that the tier is fast again. So after each pause, one load also takes `RETRY_SHARE` of the blocks
+        that it would otherwise leave out.
         """
         omitted_tiers = [self._tiers[tier] for run_end, tier in runs if run_end > best_end and tier in self._tiers]
         if not omitted_tiers:
@@ -214,8 +232,9 @@ class LoadCost:
         return ends[bisect_left(ends, best_end + retried_blocks)]
 
     def is_store_faster(self, first: int, blocks: int) -> bool:
-        """Returns whether `blocks` blocks from `first` on could be loaded from memory in less time than it takes to
-        compute them, as far as is known.
+        """Returns whether loading `blocks` blocks from a node's memory is faster than computing them from block `first` on.
+
+        The result is true as long as either speed is unknown.
         """
         host_speed = self._tiers.get("host")
         compute_seconds = self._compute_seconds(first, first + blocks)

@@ -21,7 +21,11 @@ class PromptCounter:
         self._unestimated: deque[tuple[int, int]] = deque(maxlen=UNESTIMATED_LOADS_MAX)
 
     def count_prompt(self, tracked: TrackedRequest, first_token: int) -> None:
-        """Counts a request whose first step begins at `first_token`. That is before the end of a load that has failed."""
+        """Reports how many tokens of a request's prompt came from vLLM's own cache, came from Hearth, and are computed.
+
+        The request's first step begins at `first_token`. After a failed load, that is before the planned end of the load, and
+        only the tokens up to it count as loaded.
+        """
         loaded_end_token = min(first_token, tracked.loaded_end_token)
         loaded_tokens = max(0, loaded_end_token - tracked.cached_tokens)
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
@@ -31,7 +35,11 @@ class PromptCounter:
             self._estimate_loads()
 
     def record_step(self, step: Step, seconds: float) -> None:
-        """Reports a finished step if it has mostly computed prompts. `speed` must include the step already."""
+        """Reports the duration of a finished step to the cluster, if most of its tokens were those of prompts.
+
+        The caller must have added the step to the engine's `ComputeSpeed` already, because this also estimates the time that
+        earlier loads have saved.
+        """
         # A request that only generates has one token in a step.
         prompt_tokens = step.tokens - step.requests
         if prompt_tokens >= max(STEP_TOKENS_MIN, step.requests):
@@ -41,7 +49,10 @@ class PromptCounter:
         self._estimate_loads()
 
     def _estimate_loads(self) -> None:
-        """Reports the time that the loads have saved, as soon as the engine's speed is known."""
+        """Reports the time that computing each recorded load would have taken.
+
+        The loads stay queued until that speed is measured.
+        """
         while self._unestimated:
             first_token, end_token = self._unestimated[0]
             saved_seconds = self._speed.seconds(first_token, end_token)

@@ -45,17 +45,20 @@ class RequestLookup:
     """The end of the blocks to load, once it is known."""
 
     def calls(self) -> list[RetryingLookup]:
-        """Returns the calls of all lookups."""
+        """Returns the client's calls for the segments and for the checkpoints, so that the caller can wait for or cancel them."""
         if self.checkpoints is None:
             return self.segments.calls
         return self.segments.calls + self.checkpoints.calls
 
     def is_finished(self) -> bool:
-        """Returns whether all lookups have results. The following methods need them."""
+        """Returns whether all calls have results, which the methods that evaluate the lookup require.
+
+        This also retries a call that the client has refused because it was overloaded.
+        """
         return all(call.results() is not None for call in self.calls())
 
     def runs(self) -> list[BlockRun]:
-        """Returns the runs of blocks whose segments have the same status."""
+        """Returns the results for the segments, combined into runs of consecutive blocks with the same status."""
         runs = []
         end = self._segments_start()
         for status, segments in groupby(self.segments.statuses()):
@@ -68,13 +71,15 @@ class RequestLookup:
         return list(takewhile(lambda run: run.outcome in TIERS_FASTEST_FIRST, self.runs()))
 
     def stored_end(self) -> int:
-        """Returns the start of the first missing segment."""
+        """Returns the position of the block at which the first missing segment begins, or else the end of the last segment."""
         runs = self.stored_runs()
         return runs[-1].end if runs else self._segments_start()
 
     def ends(self, dropped_blocks: int) -> Sequence[int]:
-        """Returns the positions at which the request could continue after a load, in ascending order. `dropped_blocks` at the
-        end of the stored segments cannot be used.
+        """Returns the positions at which a load could end, in ascending order and counted in blocks.
+
+        A model with windows or states can continue only at a stored checkpoint. Any other model can continue after each stored
+        segment. `dropped_blocks` at the end of the stored segments cannot be used, because of speculative decoding.
         """
         stored_end = self.stored_end()
         if self.checkpoints is None:
@@ -96,8 +101,9 @@ class RequestLookup:
         return [end for end, status in results if status in TIERS_FASTEST_FIRST and end <= usable_end]
 
     def tiers(self, end: int) -> list[BlockRun]:
-        """Returns the runs of blocks of a load up to `end`, each with its tier. Blocks after the stored segments come from a
-        checkpoint, and are assumed to be in host memory.
+        """Returns from which tiers a load up to block `end` would come, as runs of blocks.
+
+        Blocks after the stored segments come from a checkpoint, and are assumed to be in host memory.
         """
         runs = []
         covered_end = self.first
@@ -109,7 +115,10 @@ class RequestLookup:
         return runs
 
     def missing_segments(self) -> list[range]:
-        """Returns the runs of segments that the store is known to lack."""
+        """Returns the runs of segments that the store is known to lack, as positions of segments in the prompt.
+
+        A segment whose lookup has failed is not included.
+        """
         missing = []
         start = self.first
         for run in self.runs():

@@ -35,14 +35,19 @@ class SaveQueue:
         return runs
 
     def put_back(self, first: int, end: int) -> None:
-        """Records a run that the workers skipped."""
+        """Queues the segments from `first` to `end` for a later step, because a worker has skipped them or the store has lost
+        them.
+        """
         self.skipped[end] = min(first, self.skipped.get(end, first))
 
     def _take_skipped(self, computed: int, retried_segments_max: int) -> list[tuple[int, int]]:
-        """Takes up to `retried_segments_max` skipped segments, the earliest first. Returns the start and the end of each run."""
+        """Removes up to `retried_segments_max` skipped segments from the queue, the earliest first.
+
+        Returns the start and the end of each run. Only runs within the first `computed` segments are taken.
+        """
         runs = []
         for end, first in sorted(self.skipped.items()):
-            # A preempted request is computed again, and has fewer pages until then.
+            # vLLM frees the pages of a request that it preempts. The run has to wait until it has been computed again.
             if end > computed:
                 continue
             taken_end = min(end, first + retried_segments_max)

@@ -43,7 +43,11 @@ class SharedLoads:
             del self._loads[first_hash]
 
     def find(self, tracked: TrackedRequest, first: int, end: int) -> SharedLoad | None:
-        """Returns a running load for which a request should wait, rather than load the blocks from `first` to `end` itself."""
+        """Returns another request's running load for which `tracked` should wait, rather than load the blocks from `first` to
+        `end`.
+
+        That load must begin with the same block, be at least as urgent, and not be much longer. Returns `None` without one.
+        """
         if self._has_waited_without_result(tracked, first):
             return None
         first_hash = self._hash_before(tracked, first + 1)
@@ -55,25 +59,34 @@ class SharedLoads:
         return None
 
     def share(self, load: SharedLoad) -> None:
-        """Makes the engine offer the pages of a load to other requests once it has ended."""
+        """Makes sure that vLLM's own cache can serve a waiting request once `load` has ended.
+
+        vLLM caches loaded pages by itself, but keeps the windows and states at the end of the load only if it is asked to.
+        """
         if self._has_checkpoints:
             keep_checkpoint(load.owner.request, load.end * self._geometry.block_tokens)
 
     def has_missed(self, load: SharedLoad, tracked: TrackedRequest, first: int) -> bool:
-        """Returns whether a load has failed before it delivered the block `first` of a request."""
+        """Returns whether another request's `load` has failed, and should have delivered the block `first` that `tracked`
+        needs.
+        """
         if not load.owner.has_failed or first >= load.end:
             return False
         return self._have_same_prefix(load, tracked, first + 1)
 
     def _has_waited_without_result(self, tracked: TrackedRequest, first: int) -> bool:
-        """Returns whether a request has waited for a load that has ended without adding to its cached blocks. Such a request
-        does not wait again, because all loads would then run one after the other.
+        """Returns whether a request has waited for another load, which has ended without giving it any cached block.
+
+        `first` is the first block that the request still lacks. Such a request does not wait again, because all loads would then
+        run one after the other.
         """
         awaited = tracked.awaited_load
         return awaited is not None and not is_loading(awaited.owner.request) and first <= awaited.first
 
     def _is_useful(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
-        """Returns whether a request can use pages of a load."""
+        """Returns whether another request's `load` has enough blocks in common with `tracked`, which would load up to block
+        `end`.
+        """
         if self._has_checkpoints:
             # The load has windows and states only for its own end.
             return load.end <= end and self._have_same_prefix(load, tracked, load.end)

@@ -69,8 +69,10 @@ class SharedPrefill:
     """Claims the missing blocks of prompts. No method waits."""
 
     def __init__(self, cost: LoadCost, step_tokens: int, timeout_ms: int, segment_blocks: int = 1) -> None:
-        """`step_tokens` is the limit of a step, and `timeout_ms` that of a claim. `cost` counts the engine's own blocks, of
-        which a segment has `segment_blocks`.
+        """Creates the claims of one engine.
+
+        `step_tokens` is the greatest number of tokens in a step. `timeout_ms` is the time that the cluster gets at least to
+        answer a claim. `cost` counts the engine's own blocks, of which a segment has `segment_blocks`.
         """
         self._cost = cost
         self._segment_blocks = segment_blocks
@@ -84,7 +86,11 @@ class SharedPrefill:
         self._abandoned: dict[bytes, bytes] = {}
 
     def begin(self, client: Client, request: str, keys: list[bytes], first: int, now: float) -> PrefillTurn:
-        """Claims the first of the missing blocks, if that can save time."""
+        """Starts to claim the first missing block of a prompt, and returns the turn that the caller polls with `may_start`.
+
+        `keys` are those of the missing blocks, and `first` is the number of blocks before them. Nothing is claimed if the blocks
+        are computed quickly, if loading them would be slower, or if a claim has recently failed.
+        """
         claimant = self._take_claimant(request, keys)
         turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, began=now)
 
@@ -96,8 +102,12 @@ class SharedPrefill:
         return turn
 
     def may_start(self, turn: PrefillTurn, now: float) -> bool:
-        """Processes the result of a turn's job, and waits again while another engine stores blocks fast enough. Returns
-        whether the request should now load what is stored and compute the rest.
+        """Polls the claim of a turn. Returns whether its request should now load what is stored and compute the rest.
+
+        The result is false while the claim has no answer. It is also false if another engine holds the claim and stores blocks
+        fast enough: this method then starts another claim that waits for that engine.
+
+        Each answer updates `turn` with the blocks that were stored meanwhile, and with whether the claim is this request's.
         """
         if turn.job is None:
             return True
@@ -110,7 +120,7 @@ class SharedPrefill:
         if turn.is_waiting:
             is_other_fast = waited_seconds <= SLOWDOWN_MAX * self._compute_seconds(turn.first + turn.stored, new_blocks)
         else:
-            # The first job only claims a block, and is too short for new ones.
+            # The first job only claims a block, and is too short to show how fast the other engine stores new ones.
             is_other_fast = True
 
         turn.job = None
@@ -127,13 +137,16 @@ class SharedPrefill:
         if "claimed_by_other" in statuses and is_other_fast:
             self._wait_for_other_engine(turn, now)
             return False
+        # Any other status means that the cluster could not decide about the claim.
         if statuses[0] not in ("stored", "claimed", "claimed_by_other"):
             self._backoff.record_failure(now)
         return True
 
     def compute(self, turn: PrefillTurn, end: int) -> bool:
-        """Records that a step computes the blocks up to `end`, and claims the next block. The claim thus exists before other
-        engines find the blocks of this step. Returns whether other engines may wait for these blocks.
+        """Moves the claim of a turn ahead, because the next step computes the prompt's blocks up to `end`.
+
+        The block after them is claimed now, so that the claim exists before other engines find the blocks of this step. Returns
+        whether other engines may be waiting for these blocks, which is the case if the request held the claim.
         """
         if not turn.is_claimant:
             return False
@@ -146,8 +159,10 @@ class SharedPrefill:
         return True
 
     def end(self, turn: PrefillTurn) -> None:
-        """Ends the turn of a request, possibly before it has computed the blocks. A request with the same prompt, such as
-        one that the client repeats, then continues with its claim.
+        """Ends the turn of a request, and cancels its wait.
+
+        If the request ends before it has computed the blocks, its claim stays valid for a while. The claimant is remembered, so
+        that a request with the same prompt, such as a client's retry, takes the claim over instead of waiting for it.
         """
         if turn.job:
             turn.job.cancel()
@@ -158,7 +173,10 @@ class SharedPrefill:
             self._abandoned[turn.claimed] = turn.claimant
 
     def _take_claimant(self, request: str, keys: list[bytes]) -> bytes:
-        """Returns the name under which a request claims blocks."""
+        """Returns the name under which a request claims the blocks `keys`.
+
+        That is the name of an ended request that has left a claim on the first key, and otherwise a name of its own.
+        """
         if keys and keys[0] in self._abandoned:
             # The claim of an ended request may still be valid, and the cluster grants it again only under the same name.
             return self._abandoned.pop(keys[0])
@@ -172,19 +190,25 @@ class SharedPrefill:
         turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
 
     def _claim(self, turn: PrefillTurn, keys: list[bytes], deadline_ms: int) -> Job:
-        """Starts to claim the first missing one of some blocks, for the time of the next few steps."""
+        """Starts a job that claims the first missing block among `keys`, for as long as the next few steps take.
+
+        If another engine holds that claim, the job waits up to `deadline_ms` for it to store the blocks.
+        """
         ttl_seconds = max(CLAIM_SECONDS_MIN, CLAIM_STEPS * self._step_seconds(turn))
         ttl_ms = min(int(1_000 * ttl_seconds), DEADLINE_MS_MAX)
         return turn.client.submit_claim(keys, turn.claimant, ttl_ms=ttl_ms, deadline_ms=min(deadline_ms, DEADLINE_MS_MAX))
 
     def _step_seconds(self, turn: PrefillTurn) -> float:
-        """Returns the time to compute the next step of the prompt."""
+        """Estimates how long this engine would take for one step of the turn's blocks that are still missing."""
         remaining_blocks = len(turn.keys) - turn.stored
         step_blocks = max(1, self._step_tokens // self._segment_tokens)
         return self._compute_seconds(turn.first + turn.stored, min(remaining_blocks, step_blocks))
 
     def _compute_seconds(self, first: int, blocks: int) -> float:
-        """Returns the time to compute `blocks` blocks of a prompt from block `first` on."""
+        """Estimates the time to compute `blocks` segments of a prompt from segment `first` on.
+
+        Until the engine has measured its speed, a slow one is assumed.
+        """
         first_token = first * self._segment_tokens
         tokens = blocks * self._segment_tokens
         measured_seconds = self._cost.compute.seconds(first_token, first_token + tokens)

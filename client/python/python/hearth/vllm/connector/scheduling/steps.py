@@ -43,7 +43,7 @@ class EngineSteps:
         self._wait_until: float | None = None
 
     def add(self, step: Step) -> None:
-        """Records a planned step, which may have no tokens."""
+        """Records that the scheduler has planned a step. Only a step with tokens is kept for `finish` to measure."""
         self.is_idle = step.tokens == 0 and not self._steps
         # Each step has its own budget for waits, which starts with its first wait.
         self._wait_until = None
@@ -52,14 +52,17 @@ class EngineSteps:
             self._steps.append(step)
 
     def finish(self, now: float) -> tuple[Step, float] | None:
-        """Records an output. Returns the oldest step with its duration in seconds; `None` if no step has tokens."""
+        """Records that the output of a step has arrived. Outputs arrive in order, so it is that of the oldest planned step.
+
+        Returns that step and its duration in seconds; `None` if no step with tokens is waiting for its output.
+        """
         previous_output_at = self._output_at
         self._output_at = now
         if not self._steps:
             return None
 
         step = self._steps.popleft()
-        # The engine plans a step while the previous one runs.
+        # vLLM plans a step while the previous one runs, so a step begins no earlier than the previous output.
         began = max(step.planned_at, previous_output_at)
         seconds = now - began
         self._durations.append(seconds)
@@ -67,11 +70,17 @@ class EngineSteps:
 
     @property
     def shortest_seconds(self) -> float:
-        """The least time that a request loses if it misses the step that is being planned."""
+        """The least time that a request loses if it misses the step that is being planned.
+
+        That is the duration of the shortest recent step, or 0 if no request runs.
+        """
         return 0 if self.is_idle else min(self._durations, default=0)
 
     def wait_seconds(self, now: float) -> float:
-        """Returns how long the scheduler may still wait in the step that it plans. All requests share this time."""
+        """Returns how long the scheduler may still block for lookups and claims while it plans the current step.
+
+        The first call in a step starts this time, which all requests share.
+        """
         if self._wait_until is None:
             if self.is_idle:
                 self._wait_until = now + IDLE_SECONDS

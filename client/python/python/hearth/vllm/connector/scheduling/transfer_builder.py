@@ -23,7 +23,10 @@ class TransferBuilder:
         self._weights = weights
 
     def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
-        """Returns the keys of segments, as far as they are known."""
+        """Returns the keys of a request's segments from `first_segment` to `end_segment`, as far as vLLM has hashed them.
+
+        A key is the hash of the segment's last block, preceded by the id of the request's LoRA adapter if it has one.
+        """
         hashes = self._geometry.hashes(tracked.request, first_segment, end_segment, self._segment_blocks)
         if not tracked.adapter:
             return hashes
@@ -37,7 +40,11 @@ class TransferBuilder:
     def segments(
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
     ) -> SegmentTransfer:
-        """Returns a transfer of some segments, with the pages of the `wanted` blocks; by default of all."""
+        """Returns the transfer that loads or saves a request's segments at the positions `segments`.
+
+        `pages` are the request's page numbers by group of layers. With `wanted`, all blocks outside that range get page 0, which
+        a load does not write.
+        """
         blocks = range(segments.start * self._segment_blocks, segments.stop * self._segment_blocks)
         return SegmentTransfer(
             tracked.request.request_id,
@@ -52,7 +59,12 @@ class TransferBuilder:
     def checkpoint(
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
     ) -> list[SegmentTransfer]:
-        """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with a state."""
+        """Returns the transfers that load or save a request's checkpoint at the end of the blocks `wanted`.
+
+        There is one transfer for each group with a state, one for each group with a window, and one for the blocks of the last
+        segment if segments have several blocks. `states` has the page of each group with a state. Blocks before `wanted` get page
+        0, which a load does not write.
+        """
         end = wanted.stop
         # A checkpoint has the depth and the retention of its last block.
         last_segment = (end - 1) // self._segment_blocks
@@ -83,7 +95,10 @@ class TransferBuilder:
         return transfers
 
     def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[Sequence[int]]:
-        """Returns the pages of some blocks in each group of a segment. Blocks that are not `wanted` have page 0."""
+        """Returns the page numbers of `blocks` for each group of layers that is stored in segments.
+
+        Blocks that are not `wanted` get page 0, which a load does not write.
+        """
         numbers = []
         for group in self._groups.in_segments:
             per_block = self._groups.pages_per_block(group)
@@ -93,7 +108,10 @@ class TransferBuilder:
 
 
 def _select(pages: PageNumbers, positions: range, first_wanted: int, end_wanted: int) -> Sequence[int]:
-    """Returns the page at each position, and page 0 before `first_wanted` and from `end_wanted` on."""
+    """Returns the page numbers at `positions` in a request's list `pages`.
+
+    Positions before `first_wanted` and from `end_wanted` on get page 0, which a load does not write.
+    """
     first = max(positions.start, first_wanted)
     end = min(positions.stop, end_wanted)
     before = [0] * (first - positions.start)
