@@ -24,7 +24,8 @@ pub struct SeedResult {
     pub violation: Option<String>,
 }
 
-/// Runs the history of one seed. `program` is the path of `hearth-chaos-cluster`.
+/// Runs the history of one seed in a process of `program`, the path of `hearth-chaos-cluster`, and returns its report.
+/// Kills a process that does not end in time.
 ///
 /// # Errors
 /// The program cannot be started. A history without a report is a violation, not an error.

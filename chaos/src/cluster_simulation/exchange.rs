@@ -63,7 +63,7 @@ struct Exchange<'a, 'sim> {
     sides: [Side; 2],
 }
 
-/// Draws the nodes of both clusters, and the spare machine.
+/// Draws how each machine starts: first the machines of the two clusters, then the spare machine.
 pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
     let mut plans = Vec::new();
     for index in 0..=SPARE {
@@ -81,7 +81,8 @@ pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
     plans
 }
 
-/// Runs the history.
+/// Waits until both clusters have formed, starts their clients, and makes [`EXCHANGES`] random exchanges. Both clusters
+/// must become healthy again after each exchange.
 ///
 /// # Errors
 /// The violated invariant, and how it is violated.
@@ -105,6 +106,7 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
         let kind = KINDS[world.rng().index(KINDS.len())];
         let has_spare_member = exchange.sides[side].members.len() > SEEDS;
         match kind {
+            // A cluster gives a host away only if it keeps enough members for its voters.
             ExchangeKind::Host if has_spare_member => exchange.give_host(side)?,
             ExchangeKind::Host => exchange.give_host(other_side(side))?,
             ExchangeKind::Name => exchange.take_name(side)?,
@@ -116,12 +118,14 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
 }
 
 impl Side {
+    /// Describes the cluster that the first machines of side `index` have formed. Their nodes must be ready.
     fn new(world: &World, index: usize) -> Self {
         let members: Vec<usize> = first_members(index).collect();
         let id = world.machines[members[0]].cluster_id().expect("a node that is ready has a cluster");
         Self { id, seeds: members[..SEEDS].to_vec(), members, commands: Arc::default() }
     }
 
+    /// Adds a simulated host named `host` that runs `run_client` with the seeds of this cluster.
     fn start_client(&self, sim: &mut Sim<'_>, world: &World, host: String) {
         let seeds: Vec<String> = self.seeds.iter().map(|seed| world.machines[*seed].seed_address()).collect();
         let id = self.id;
@@ -168,7 +172,8 @@ impl Side {
 }
 
 impl<'a> Exchange<'a, '_> {
-    /// A host loses its data and joins the other cluster. Its old cluster removes it before that, or only later.
+    /// Empties the disk of a random member of the cluster `from`, and lets its machine join the other cluster. The old
+    /// cluster is asked to remove the node either before or after that, at random.
     fn give_host(&mut self, from: usize) -> Result<(), String> {
         let machine = self.choose(&self.sides[from].dispensable_members());
         let node = machine.node_id().expect("a member has an id");
@@ -190,7 +195,9 @@ impl<'a> Exchange<'a, '_> {
         Ok(())
     }
 
-    /// A node is offline while the spare machine joins with its name. Then the node returns, and the spare machine leaves.
+    /// Crashes a random member of the cluster `side`, and lets the spare machine join with the member's name. Checks that
+    /// the member can still return with its old id. Then wipes the spare machine and requests its removal, so that later
+    /// exchanges can use it.
     fn take_name(&mut self, side: usize) -> Result<(), String> {
         let absent = self.choose(&self.sides[side].members);
         let spare = &self.world.machines[SPARE];
@@ -214,7 +221,8 @@ impl<'a> Exchange<'a, '_> {
         Ok(())
     }
 
-    /// A node returns without its data, as a pod without its volume.
+    /// Empties the disk of a random member of the cluster `side`, and lets its machine join again under its host name, like
+    /// a pod that has lost its volume.
     fn replace_disk(&mut self, side: usize) -> Result<(), String> {
         let machine = self.choose(&self.sides[side].members);
         self.world.record_event(&format!("{} loses its disk", machine.name));
@@ -277,6 +285,7 @@ impl<'a> Exchange<'a, '_> {
         &self.world.machines[machines[position]]
     }
 
+    /// Stops a machine at once. Its disk keeps all writes, also those that are not synced.
     fn crash(&mut self, machine: &Machine) {
         self.sim.crash(&*machine.name);
         machine.crash_keeping_writes();
@@ -296,7 +305,8 @@ impl<'a> Exchange<'a, '_> {
     }
 }
 
-/// Sends lookups and commands that contain the id of the client's cluster, so that a node of the other one notices them.
+/// Calls the cluster `id` until the simulation ends, and counts its successful commands in `commands`. The pin id of each
+/// command and the key of each lookup contain `id`, so that a node of the other cluster notices a call that has crossed.
 async fn run_client(seeds: Vec<String>, id: ClusterId, commands: Arc<AtomicU64>) -> turmoil::Result {
     let client = Client::new(ClientConfig::new(seeds))?;
     let mut key = BlockKey([0; 32]);
@@ -320,7 +330,8 @@ async fn run_client(seeds: Vec<String>, id: ClusterId, commands: Arc<AtomicU64>)
     }
 }
 
-/// Connects new clients to random machines, and checks that each error names the address.
+/// Connects new clients to random machines until the simulation ends. Reports a violation if the error of a failed
+/// connection does not name the address.
 async fn check_errors() -> turmoil::Result {
     loop {
         let position = world().rng().index(world().machines.len());

@@ -66,7 +66,8 @@ pub(crate) struct FaultCounts {
 }
 
 impl Faults {
-    /// Returns the schedule of a history. Every fourth seed is a maintenance.
+    /// Creates the fault schedule of a history. One seed in four has no random faults, and only replaces disks and cuts the
+    /// power as [`Self::maintain`] describes.
     ///
     /// *Source*: Groce et al., "Swarm testing", ISSTA 2012: histories with few kinds of faults reach states that
     /// histories with all kinds do not.
@@ -79,7 +80,8 @@ impl Faults {
         }
     }
 
-    /// Starts and ends the faults that are due. `leaderships` is the number of leaderships observed until now.
+    /// Starts and ends the faults that are due. `leaderships` is the number of leaderships observed until now. An increase
+    /// means that an election has just ended, after which voters sometimes crash.
     pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, leaderships: u64) {
         let now_ms = world.now_ms();
         let has_new_leader = leaderships > self.leaderships;
@@ -112,7 +114,7 @@ impl Faults {
         }
     }
 
-    /// Restarts the processes of nodes that have left the cluster.
+    /// Restarts with a new identity each node that has stopped because its data folder is outdated or damaged.
     pub(crate) fn restart_leavers(sim: &mut Sim<'_>, world: &World) {
         for machine in world.machines.iter().filter(|machine| machine.has_left()) {
             sim.crash(&*machine.name);
@@ -147,7 +149,8 @@ impl Faults {
         }
     }
 
-    /// Takes a running machine down. Sometimes several machines lose power at once, possibly all of them.
+    /// Takes `machine` down until `end_ms`, unless it is down already. Each other running machine loses power with it by
+    /// chance, so that sometimes all machines are down.
     fn cut_power(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         if self.is_down(machine) {
             return;
@@ -160,7 +163,7 @@ impl Faults {
         }
     }
 
-    /// Starts a fault on the links between a machine and random peers.
+    /// Starts a fault of this `kind` on the links between `machine` and random peers, and schedules its end for `end_ms`.
     fn disturb_links(
         &mut self,
         sim: &mut Sim<'_>,
@@ -207,8 +210,9 @@ impl Faults {
         machine.set_clock_ahead(ahead_ms);
     }
 
-    /// Replaces disks as fast as readiness permits, and sometimes cuts the power of all machines as soon as a replacement
-    /// has registered. Random faults seldom hit that moment, and seldom leave all nodes ready.
+    /// Runs one step of a history of maintenance: replaces the disk of a random machine as soon as all nodes are ready, or
+    /// sometimes cuts the power of all machines as soon as the node with the replaced disk has registered. Random faults
+    /// seldom hit that moment, and seldom leave all nodes ready.
     fn maintain(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
         let end_ms = world.now_ms() + rng.between(100, 500);
         let Some(replaced) = self.replaced else {
@@ -233,7 +237,8 @@ impl Faults {
         }
     }
 
-    /// Gives a machine an older copy of its folder, or an empty disk. An operator does this only while all nodes are ready.
+    /// Crashes a machine until `end_ms`, and gives it an older copy of its data folder, or an empty disk if it has no
+    /// suitable copy. Call it only while all nodes are ready, because an operator would wait for that too.
     fn replace_disk(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         self.crash(sim, world, rng, machine, end_ms);
 
@@ -249,7 +254,8 @@ impl Faults {
         }
     }
 
-    /// Crashes machines that have just voted, before another write syncs their vote.
+    /// Crashes a random selection of the running machines that lead no group. It is called right after an election, so that
+    /// the crash comes before another write syncs their votes.
     fn crash_voters(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
         let end_ms = world.now_ms() + rng.between(100, 2_000);
         for machine in 0..world.machines.len() {
@@ -272,14 +278,16 @@ impl Faults {
         self.active.push(ActiveFault { fault: Fault::Down { machine }, end_ms });
     }
 
-    /// Crashes a machine, and sometimes copies its folder or changes its address while it is down.
+    /// Crashes a machine until `end_ms`. While the machine is down, sometimes copies its data folder for a later
+    /// [`Self::replace_disk`], or changes its port.
     fn take_down(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         let crashed = &world.machines[machine];
-        // A copy from before the others joined names no other voter.
+        // A folder is copied only if it names other voters, which a copy from before the others joined would not.
         let groups = observe_groups(crashed);
         let knows_other_voters = !groups.is_empty() && groups.iter().all(|group| group.voters.len() > 1);
         self.crash(sim, world, rng, machine, end_ms);
 
+        // Half of the crashes may take a copy, and three in ten may change the port.
         match rng.below(10) {
             0..2 | 7.. if knows_other_voters => crashed.back_up(),
             // Only a member moves. A node that was admitted and has not registered is known only by its address.
@@ -342,10 +350,12 @@ fn is_leader(machine: &Machine) -> bool {
     observe_groups(machine).iter().any(|group| group.leads.is_some())
 }
 
+/// Whether the machine runs a node that has registered with its cluster, and has thereby received an incarnation.
 fn is_registered(machine: &Machine) -> bool {
     machine.cluster().is_some_and(|cluster| cluster.incarnation().is_some())
 }
 
+/// Restarts the machine that `fault` has taken down, or repairs the links that it has disturbed.
 fn end_fault(sim: &mut Sim<'_>, world: &World, fault: &Fault) {
     match fault {
         Fault::Down { machine } => {
@@ -357,6 +367,7 @@ fn end_fault(sim: &mut Sim<'_>, world: &World, fault: &Fault) {
     }
 }
 
+/// Ends a fault of this `kind` on the links between `machine` and `peers`. Delayed messages are then delivered.
 fn repair_links(sim: &mut Sim<'_>, world: &World, kind: LinkFault, machine: usize, peers: &[usize]) {
     let name = &*world.machines[machine].name;
     let event = match kind {

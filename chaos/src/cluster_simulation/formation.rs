@@ -26,8 +26,8 @@ const _: () = assert!(FORMATION_MS_MAX < WAIT_TIMEOUT_MS, "passing time is a wai
 /// Pause of a client between its calls.
 const CLIENT_PAUSE: Duration = Duration::from_millis(200);
 
-/// Draws four to twelve nodes, often with varied seed lists. In every second history of this kind, nodes with varied seed
-/// lists get a `--cluster-name`.
+/// Draws how four to twelve machines start, often with different seed lists. In every second formation history, machines
+/// with different seed lists get a common `--cluster-name`.
 pub(crate) fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
     let node_count = rng.between(4, 12) as usize;
     let delay_ms_max = [1, 300, 5_000][rng.index(3)];
@@ -57,7 +57,7 @@ pub(crate) fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
 
 /// Draws a seed list with all common seeds or all but one of them, and some of the other machines.
 fn draw_seed_list(rng: &mut Rng, node_count: usize) -> Vec<usize> {
-    // Half of the numbers name no common seed, and omit none.
+    // An index of `COMMON_SEEDS` or more omits no seed, so half of the lists have all common seeds.
     let omitted = rng.index(2 * COMMON_SEEDS);
     let mut seeds: Vec<usize> = (0..COMMON_SEEDS).filter(|seed| *seed != omitted).collect();
     for machine in COMMON_SEEDS..node_count {
@@ -68,7 +68,9 @@ fn draw_seed_list(rng: &mut Rng, node_count: usize) -> Vec<usize> {
     seeds
 }
 
-/// Runs the history. The world reports a second cluster at the moment of its formation.
+/// Waits until the cluster has formed and its clients have found it, and then restarts the common seeds with empty disks.
+/// They may form a second cluster only behind a partition. The world reports any other second cluster at the moment of its
+/// formation.
 ///
 /// # Errors
 /// The violated invariant, and how it is violated.
@@ -160,7 +162,9 @@ impl SimulatedClient {
         Arc::new(Self { seed: machines[position].clone(), is_current: AtomicBool::new(false) })
     }
 
-    /// Lists the nodes again and again, and checks that the answers come from the seed's first or present cluster.
+    /// Requests the list of nodes until the simulation ends, and records in `is_current` whether each answer is from the
+    /// present cluster of the seed. Reports a violation if an answer is neither from that cluster nor from the seed's first
+    /// one.
     async fn run(self: Arc<Self>) -> turmoil::Result {
         let client = Client::new(ClientConfig::new([self.seed.seed_address()]))?;
         let first_cluster = self.seed.cluster_id();

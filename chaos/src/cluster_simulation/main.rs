@@ -39,6 +39,8 @@ struct Arguments {
     planted_bug: Option<String>,
 }
 
+/// Runs the history of the given seed, and prints its outcome as JSON. Exits with [`VIOLATION_STATUS`] after a violation or
+/// a panic.
 #[allow(clippy::print_stdout)]
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -56,7 +58,7 @@ fn main() -> ExitCode {
         }
     }
 
-    // A new thread, because this one may have drawn random numbers already, which do not depend on the seed.
+    // The history runs on a new thread, because this thread may have drawn random numbers that do not depend on the seed.
     let history =
         std::thread::spawn(move || run::run(arguments.seed, arguments.faults_ms, arguments.verbose));
     let Ok(outcome) = history.join() else { return ExitCode::from(VIOLATION_STATUS) };

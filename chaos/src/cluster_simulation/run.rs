@@ -67,7 +67,9 @@ impl Outcome {
     }
 }
 
-/// Runs the history of a seed. Of eight seeds, one has a history of [`formation`] and one of [`exchange`].
+/// Runs the history of a seed, and returns its counts and its violation, if any. Of eight seeds, one has a history of
+/// [`formation`] and one of [`exchange`]. The others run a workload, with faults for `faults_ms`. A process can call this
+/// only once, because it has one `World`.
 pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     let mut rng = Rng::new(seed);
     let kind = match seed % 8 {
@@ -134,7 +136,8 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     outcome
 }
 
-/// Draws three to five directory nodes, which are the seeds of all nodes. Every fifth seed adds one or two storage nodes.
+/// Draws how the machines of a history with a workload start: three to five directory nodes, which all nodes have in
+/// `--join`. One value of `seed` in five adds one or two storage nodes.
 fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
     let directory_nodes = rng.between(3, 5) as usize;
     let storage_nodes = match seed % 10 {

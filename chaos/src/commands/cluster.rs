@@ -52,6 +52,8 @@ pub(crate) struct ClusterArguments {
     json: Option<PathBuf>,
 }
 
+/// Runs the histories of the requested seeds, each in a process of `hearth-chaos-cluster`, and prints the sums of their
+/// figures. Returns [`EXIT_VIOLATION`] if a history violates an invariant.
 pub(crate) fn main(arguments: &ClusterArguments) -> anyhow::Result<ExitCode> {
     let program = sibling_binary("hearth-chaos-cluster")?;
     if let Some(seed) = arguments.seed {

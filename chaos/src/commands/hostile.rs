@@ -23,6 +23,8 @@ pub(crate) struct HostileArguments {
     check: bool,
 }
 
+/// Runs the attacks and the test of two tenants that `--only` selects, and prints their results as Markdown tables. With
+/// `--check`, returns [`EXIT_VIOLATION`] if a goal is missed.
 pub(crate) async fn main(arguments: &HostileArguments) -> anyhow::Result<ExitCode> {
     let options = HostileOptions {
         duration: Duration::from_secs(arguments.seconds),
@@ -53,6 +55,7 @@ async fn print_attack_table(options: &HostileOptions, missed_goals: &mut MissedG
     run(options, &mut |result| println!("{}", attack_row(&result, missed_goals))).await
 }
 
+/// Formats the result of an attack as a row of the Markdown table, and counts its missed goals in `missed_goals`.
 fn attack_row(result: &AttackResult, missed_goals: &mut MissedGoals) -> String {
     let cells = [
         result.name.clone(),
@@ -68,6 +71,8 @@ fn attack_row(result: &AttackResult, missed_goals: &mut MissedGoals) -> String {
     format!("| {} |", cells.join(" | "))
 }
 
+/// Prints the results of the greedy and the modest tenant as a Markdown table, and counts their missed goals in
+/// `missed_goals`.
 #[allow(clippy::print_stdout, reason = "the table is the output of the program")]
 fn print_tenant_table(result: &TenantResult, missed_goals: &mut MissedGoals) {
     let disk_mib = format!("{} of {}", result.greedy_disk_bytes >> 20, QUOTA_BYTES >> 20);
@@ -122,7 +127,8 @@ impl MissedGoals {
         self.mark(format!("{succeeded} of {}", traffic.operations), traffic.failed == 0)
     }
 
-    /// Returns the cell with the latency of `traffic`, whose goal is relative to that of `idle`.
+    /// Returns the cell with the 99th percentile of the latency of `traffic`. It is marked as a missed goal unless
+    /// `traffic` is fast compared with `idle`, the same traffic without an attack.
     fn mark_latency(&mut self, traffic: &TrafficResult, idle: &TrafficResult) -> String {
         self.mark(format_p99_ms(traffic), traffic.is_fast(idle))
     }

@@ -41,6 +41,8 @@ pub(crate) struct RunArguments {
     json: Option<PathBuf>,
 }
 
+/// Runs the faults and checks with one seed after the other, and prints the figures of each run. Ends with
+/// [`EXIT_VIOLATION`] at the first violation, or with `--goals` at the first missed goal.
 pub(crate) async fn main(arguments: &RunArguments) -> anyhow::Result<ExitCode> {
     let faults = if arguments.faults.is_empty() { Fault::value_variants() } else { &arguments.faults };
     let checks = if arguments.checks.is_empty() { Check::value_variants() } else { &arguments.checks };
@@ -82,14 +84,14 @@ pub(crate) async fn main(arguments: &RunArguments) -> anyhow::Result<ExitCode> {
         }
     }
 
-    // A long series may have some inconclusive runs: one in ten.
+    // A run is inconclusive if one of its checks has tested nothing. The series fails if more than one run in ten is.
     if inconclusive_runs > arguments.runs / 10 {
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks a stored history for linearizability.
+/// Checks a stored history for linearizability, and prints the verdict. Returns [`EXIT_VIOLATION`] unless it passes.
 pub(crate) fn check_history(file: &Path) -> anyhow::Result<ExitCode> {
     let history = History::read(file)?;
     let CheckResult { verdict, states } = check(&history);

@@ -60,6 +60,8 @@ struct StoreFailure {
     repeat_arguments: String,
 }
 
+/// Runs the requested simulations of the store, and prints their figures. After a violation, also prints the command that
+/// repeats it, and returns [`EXIT_VIOLATION`].
 pub(crate) fn main(arguments: &StoreArguments) -> anyhow::Result<ExitCode> {
     if let Some(seed) = arguments.seed {
         return Ok(run_one(seed, arguments.verbose));
@@ -106,6 +108,8 @@ fn run_all(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), Sto
     run_bit_flips(arguments, totals)
 }
 
+/// Runs `--seeds` random histories on all cores until one finds a violation, and adds their counters and their duration to
+/// `totals`.
 fn run_random_histories(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
     let started = Instant::now();
     let seeds = arguments.first_seed..arguments.first_seed.saturating_add(arguments.seeds);
@@ -121,6 +125,8 @@ fn run_random_histories(arguments: &StoreArguments, totals: &Mutex<Totals>) -> R
     Err(StoreFailure { violation, repeat_arguments })
 }
 
+/// Runs `--exhaustive` small histories, each with every possible crash, on all cores until one finds a violation. Adds what
+/// they have covered to `totals`.
 fn run_exhaustive_crashes(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
     let seeds = arguments.first_seed..arguments.first_seed.saturating_add(arguments.exhaustive);
     let result = run_on_every_core(seeds, |seed| {
@@ -134,6 +140,8 @@ fn run_exhaustive_crashes(arguments: &StoreArguments, totals: &Mutex<Totals>) ->
     Err(StoreFailure { violation, repeat_arguments })
 }
 
+/// Tests `--flips` flipped bits, in batches on all cores, until one batch finds a violation. Adds their counts and their
+/// duration to `totals`.
 fn run_bit_flips(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(), StoreFailure> {
     let started = Instant::now();
     let batches = 0..arguments.flips.div_ceil(FLIPS_PER_BATCH);
@@ -152,7 +160,7 @@ fn run_bit_flips(arguments: &StoreArguments, totals: &Mutex<Totals>) -> Result<(
     Err(StoreFailure { violation, repeat_arguments })
 }
 
-/// Distributes `numbers` in order to one thread per core, until one finds a violation.
+/// Calls `work` for each of `numbers`, which one thread per core takes in order. Stops at a violation, and returns it.
 fn run_on_every_core(
     numbers: Range<u64>,
     work: impl Fn(u64) -> Result<(), Box<Violation>> + Sync,

@@ -41,14 +41,15 @@ impl NodeChannels {
         Ok(Self { cluster_id, addresses, channels })
     }
 
-    /// Proposes a command through a node.
+    /// Proposes a command once, to the node at position `node`, and returns its answer. The call has no timeout.
     pub(super) async fn propose(
         &self,
         node: usize,
         group: GroupId,
         command: v1::Command,
     ) -> Result<Option<Answer>, Status> {
-        // The epoch equals the cluster id, because the operator did not choose that id.
+        // A request names the epoch of the cluster. It equals the cluster id, because the driver lets the cluster choose
+        // that id.
         let epoch = self.cluster_id.clone();
         let request = v1::ProposeCommandRequest { epoch, group_id: group.0, command: Some(command) };
         let mut client = ClusterClient::new(self.channels[node].clone());
@@ -76,7 +77,7 @@ impl WorkloadClient {
         Self { nodes, home, uses_shared_memory, client: None }
     }
 
-    /// Returns the client for the current addresses.
+    /// Returns a client for the current addresses of the nodes. Reuses the previous client unless they have changed.
     pub(super) fn current(&mut self) -> anyhow::Result<Client> {
         if let Some(client) = &self.client
             && !self.nodes.has_changed()?

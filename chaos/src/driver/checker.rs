@@ -65,7 +65,8 @@ impl ActiveFault {
         }
     }
 
-    /// Adds a symptom. `node` is a name or an address.
+    /// Requires `hearth doctor` to report a problem that contains both `node`, which is a name or an address, and `cause`
+    /// while the fault lasts.
     pub(super) fn add_symptom(&mut self, node: String, cause: &'static str) {
         self.symptoms.push(Symptom { node, cause });
     }
@@ -89,7 +90,8 @@ pub struct CheckReport {
     pub figures: Vec<Figure>,
 }
 
-/// Returns the median and the 99th percentile of `times`, by the nearest-rank method. The goal is for the latter.
+/// Returns the median and the 99th percentile of `times` as figures, by the nearest-rank method, or no figures if there are
+/// no times. `goal_ms` is the goal of the 99th percentile.
 pub(super) fn summarize_times(name: &str, times: &[Duration], goal_ms: Option<f64>) -> Vec<Figure> {
     if times.is_empty() {
         return Vec::new();

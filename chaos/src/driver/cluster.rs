@@ -102,7 +102,7 @@ impl FaultCluster {
         self.processes.seeds(0).join(",")
     }
 
-    /// Returns the channels to the nodes, which change with their addresses.
+    /// Returns a receiver of the channels to the nodes. It receives new channels whenever the nodes' addresses change.
     pub(super) fn channels(&self) -> watch::Receiver<NodeChannels> {
         self.channels.subscribe()
     }
@@ -159,7 +159,8 @@ impl FaultCluster {
         namespaces.iter().find(|namespace| nodes.iter().all(|node| node.host != namespace.address)).cloned()
     }
 
-    /// Starts all stopped nodes in `order`, with `interval` between two of them. Does not wait until they are ready.
+    /// Publishes the nodes' current addresses to the workloads, and starts the stopped nodes in `order`, with `interval`
+    /// between two of them. Does not wait until they are ready.
     pub(super) async fn launch_stopped(&mut self, order: &[usize], interval: Duration) -> anyhow::Result<()> {
         self.publish_addresses()?;
 
@@ -195,6 +196,7 @@ impl FaultCluster {
         !self.clock_offsets_ms.is_empty()
     }
 
+    /// Returns how far the clock of a node is ahead of the driver's. The offset is negative if the clock is behind.
     pub(super) fn clock_offset_ms(&self, node: usize) -> i64 {
         self.clock_offsets_ms.get(&self.node_name(node)).copied().unwrap_or(0)
     }
@@ -208,7 +210,8 @@ impl FaultCluster {
     }
 }
 
-/// Runs the program `hearth` with the nodes at `addresses`, and returns what it has printed.
+/// Runs the program `hearth` against the nodes at `addresses`, and blocks until it exits. Returns its standard output
+/// followed by its standard error. Fails unless the exit status is 0.
 pub(super) fn run_hearth(addresses: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output = hearth_command(addresses).args(arguments).output()?;
     let printed = [output.stdout, output.stderr].concat();

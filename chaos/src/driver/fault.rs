@@ -59,7 +59,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether the fault can begin while the nodes recover from another one of these faults.
+    /// Whether the fault may begin while the nodes still recover from the previous fault, and the next fault while they
+    /// recover from this one. The schedule overlaps two faults only if this holds for both.
     pub(super) fn can_overlap_recovery(self) -> bool {
         matches!(self, Self::Kill | Self::KillMajority | Self::KillAll | Self::Pause | Self::Partition)
     }
@@ -82,7 +83,7 @@ impl Fault {
     }
 }
 
-/// Returns the faults that this machine can inject, and prints those that it cannot.
+/// Returns the faults in `wanted` that this machine can inject, and prints what it cannot test.
 pub fn supported_faults(wanted: &[Fault]) -> Vec<Fault> {
     let mut faults = wanted.to_vec();
     if faults.contains(&Fault::Partition) {

@@ -55,7 +55,8 @@ impl<'a> Injector<'a> {
         Self { cluster, checkers, step, rng: ChaCha8Rng::seed_from_u64(step.seed) }
     }
 
-    /// Causes the fault and ends it. All nodes run afterwards, but may not be ready.
+    /// Waits for the step's pause, causes its fault, and ends the fault after its duration. All nodes run afterwards, but
+    /// may not be ready: [`Self::recover`] waits for that.
     pub(super) async fn inject(&mut self) -> anyhow::Result<()> {
         tokio::time::sleep(self.step.pause_before).await;
         self.ensure_all_running()?;
@@ -85,6 +86,7 @@ impl<'a> Injector<'a> {
         Ok(recovery_time)
     }
 
+    /// Fails if the process of a node has ended although no fault has stopped it. The error has the end of the node's log.
     fn ensure_all_running(&mut self) -> anyhow::Result<()> {
         for (index, node) in self.cluster.processes.nodes.iter_mut().enumerate() {
             ensure!(
@@ -96,7 +98,8 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Returns all nodes, in the order in which the fault hits them.
+    /// Returns the positions of all nodes, in the order in which the fault hits them. If the step targets the leader of a
+    /// group, waits until there is one, and puts it first.
     async fn order_nodes(&mut self) -> anyhow::Result<Vec<usize>> {
         let mut nodes = self.step.node_order.clone();
         nodes.retain(|node| *node < self.cluster.node_count());
@@ -108,7 +111,8 @@ impl<'a> Injector<'a> {
         Ok(nodes)
     }
 
-    /// Calls the method of the step's fault, which hits as many of the first `nodes` as it needs.
+    /// Causes the step's fault on as many of the first `nodes` as it needs, and holds it for its duration. Nodes that the
+    /// fault has stopped may still be down afterwards.
     async fn apply(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let target = nodes[0];
         let majority = &nodes[..nodes.len() / 2 + 1];
@@ -164,6 +168,8 @@ impl<'a> Injector<'a> {
         self.hold(fault).await
     }
 
+    /// Kills all nodes except the first of `nodes`, and holds the fault. The doctor must report that the survivor has no
+    /// leader, and that a killed node refuses connections.
     async fn kill_all_but_one(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let survivor = nodes[0];
         let killed = &nodes[1..];
@@ -173,19 +179,22 @@ impl<'a> Injector<'a> {
         self.hold(fault).await
     }
 
+    /// Kills all nodes, and holds the fault. The doctor must report that a node refuses connections.
     async fn kill_all(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let mut fault = self.kill(nodes).await?;
-        // Without any node, the doctor knows no names.
+        // The doctor learns names from running nodes, so it can only report the address.
         fault.add_symptom(self.node(nodes[0]).control_address(), REFUSED);
         self.hold(fault).await
     }
 
+    /// Stops a node with SIGTERM, waits until it has exited, and leaves it down for the duration of the fault.
     async fn terminate(&mut self, node: usize) -> anyhow::Result<()> {
         self.announce_stop(&[node]).await?;
         self.cluster.processes.nodes[node].stop(READY_TIMEOUT).await?;
         self.hold(self.begin(&[node])).await
     }
 
+    /// Pauses the processes of `nodes` for the duration of the fault, and then resumes them.
     async fn pause(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let mut fault = self.begin(nodes);
         for &node in nodes {
@@ -201,6 +210,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
+    /// Causes a random partition around the first of `nodes` for the duration of the fault, and then repairs all links.
     async fn partition(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let description = inject_partition(self.cluster, nodes, &mut self.rng)?;
         eprintln!("  {description}");
@@ -210,6 +220,8 @@ impl<'a> Injector<'a> {
         network.heal()
     }
 
+    /// Sets the clock of `node` an hour ahead or behind, and corrects all other clocks. The clock stays wrong after the
+    /// step. The doctor must report the difference.
     async fn set_wrong_clock(&mut self, node: usize) -> anyhow::Result<()> {
         // The clocks of the majority decide after a restart of all nodes, so only one is wrong at a time.
         for other in 0..self.cluster.node_count() {
@@ -224,6 +236,8 @@ impl<'a> Injector<'a> {
         self.hold(fault).await
     }
 
+    /// Kills a node, deletes its data folder, and leaves it down for the duration of the fault. The checkers stop requiring
+    /// its blocks.
     async fn lose_disk(&mut self, node: usize) -> anyhow::Result<()> {
         let node_id = self.node_id(node).await?;
         let mut fault = self.kill(&[node]).await?;
@@ -233,6 +247,8 @@ impl<'a> Injector<'a> {
         self.hold(fault).await
     }
 
+    /// Deletes the file of a random drive of a running node, and holds the fault from when the node has detected the loss.
+    /// Then creates an empty file in its place, and waits until the node uses the new drive.
     async fn lose_drive(&mut self, node: usize) -> anyhow::Result<()> {
         let drive = DRIVES[self.rng.random_range(0..DRIVES.len())];
         let path = self.node(node).data_dir().join(drive);
@@ -255,6 +271,8 @@ impl<'a> Injector<'a> {
         Ok(self.cluster.processes.status(node).await?.drive_faults.len())
     }
 
+    /// Replaces the data folder of a node by an outdated copy: copies the folder while the node is down, lets the node run
+    /// and recover, and then kills it and puts the copy back. The node is down afterwards.
     async fn restore_folder(&mut self, node: usize) -> anyhow::Result<()> {
         let folder = self.node(node).data_dir();
         let copy = folder.with_extension("copy");
@@ -271,6 +289,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
+    /// Kills a node for the duration of the fault, and assigns it other ports for its restart.
     async fn change_address(&mut self, node: usize) -> anyhow::Result<()> {
         let mut fault = self.kill(&[node]).await?;
         fault.add_symptom(self.cluster.node_name(node), REFUSED);
@@ -279,6 +298,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
+    /// Kills all nodes for the duration of the fault, and assigns them other ports for their restart.
     async fn change_all_addresses(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         self.kill_all(nodes).await?;
         for node in &mut self.cluster.processes.nodes {
@@ -302,12 +322,15 @@ impl<'a> Injector<'a> {
         self.node(node).set_limit(resource, None)
     }
 
+    /// Starts a new node that joins the cluster, and holds the fault without waiting until the node is ready.
     async fn add_node(&mut self) -> anyhow::Result<()> {
         self.cluster.add_node()?;
         self.launch_stopped().await?;
         self.hold(self.begin(&[])).await
     }
 
+    /// Removes a running node with `hearth node remove --force`, waits until its process has exited, and holds the fault.
+    /// The checkers stop requiring its blocks. The positions of all later nodes decrease by one.
     async fn remove_node(&mut self, node: usize) -> anyhow::Result<()> {
         let node_id = self.node_id(node).await?;
         // The list of seeds begins with the node itself.
@@ -322,6 +345,9 @@ impl<'a> Injector<'a> {
         self.hold(fault).await
     }
 
+    /// Lets a stray node form a cluster of its own with the name of this one, and restarts it with the seeds of this
+    /// cluster. The doctor must report it, and the stray node must stop serving (INV-MEMBER). Its process is killed on
+    /// return.
     async fn meet_second_cluster(&mut self) -> anyhow::Result<()> {
         let folder = tempfile::tempdir_in(self.cluster.processes.folder())?;
         // A cluster with another name would keep serving.
@@ -376,7 +402,8 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Lets the checkers observe the fault, and waits for the rest of its duration.
+    /// Notifies the checkers that `fault` is in effect, and waits until the step's duration has passed since the fault
+    /// began. If the step has a clock jump during the fault, makes that jump at the end and waits a little longer.
     async fn hold(&mut self, fault: ActiveFault) -> anyhow::Result<()> {
         if fault.emptied_node.is_some() {
             tokio::time::sleep(ANSWERS_DELAY).await;
@@ -396,7 +423,8 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Kills nodes, and returns the fault that begins with this. The caller passes it to `hold`.
+    /// Notifies the checkers and kills `nodes`. Returns the fault that begins with this, to which the caller adds its
+    /// symptoms before it calls [`Self::hold`].
     async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<ActiveFault> {
         self.announce_stop(nodes).await?;
         let fault = self.begin(nodes);
@@ -414,6 +442,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
+    /// Starts all stopped nodes, in the order and at the interval of the step. Does not wait until they are ready.
     async fn launch_stopped(&mut self) -> anyhow::Result<()> {
         self.cluster.launch_stopped(&self.step.node_order, self.step.restart_interval).await
     }
@@ -429,7 +458,8 @@ impl<'a> Injector<'a> {
         self.cluster.set_clock(node, offset_ms.clamp(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX))
     }
 
-    /// Returns the step's fault as beginning now.
+    /// Returns a description of the step's fault for the checkers, with the present time as its start. It injects nothing.
+    /// `halted_nodes` are the nodes that the fault stops or pauses.
     fn begin(&self, halted_nodes: &[usize]) -> ActiveFault {
         ActiveFault::begin(self.step.fault, halted_nodes)
     }
@@ -443,7 +473,7 @@ impl<'a> Injector<'a> {
     }
 }
 
-/// Whether a node answers that all nodes that can finish the purges have done so.
+/// Whether the node behind `channel` answers, and lists no node that still has to finish a purge and is able to.
 async fn are_purges_finished(channel: Channel) -> bool {
     let Ok(listed) = OperateClient::new(channel).list_purges(ListPurgesRequest {}).await else {
         return false;

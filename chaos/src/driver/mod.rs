@@ -121,6 +121,7 @@ pub fn run(options: &RunOptions) -> LocalBoxFuture<'_, anyhow::Result<RunOutcome
     Box::pin(run_schedule(options))
 }
 
+/// Does the work of `run`: starts the cluster and the checks, injects the fault of each step, and finishes the checks.
 async fn run_schedule(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     let schedule = draw_schedule(options.seed, &options.faults, options.rounds);
     let mut cluster = FaultCluster::start(cluster_shape(options)).await?;

@@ -6,8 +6,9 @@ use rand_chacha::ChaCha8Rng;
 
 use super::cluster::FaultCluster;
 
-/// Cuts off the first of `nodes`, some of its links in one or both directions, or all links. Clients still reach all
-/// nodes except one that is cut off as a whole. Returns a description of the partition.
+/// Causes a random kind of partition, and returns its description. It cuts off the first of `nodes`, or some of that node's
+/// links in one or both directions, or the links between all nodes. Clients still reach every node that is not cut off as a
+/// whole.
 pub(super) fn inject_partition(
     cluster: &FaultCluster,
     nodes: &[usize],

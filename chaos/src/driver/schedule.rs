@@ -54,7 +54,7 @@ pub(super) struct FaultStep {
 }
 
 impl FaultStep {
-    /// Draws the nodes and the times of a fault. The order of the draws is part of what a seed means.
+    /// Draws the nodes and the times of a fault. Changing the order of the draws would change the schedule of every seed.
     fn draw(rng: &mut ChaCha8Rng, fault: Fault, do_clocks_jump: bool) -> Self {
         let mut node_order: Vec<usize> = (0..NODES_MAX).collect();
         node_order.shuffle(rng);
@@ -117,6 +117,7 @@ pub(super) fn draw_schedule(seed: u64, faults: &[Fault], rounds: usize) -> Vec<F
     schedule
 }
 
+/// Returns how long `fault` lasts at least: a fixed or a random time, depending on its kind.
 fn draw_duration(rng: &mut ChaCha8Rng, fault: Fault) -> Duration {
     match fault {
         Fault::Kill | Fault::Pause => draw_ms(rng, ONE_NODE_HALTED_MS),

@@ -21,7 +21,7 @@ impl WorkloadTasks {
         self.tasks.spawn(task);
     }
 
-    /// Waits until all tasks have finished their current call. Returns the first error of a task.
+    /// Asks all tasks to stop, and waits until they have finished their current calls. Returns the first error of a task.
     pub(super) async fn stop(&mut self) -> anyhow::Result<()> {
         self.stop.cancel();
         while let Some(ended) = self.tasks.join_next().await {

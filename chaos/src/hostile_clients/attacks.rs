@@ -95,6 +95,7 @@ pub(super) enum TlsUse {
     Certified,
 }
 
+/// Creates an `Attack` from positional arguments, so that each one fits on a line of [`ATTACKS`].
 const fn attack(
     port: TargetPort,
     tls: TlsUse,
@@ -164,14 +165,15 @@ static UNFINISHED_GZIP: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// A request to count two million tokens.
 static LONG_PROMPT: LazyLock<String> = LazyLock::new(|| count_request("greedy", 2 * MIB));
 
-/// Sends between 15 and 240 KiB of headers, so that some are just below any usual limit.
+/// Sends an unfinished HTTP header of 15 to 240 KiB, and then stalls. The length doubles from one connection to the next,
+/// so that some headers are just below any usual limit.
 async fn long_headers(mut connection: HostileConnection) -> Option<()> {
     connection.send("GET /metrics HTTP/1.1\r\nx: ").await?;
     let length = (15 << 10) << (connection.number % 5);
     connection.stall_after(&FILLER[..length]).await
 }
 
-/// Sends 7 MiB of a body that announces 8 MiB.
+/// Sends 7 MiB of an HTTP body that announces 8 MiB, and then stalls.
 async fn stalled_body(mut connection: HostileConnection) -> Option<()> {
     connection.request(post_head("/v1/lookup", "", 8 * MIB)).await?;
     for _ in 0..7 {
@@ -189,7 +191,7 @@ async fn repeat_handshake(mut connection: HostileConnection) -> Option<()> {
     Some(())
 }
 
-/// Sends three records of 16 KiB, of a ClientHello that announces nearly 64 KiB.
+/// Sends three TLS records of 16 KiB, of a ClientHello that announces nearly 64 KiB, and then stalls.
 ///
 /// *Source*: RFC 8446, sections 4 and 5.1.
 async fn long_handshake(connection: HostileConnection) -> Option<()> {
@@ -219,7 +221,8 @@ fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Begins HTTP/2 with a window of one byte for each stream, and returns the server's value of the setting `wanted_id`.
+/// Begins HTTP/2 with a flow-control window of one byte for each stream, and returns the server's value of the setting
+/// `wanted_id`. Returns `None` if the connection fails, or if the server does not send that setting.
 async fn exchange_http2_settings(connection: &mut HostileConnection, wanted_id: u16) -> Option<u32> {
     let mut small_window = http2::SETTING_INITIAL_WINDOW_SIZE.to_be_bytes().to_vec();
     small_window.extend(1_u32.to_be_bytes());
@@ -254,7 +257,8 @@ fn metrics_request(stream: u32) -> Vec<u8> {
     http2_frame(http2::FRAME_HEADERS, http2::FLAG_END_STREAM | http2::FLAG_END_HEADERS, stream, headers)
 }
 
-/// Requests the metrics on all streams that the server allows. With their small windows, no answer can be sent.
+/// Requests the metrics on as many HTTP/2 streams as the server allows, and then idles. Each stream has a window of one
+/// byte, so the server cannot send the answers and has to keep them.
 async fn unread_streams(mut connection: HostileConnection) -> Option<()> {
     let stream_count =
         exchange_http2_settings(&mut connection, http2::SETTING_MAX_CONCURRENT_STREAMS).await?;
@@ -277,7 +281,7 @@ async fn reset_streams(mut connection: HostileConnection) -> Option<()> {
     Some(())
 }
 
-/// Sends all but one byte of the largest frame that the server allows.
+/// Sends all but one byte of the largest HTTP/2 frame that the server allows, up to 1 MiB, and then stalls.
 async fn unfinished_frame(mut connection: HostileConnection) -> Option<()> {
     let frame_bytes_max = exchange_http2_settings(&mut connection, http2::SETTING_MAX_FRAME_SIZE).await?;
     let payload_bytes = frame_bytes_max.min(MIB as u32);
@@ -298,12 +302,13 @@ struct CallBody {
     ends_stream: bool,
 }
 
-/// Returns the first MiB of a large message.
+/// Returns a call body that announces a message of 31 MiB, sends 1 MiB of it, and leaves the stream open.
 fn stalled_message() -> CallBody {
     CallBody { parts: vec![LARGE_MESSAGE.into(), Bytes::from_static(&FILLER)], ends_stream: false }
 }
 
-/// Returns a large and an empty message. The server keeps the first one while it waits for the end of the stream.
+/// Returns a call body with a complete message of 31 MiB and an empty message, which leaves the stream open. The server
+/// keeps the first message while it waits for the end of the stream.
 fn two_messages() -> CallBody {
     let mut parts = vec![LARGE_MESSAGE.into()];
     parts.extend(vec![Bytes::from_static(&FILLER); 31]);
@@ -327,7 +332,8 @@ fn empty_measures() -> CallBody {
     CallBody { parts, ends_stream: true }
 }
 
-/// Starts one gRPC call after the other, each when the previous one has sent its parts. No answer is awaited.
+/// Starts gRPC calls of the method `path` until the connection fails, each with a body from `new_body`. A call starts as
+/// soon as the previous one has sent its parts. No answer is awaited, so unfinished calls accumulate in the server.
 async fn call(connection: HostileConnection, path: &str, new_body: fn() -> CallBody) -> Option<()> {
     let HostileConnection { stream, attacker, .. } = connection;
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
@@ -350,8 +356,8 @@ async fn call(connection: HostileConnection, path: &str, new_body: fn() -> CallB
     }
 }
 
-/// Returns the frames of a call, which count themselves as sent. `sending_guard` is dropped after the last part, or with
-/// the call.
+/// Turns `body` into a stream of HTTP frames, and counts their bytes for `attacker` as they are taken. The stream drops
+/// `sending_guard` after the last part, or when the call is dropped, which lets `call` start the next call.
 fn body_frames(
     body: CallBody,
     attacker: Arc<Attacker>,
@@ -370,7 +376,8 @@ fn body_frames(
     }
 }
 
-/// Registers a publisher whose message has parts of these sizes in MiB, and never a last part.
+/// Registers an engine whose KV events come from a listener of the attacker. Sends each subscriber that connects a message
+/// with parts of the sizes in `parts_mib` and never its last part, so that the message cannot be completed.
 async fn publish(mut registration: HostileConnection, parts_mib: &[usize]) -> Option<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await.ok()?;
     let port = listener.local_addr().ok()?.port();
@@ -430,7 +437,8 @@ pub(super) fn hello() -> Vec<u8> {
     frame(0, &Body::Hello(hello), 0)
 }
 
-/// Returns a put into memory with the longest deadline, so that the node waits for its payload as long as possible.
+/// Returns a request that puts a block into host memory. It has the longest deadline, so that the node waits for its
+/// payload as long as possible.
 fn put(key: BlockKey, crc32: u32) -> Body {
     Body::PutBlock(PutBlock {
         index: 0,
@@ -449,7 +457,8 @@ fn large_put() -> Vec<u8> {
     [hello(), frame(1, &put, BLOCK_BYTES_MAX)].concat()
 }
 
-/// Puts blocks of its own and requests each of them many times without reading, so that the node cannot evict them.
+/// Puts [`UNREAD_BLOCKS`] blocks that no other connection uses, and requests each of them many times without reading the
+/// answers, so that the node cannot evict the blocks. Never returns while the connection accepts the requests.
 async fn unread_gets(mut connection: HostileConnection) -> Option<()> {
     // The seeds of the normal traffic count up from zero.
     let chain = chain(u64::MAX - connection.number, UNREAD_BLOCKS);

@@ -59,10 +59,11 @@ impl ListenerAddress {
     }
 }
 
+/// Connects to a port on loopback, with a TLS handshake if `tls` is given. Returns `None` on any failure.
 async fn connect_tcp(port: u16, tls: Option<&Tls>) -> Option<Box<dyn ByteStream>> {
     let stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
     stream.set_nodelay(true).ok()?;
-    // Connections in TIME_WAIT would use up the ports of this host.
+    // Close with a reset, because connections in TIME_WAIT would use up the ports of this host.
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).ok()?;
 
     let Some(tls) = tls else { return Some(Box::new(stream)) };
@@ -100,7 +101,8 @@ impl Attacker {
         Arc::new(Self { tls, ..Self::default() })
     }
 
-    /// Runs `script` on `count` connections, and replaces those that end. It stops with its runtime.
+    /// Keeps `count` connections to `address` open and runs `script` on each, replacing those that end. Never returns: the
+    /// caller ends the attack by shutting down the runtime.
     pub(super) async fn run(self: Arc<Self>, address: ListenerAddress, count: usize, script: AttackScript) {
         let connection_permits = Arc::new(Semaphore::new(count));
         let has_tls = matches!(address, ListenerAddress::Tcp(_, Some(_)));
@@ -134,13 +136,14 @@ impl Attacker {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the first message of a TLS handshake. Sending it again costs the attacker nothing, and the node a signature.
+    /// Returns the bytes of a ClientHello, the first message of a TLS handshake, which is recorded at the first call.
+    /// Replaying it costs the attacker nothing, and the node a signature.
     pub(super) async fn client_hello(&self) -> Option<&[u8]> {
         let hello = self.client_hello.get_or_init(|| self.record_client_hello()).await;
         hello.as_deref()
     }
 
-    /// Begins a TLS handshake with a listener of its own, and returns what arrives there.
+    /// Records a ClientHello: begins a TLS handshake with a local listener, and returns the first bytes that arrive there.
     async fn record_client_hello(&self) -> Option<Vec<u8>> {
         let listener = TcpListener::bind("127.0.0.1:0").await.ok()?;
         let port = listener.local_addr().ok()?.port();
@@ -163,13 +166,13 @@ pub(super) struct HostileConnection {
 }
 
 impl HostileConnection {
-    /// Sends the start of a request, or all of it.
+    /// Counts one request, and sends `bytes`, which are all of it or its start. Returns `None` if the connection fails.
     pub(super) async fn request(&mut self, bytes: impl AsRef<[u8]>) -> Option<()> {
         self.attacker.count_requests(1);
         self.send(bytes).await
     }
 
-    /// Sends bytes that begin no new request.
+    /// Sends bytes without counting a new request. Returns `None` if the connection fails.
     pub(super) async fn send(&mut self, bytes: impl AsRef<[u8]>) -> Option<()> {
         for part in bytes.as_ref().chunks(WRITE_BYTES_MAX) {
             self.stream.write_all(part).await.ok()?;
@@ -178,7 +181,7 @@ impl HostileConnection {
         self.stream.flush().await.ok()
     }
 
-    /// Sends `bytes` and then nothing more.
+    /// Sends `bytes` as a request, and then keeps the connection open without sending more, until the peer closes it.
     pub(super) async fn stall_after(mut self, bytes: impl AsRef<[u8]>) -> Option<()> {
         self.request(bytes).await?;
         self.idle().await
@@ -193,7 +196,7 @@ impl HostileConnection {
         }
     }
 
-    /// Repeats a request, and reads no answer.
+    /// Sends `request` again and again until the connection fails, and reads no answer.
     pub(super) async fn flood(mut self, request: impl AsRef<[u8]>) -> Option<()> {
         let batch = request.as_ref().repeat(FLOOD_BATCH_REQUESTS);
         loop {

@@ -62,7 +62,7 @@ pub struct TrafficResult {
 }
 
 impl TrafficResult {
-    /// Whether the latency is at most twice that of `idle`.
+    /// Whether the 99th percentile of the latency is at most twice that of `idle`, the same traffic without an attack.
     pub fn is_fast(&self, idle: &Self) -> bool {
         self.p99 <= idle.p99 * LATENCY_FACTOR_MAX
     }
@@ -98,7 +98,7 @@ impl AttackResult {
     }
 }
 
-/// Runs the attacks one after the other, and reports each result.
+/// Runs the attacks that `options` selects one after the other, and calls `report` with the result of each.
 ///
 /// # Errors
 /// A process does not start, returns wrong bytes, or does not serve its clients after an attack.
@@ -110,6 +110,8 @@ pub fn run<'a>(
     Box::pin(run_attacks(options, report))
 }
 
+/// Does the work of `run`. The traffic without an attack is measured only once for each kind of target. Unless
+/// `options.restarts` is set, consecutive attacks on one kind of target share its process.
 async fn run_attacks(options: &HostileOptions, report: &mut dyn FnMut(AttackResult)) -> anyhow::Result<()> {
     let mut idle_traffic_by_kind = HashMap::new();
     let mut previous_target: Option<Target> = None;
@@ -144,7 +146,8 @@ async fn run_attacks(options: &HostileOptions, report: &mut dyn FnMut(AttackResu
     Ok(())
 }
 
-/// Runs an attack, and measures the normal traffic, the probes and the memory for `duration`.
+/// Runs an attack on `target`, and measures the normal traffic, the health probes and the memory for `duration`. Then tests
+/// whether the target still serves while the attack goes on. `idle_traffic` is only copied into the result.
 async fn measure_attack(
     target: &mut Target,
     attack: &Attack,
@@ -216,7 +219,9 @@ async fn measure_traffic(
     measure(duration, OPERATION_INTERVAL, OPERATION_TIMEOUT, operation).await
 }
 
-/// Repeats an operation for `duration`, at least once. The operation returns whether it has succeeded.
+/// Repeats `operation` for `duration`, at least once and with `pause` in between, and returns the counts and the latency.
+/// The operation returns whether it has succeeded. One that takes longer than `operation_timeout` counts as failed, and an
+/// error ends the measurement.
 async fn measure(
     duration: Duration,
     pause: Duration,
@@ -249,6 +254,7 @@ async fn measure(
 struct AttackerRuntime(Option<Runtime>);
 
 impl AttackerRuntime {
+    /// Starts a runtime with one thread of the lowest priority. Also raises the limit of open files of the whole process.
     fn start() -> anyhow::Result<Self> {
         // An attack has thousands of connections.
         let mut file_limit = getrlimit(Resource::Nofile);
@@ -276,6 +282,7 @@ impl Drop for AttackerRuntime {
     }
 }
 
+/// Gives the calling thread the lowest priority. On Linux, the nice value belongs to a thread and not to its process.
 fn lower_thread_priority() {
     // An error is ignored, because it only makes the figures worse.
     let _result = setpriority_process(None, ATTACKER_NICENESS);

@@ -78,6 +78,8 @@ pub(super) struct TargetNode {
 }
 
 impl TargetNode {
+    /// Starts a node with a socket for shared memory, a port for probes and, if `encryption` asks for it, a certificate of
+    /// a new authority. Waits until the node is ready.
     pub(super) async fn start(encryption: Encryption) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let probe_port = free_port();
@@ -100,6 +102,8 @@ impl TargetNode {
         Ok(node)
     }
 
+    /// Waits until `/readyz` on the node's HTTP port answers with 200. Fails with the end of the node's log after
+    /// [`TIMEOUT`].
     pub(super) async fn wait_ready(&self) -> anyhow::Result<()> {
         let address = self.address(TargetPort::Http, self.certificate("reader")?);
         let probe = ReadinessProbe { address, path: "/readyz" };
@@ -116,7 +120,8 @@ impl TargetNode {
         Ok(Some(tls))
     }
 
-    /// Returns the settings of a client that uses TCP.
+    /// Returns the settings of a client that uses TCP and no shared memory. If the node uses TLS, the client has a new
+    /// certificate for `role`.
     pub(super) fn client_config(&self, role: &str) -> anyhow::Result<ClientConfig> {
         let defaults = ClientConfig::new([self.process.control_address()]);
         Ok(ClientConfig { tls: self.certificate(role)?, socket_dir: None, ..defaults })
@@ -145,6 +150,8 @@ struct TargetGateway {
 }
 
 impl TargetGateway {
+    /// Starts a gateway process and a fake engine that answers every request with a list of one model. Does not wait until
+    /// the gateway is ready.
     async fn start() -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let port = free_port();
@@ -224,6 +231,7 @@ impl Target {
         Ok(target)
     }
 
+    /// Starts a gateway as the target, without waiting until it serves.
     async fn start_gateway(kind: TargetKind) -> anyhow::Result<Self> {
         let gateway = TargetGateway::start().await?;
         let address = ListenerAddress::Tcp(gateway.port, None);
@@ -239,6 +247,8 @@ impl Target {
         })
     }
 
+    /// Starts a node as the target, with an operator's client for the normal traffic. That client uses shared memory only
+    /// if the attacked port is the Unix socket.
     async fn start_node(kind: TargetKind) -> anyhow::Result<Self> {
         let node = TargetNode::start(kind.encryption).await?;
         let mut config = node.client_config("operator")?;
@@ -258,11 +268,12 @@ impl Target {
         })
     }
 
-    /// Whether a probe and an operation succeed within [`TIMEOUT`].
+    /// Repeats a health probe and a normal operation until both succeed. Returns false if they do not within [`TIMEOUT`].
     pub(super) async fn is_serving(&mut self) -> anyhow::Result<bool> {
         eventually(async || self.probe_and_operate().await).await
     }
 
+    /// Sends a health probe and then performs a normal operation. Returns whether both have succeeded.
     async fn probe_and_operate(&mut self) -> anyhow::Result<bool> {
         if !self.probe.is_answered().await {
             return Ok(false);
@@ -303,7 +314,8 @@ impl Target {
     }
 }
 
-/// Repeats `attempt` until it succeeds. Returns false after [`TIMEOUT`].
+/// Repeats `attempt` until it returns true, and returns whether it has done so within [`TIMEOUT`]. An attempt that takes
+/// longer than [`ATTEMPT_TIMEOUT`] is cancelled and repeated. An error is returned at once.
 pub(super) async fn eventually(
     mut attempt: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<bool> {
@@ -341,7 +353,8 @@ fn get_request(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")
 }
 
-/// Returns the start of a request with a JSON body. Each line of `headers` ends with CRLF.
+/// Returns the request line and the headers of a POST whose JSON body has `body_bytes`. `headers` are further header lines,
+/// each ending with CRLF.
 pub(super) fn post_head(path: &str, headers: &str, body_bytes: usize) -> String {
     format!(
         "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
@@ -349,7 +362,8 @@ pub(super) fn post_head(path: &str, headers: &str, body_bytes: usize) -> String 
     )
 }
 
-/// Returns a request of a tenant to count the tokens of a prompt.
+/// Returns a complete HTTP request in which `tenant` asks the gateway to count the tokens of a prompt that has `tokens`
+/// tokens.
 pub(super) fn count_request(tenant: &str, tokens: usize) -> String {
     let prompt = "a ".repeat(tokens);
     let body = json!({ "model": "m", "messages": [{ "role": "user", "content": prompt }] }).to_string();

@@ -68,7 +68,9 @@ pub struct TenantResult {
     pub idle_traffic: TrafficResult,
 }
 
-/// Measures a tenant beside a greedy one on the same node, for `duration`.
+/// Starts a node with two tenants, and measures the modest tenant first alone, and then for `duration` while the greedy one
+/// opens connections, puts, pins and claims. Finally restarts the node, and counts the blocks that each tenant has on its
+/// disk.
 ///
 /// # Errors
 /// The node does not start, returns wrong bytes, or refuses the modest tenant for good.
@@ -178,6 +180,8 @@ impl ModestTenant {
         Ok(Self { client, operations: 0, gets: 0, hits: 0 })
     }
 
+    /// Repeats the tenant's operation for `duration`, and returns the counts and the latency. `gets` and `hits` cover only
+    /// this measurement afterwards.
     async fn measure(&mut self, duration: Duration) -> anyhow::Result<TrafficResult> {
         self.gets = 0;
         self.hits = 0;
@@ -185,7 +189,7 @@ impl ModestTenant {
     }
 
     /// Works like an engine: gets a known prefix, claims and puts the next block, and pins it for a moment. Returns whether
-    /// all of that has succeeded.
+    /// all of that has succeeded. Every few operations it replaces its client, so that it also needs new connections.
     async fn operate(&mut self) -> anyhow::Result<bool> {
         self.operations += 1;
         if self.operations.is_multiple_of(OPERATIONS_PER_CLIENT) {
@@ -256,7 +260,8 @@ impl GreedyTenant {
         }
     }
 
-    /// Makes one call with new blocks, and counts it.
+    /// Makes one call of this `kind` with blocks that no earlier call has used. Counts the attempt, and whether the node
+    /// has accepted it.
     async fn call(&self, client: &Client, kind: GreedyCall) {
         let number = self.attempted[kind as usize].fetch_add(1, Ordering::Relaxed);
         // Each kind has chains and pins of its own. The seeds of the puts count from zero, as `count_blocks` expects.

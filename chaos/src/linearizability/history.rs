@@ -64,7 +64,8 @@ pub struct History {
 }
 
 impl History {
-    /// Reduces the history to what the clients knew at `end_ns`.
+    /// Reduces the history to what the clients knew at `end_ns`: drops the operations that began later, and makes the
+    /// outcome unknown where the reply arrived later.
     pub(crate) fn truncate(&mut self, end_ns: u64) {
         self.records.retain(|record| record.began_ns <= end_ns);
         for record in &mut self.records {

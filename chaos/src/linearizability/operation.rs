@@ -124,7 +124,8 @@ pub enum Reply {
     },
 }
 
-/// Whether the reporter has the claimed block after the report with this number.
+/// Whether the reporter has the block that clients claim after the report `sequence`. Reports with an odd number add that
+/// block, and the others remove it.
 pub(crate) fn report_holds_block(sequence: u64) -> bool {
     sequence % 2 == 1
 }

@@ -87,7 +87,8 @@ enum BlockChange {
     Removed,
 }
 
-/// Creates the hosts, and replaces the environment of `hearth_cluster`.
+/// Creates `count` hosts with data folders in `folder`, and makes `hearth_cluster` use the simulated network, disks and
+/// clock. Call it once, before any host starts.
 pub(crate) fn install(count: usize, folder: &Path) {
     let mut hosts = Vec::with_capacity(count);
     for index in 0..count {
@@ -124,7 +125,7 @@ fn host_named(name: &str) -> Option<&'static Arc<Host>> {
     hosts().get(index)
 }
 
-/// Returns the disk of the host after which a metadata folder is named.
+/// Returns the simulated disk that belongs to a data folder. The last component of the path is the name of the host.
 fn disk_of_folder(folder: &Path) -> Option<SimDisk> {
     let name = folder.file_name()?.to_str()?;
     Some(host_named(name)?.disk.clone())
@@ -153,7 +154,7 @@ impl Host {
         self.lock().cluster.clone()
     }
 
-    /// Stores a range of blocks on the host's NVMe.
+    /// Stores a range of blocks on the host's NVMe, and queues the change for the member's next report.
     pub(crate) fn store_blocks(&self, numbers: Range<u64>) {
         let mut state = self.lock();
         state.blocks.retain(|stored| *stored != numbers);
@@ -166,7 +167,8 @@ impl Host {
         self.changed.notify_one();
     }
 
-    /// Removes a range that was passed to [`Self::store_blocks`] before.
+    /// Removes a range that was passed to [`Self::store_blocks`] before, and queues the change for the member's next
+    /// report.
     pub(crate) fn remove_blocks(&self, numbers: Range<u64>) {
         let mut state = self.lock();
         state.blocks.retain(|stored| *stored != numbers);
@@ -178,7 +180,8 @@ impl Host {
         self.changed.notify_one();
     }
 
-    /// Copies stored blocks to the host's empty memory.
+    /// Records that these stored blocks are also in the host's memory, and queues the change for the member's next report.
+    /// The memory must be empty, because the host keeps only one such range.
     pub(crate) fn promote_blocks(&self, numbers: Range<u64>) {
         let mut state = self.lock();
         state.in_memory = numbers.clone();
@@ -189,7 +192,8 @@ impl Host {
         });
     }
 
-    /// Starts the member in the host's new runtime.
+    /// Schedules the start of the member in the host's runtime, which must be powered on, and returns at once. If the
+    /// member ends, its result is stored in the host's `error`.
     pub(crate) fn boot(self: &'static Arc<Self>, options: Options, start_load: StartLoad) {
         let (listener, accepted) = unbounded_channel();
         self.lock().listener = Some(listener);
@@ -199,7 +203,8 @@ impl Host {
         });
     }
 
-    /// Discards everything that a power cut destroys.
+    /// Applies a power cut to the host's state: discards the member, the blocks in memory, the unreported changes, and all
+    /// unsynced writes of the disk.
     pub(crate) fn crash(&self) {
         let mut state = self.lock();
         state.cluster = None;
@@ -209,7 +214,8 @@ impl Host {
         self.disk.crash(|_| 0);
     }
 
-    /// Starts the member and the load as hearthd would, and runs until the member ends.
+    /// Starts the member as hearthd would, serves the connections in `accepted`, starts the load, and runs until the member
+    /// ends. At their first start, the first host creates the cluster and all others join it.
     async fn run_member(
         self: &'static Arc<Self>,
         options: Options,
@@ -264,6 +270,7 @@ impl Host {
         state.start_count
     }
 
+    /// Returns the configuration of this host's member for its start number `start_count`.
     fn cluster_config(
         &self,
         options: Options,
@@ -359,6 +366,7 @@ impl BlockSource for Host {
     }
 }
 
+/// Returns the change that reports the addition of the block `number` to `tier`, or its removal.
 fn delta(number: u64, tier: Tier, change: BlockChange) -> BlockDelta {
     // The fill reports all blocks of a host at once. Alternating lengths split them into the runs that the interleaved
     // turns of many hosts leave in the directory.
@@ -371,7 +379,8 @@ fn connect(endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(open_connection))
 }
 
-/// Connects the running node to the host in `uri`, which accepts the connection after the handshake.
+/// Connects the node whose step is running to the host in `uri`, which accepts the connection after the time of a TCP
+/// handshake. Fails after [`CONNECT_TIMEOUT`] if that host has no power.
 async fn open_connection(uri: Uri) -> std::io::Result<TokioIo<Connection>> {
     let host = uri.host().and_then(host_named).ok_or(std::io::ErrorKind::InvalidInput)?;
     let listener = host.lock().listener.clone();

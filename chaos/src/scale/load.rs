@@ -61,12 +61,14 @@ pub(crate) struct LoadSamples {
     pub(crate) visible_ms: Vec<f64>,
 }
 
+/// Locks the settings and the results of the load, which all hosts share. A second call deadlocks while the guard lives.
 pub(crate) fn load() -> MutexGuard<'static, Load> {
     static LOAD: LazyLock<Mutex<Load>> = LazyLock::new(Mutex::default);
     LOAD.lock()
 }
 
-/// Returns the blocks with which a host is filled.
+/// Returns the numbers of the blocks that the host with index `host` stores in the fill phase, and never evicts. The
+/// numbers of different hosts do not overlap.
 pub(crate) fn session_blocks(host: usize, options: Options) -> Range<u64> {
     let first = (host as u64 + 1) << 40;
     // The longest prompt must fit into the blocks of one host.
@@ -74,13 +76,15 @@ pub(crate) fn session_blocks(host: usize, options: Options) -> Range<u64> {
     first..first + count
 }
 
-/// Returns the blocks that a host writes in one second of the simulation.
+/// Returns the numbers of the blocks that a host writes in the given `second` of the simulation. They stand for one turn of
+/// a conversation, and follow the host's `session_blocks`.
 pub(crate) fn turn_blocks(host: usize, second: u64, options: Options) -> Range<u64> {
     let first = session_blocks(host, options).end + second * options.writes_per_s;
     first..first + options.writes_per_s
 }
 
-/// Stores and announces one turn each second, and evicts an earlier one.
+/// Stores and announces the blocks of one turn each second, and evicts old turns, until the host loses power. Skips the
+/// seconds in which the load is off.
 async fn write_turns(host: &'static Host, cluster: Cluster, options: Options) {
     let mut rng = Rng::new(host.index as u64);
     // Each host writes at its own time within the second.
@@ -112,7 +116,8 @@ fn evict_old_turns(host: &Host, turn: &Range<u64>, options: Options) {
     }
 }
 
-/// Stores and announces the blocks of a turn, at once or spread over a second. Another host may probe one of them.
+/// Stores and announces the blocks of a turn, at once or spread over a second. For a sample of the turns, starts a task on
+/// another host that measures how soon one of the blocks is visible there.
 async fn store_turn(host: &Host, cluster: &Cluster, turn: Range<u64>, rng: &mut Rng, options: Options) {
     let is_probed = rng.below(options.nodes as u64) < PROBES_PER_S;
     let probed_block = if is_probed { Some(rng.between(turn.start, turn.end - 1)) } else { None };
@@ -137,12 +142,14 @@ async fn store_turn(host: &Host, cluster: &Cluster, turn: Range<u64>, rng: &mut 
     }
 }
 
+/// Announces all `blocks` concurrently, and waits until each announcement has ended or timed out.
 async fn announce_blocks(cluster: Cluster, blocks: Range<u64>) {
     let announcements = blocks.map(|number| cluster.announce(block_id(number), ANNOUNCE_TIMEOUT));
     join_all(announcements).await;
 }
 
-/// Looks up a new block on the host `reader` until it has a replica, and records the time since `stored_at`.
+/// Looks up a new block on the host `reader` until the answer has a replica, for at most [`VISIBLE_TIMEOUT`]. Records the
+/// time since `stored_at`, also if the block has not appeared.
 async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     let Some(cluster) = hosts()[reader].cluster() else { return };
     while now() < stored_at + VISIBLE_TIMEOUT {
@@ -158,7 +165,8 @@ async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     load().samples.visible_ms.push(visible_after.as_secs_f64() * 1e3);
 }
 
-/// Starts lookups on a storage node at random times, without waiting for earlier answers.
+/// Starts lookups of random prompts at random times, without waiting for earlier answers, until the host loses power. Does
+/// nothing on a directory node.
 async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options) {
     if !host.is_storage_only() {
         return;
@@ -181,8 +189,9 @@ async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options
     }
 }
 
-/// Looks up the system prompt, a session of the host `owner` from the block `first` on, and one block that is not stored.
-/// Records wrong locations, and the latency of a complete answer.
+/// Looks up a prompt that consists of the system prompt, blocks of the host `owner` from `first` on, and one block that is
+/// not stored. Counts each block with a wrong location. Records the latency only if the answer is in time and locates all
+/// stored blocks.
 async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
     let prompt_blocks = if load().has_parts { PROMPT_BLOCKS_MAX } else { PROMPT_BLOCKS };
     let session_block_count = prompt_blocks - SYSTEM_PROMPT.end - 1;

@@ -135,7 +135,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark. It fails if an answer was wrong or, with `--check`, a goal was missed.
+/// Runs the benchmark and prints its figures. Returns [`EXIT_FAILED_CHECK`] if an answer was wrong or, with `--check`, a
+/// goal was missed.
 #[allow(clippy::print_stdout, reason = "the table is the output of the program")]
 fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let options = arguments.options;

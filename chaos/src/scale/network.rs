@@ -61,7 +61,8 @@ impl Connection {
         }
     }
 
-    /// Schedules the arrival of a message at the peer.
+    /// Counts `bytes` as sent, and schedules their arrival at the peer after [`LATENCY`] and after all earlier messages. An
+    /// empty message closes the connection.
     fn send(&mut self, bytes: Bytes) {
         // A node that loses power drops its connections outside a step, and sends nothing.
         if current_node().is_none() {

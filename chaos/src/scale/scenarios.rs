@@ -92,7 +92,8 @@ impl Scenarios {
         Self { scheduler: Scheduler::new(hosts().len(), options.cores), options, figures: Vec::new() }
     }
 
-    /// Runs all phases, until one does not end.
+    /// Runs all phases in order, and collects their figures in `figures`. Fails at the first phase that does not reach its
+    /// end.
     pub(crate) fn run(&mut self) -> anyhow::Result<()> {
         let mut disruptions = 0;
         for phase in &PHASES {
@@ -105,7 +106,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Runs a phase and prints its figures. Returns the number of elections and new incarnations that had no reason.
+    /// Runs a phase and prints its figures. Returns how many elections and new incarnations of nodes have occurred in it,
+    /// or 0 for a phase in which they are expected.
     fn run_phase(&mut self, phase: &Phase) -> anyhow::Result<u64> {
         let name = phase.name;
         let counters_before = self.terms_and_incarnations();
@@ -163,7 +165,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Records the memory and the balance of a directory that has `blocks`.
+    /// Records the memory per block of the first node's directory, which has `blocks` blocks, and how evenly its groups
+    /// share them. Also extrapolates the memory to [`SCALED_BLOCKS`].
     fn record_directory_size(&mut self, blocks: f64) {
         let mut groups = self.groups(0);
         groups.retain(|group| group.group_id != GroupId::CONTROL.0);
@@ -194,7 +197,8 @@ impl Scenarios {
         self.record_latency(4_000, &mut measured.samples)
     }
 
-    /// The blocks of the steady load arrive one by one, which is the worst case for announcements and reports.
+    /// Measures the steady load while hosts store their blocks one by one, which is the worst case for announcements and
+    /// reports.
     fn single_blocks(&mut self) -> anyhow::Result<()> {
         load().writes_single_blocks = true;
         // Each host changes over with its next turn.
@@ -203,8 +207,9 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Measures ten times the lookups, first with all cores. Then each directory node has a fraction of the processor
-    /// time that it has used, so that lookups must be refused. Their doubling must not lower the rate of answers.
+    /// Measures ten times the normal rate of lookups with all cores. Then limits each directory node to a share of the
+    /// processor time that it has used, so that it must refuse lookups, and compares five with ten times the rate: the
+    /// higher load must not lower the rate of answers. Restores the cores and the load at the end.
     fn overload(&mut self) -> anyhow::Result<()> {
         load().factor = 10;
         self.scheduler.run_ms(1_000);
@@ -238,7 +243,9 @@ impl Scenarios {
         self.measure_load(2).samples
     }
 
-    /// Cuts the power of a directory group's leader. Storage nodes then claim blocks, which are spread over all groups.
+    /// Cuts the power of a directory group's leader, and records the time until storage nodes have each been granted a
+    /// claim. Their blocks are spread over all groups, so the slowest claim shows the time without writes. Then restarts
+    /// the leader's host.
     fn lose_leader(&mut self) -> anyhow::Result<()> {
         let leader_id = self.groups(0).last().map(|group| NodeId(group.leader));
         let leader = hosts().iter().position(|host| host.lock().node_id == leader_id);
@@ -268,7 +275,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Cuts the power of the last rack until lookups no longer list its blocks, and restores it.
+    /// Cuts the power of the last rack, and records the time until lookups no longer list its blocks. Then restores the
+    /// power, and records the time until the rack has recovered.
     fn lose_rack(&mut self) -> anyhow::Result<()> {
         let rack = self.options.nodes - self.options.rack_nodes()..self.options.nodes;
         self.stop(rack.clone());
@@ -282,6 +290,8 @@ impl Scenarios {
         Ok(())
     }
 
+    /// Cuts the power of all running hosts, restarts them at once, and records the time until they are ready and their
+    /// blocks are listed.
     fn restart_all(&mut self) -> anyhow::Result<()> {
         self.stop(0..self.options.nodes);
         let took_s = self.start(0..self.options.nodes)?;
@@ -289,7 +299,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Starts all hosts that have not run yet at once, under load.
+    /// Starts all hosts that have not run yet at once, under load. Records the time until they are ready, and the share of
+    /// lookups that succeed meanwhile.
     fn join(&mut self) -> anyhow::Result<()> {
         let joining = self.options.nodes..hosts().len();
         load().samples = LoadSamples::default();
@@ -300,7 +311,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Stops the load, and compares the directory with the blocks that each host stores and has evicted.
+    /// Stops the load, and compares the directory with the blocks that each host stores and has evicted. Counts each
+    /// difference as a wrong answer.
     fn verify(&mut self) -> anyhow::Result<()> {
         load().factor = 0;
         // The last changes need time to reach the directory.
@@ -312,7 +324,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Returns the number of blocks of a host that a directory node lacks, or lists although they are not stored.
+    /// Returns how many blocks of the host `node` the directory has wrong: stored blocks that it lacks, and blocks of turns
+    /// that it lists although they are not stored. Asks one directory node, which depends on `node`.
     fn count_wrong_blocks(&self, node: usize) -> u64 {
         let reader = node % DIRECTORY_NODES;
         let stored = hosts()[node].lock().blocks.clone();
@@ -331,7 +344,8 @@ impl Scenarios {
         missing + extra
     }
 
-    /// Runs the current load for `seconds` of simulated time.
+    /// Runs the current load for `seconds` of simulated time, and returns the samples and the directory nodes' use of cores
+    /// in that time. Discards earlier samples.
     fn measure_load(&mut self, seconds: u32) -> MeasuredLoad {
         load().samples = LoadSamples::default();
         let cpu_before: [Duration; DIRECTORY_NODES] = from_fn(|node| self.scheduler.cpu(node));
@@ -345,8 +359,9 @@ impl Scenarios {
         MeasuredLoad { seconds, samples, cores }
     }
 
-    /// Runs the current load, and records its traffic and how soon new blocks are visible. Afterwards, hosts write whole
-    /// turns again.
+    /// Runs the current load for `seconds`, and records under `name` its lookups, the traffic of the busiest directory
+    /// node, and how soon new blocks are visible on other nodes. Returns the samples. Hosts write whole turns afterwards,
+    /// also if they wrote single blocks before.
     fn measure_writes(&mut self, name: &str, seconds: u32) -> anyhow::Result<LoadSamples> {
         reset_sent_bytes();
         load().measures_visibility = true;
@@ -394,14 +409,15 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Records a duration that grows with the directory, and extrapolates it as if it had no fixed part.
+    /// Records a duration that grows with the size of the directory, and its linear extrapolation to [`SCALED_BLOCKS`].
     fn record_scaled_time(&mut self, name: &str, seconds: f64) {
         self.record(name, "s", seconds);
         let minutes = seconds * SCALED_BLOCKS / self.options.blocks as f64 / 60.0;
         self.figures.push(Figure::new(format!("scaled: {name}, 3 billion blocks"), "min", minutes));
     }
 
-    /// Starts hosts at the same time. Returns the seconds until they are ready and their blocks are listed.
+    /// Powers on the hosts `nodes` at the same time, and runs the simulation until they are ready and their blocks are
+    /// listed. Returns the simulated seconds that this took.
     fn start(&mut self, nodes: Range<usize>) -> anyhow::Result<f64> {
         for node in nodes.clone() {
             self.scheduler.power_on(node)?;
@@ -427,7 +443,8 @@ impl Scenarios {
         }
     }
 
-    /// Whether a node is ready, and the first directory node lists a sample of its sessions.
+    /// Whether a node is ready, and the first directory node lists a sample of the blocks that the node has stored in the
+    /// fill phase. A node without such blocks only has to be ready.
     fn has_recovered(&self, node: usize) -> bool {
         if self.read(node, Cluster::is_ready) != Some(true) {
             return false;
@@ -447,8 +464,8 @@ impl Scenarios {
         self.count_listed(0, node, first_block) > 0
     }
 
-    /// Counts the blocks that the directory node `reader` lists on `node`. If `node` runs, only replicas of its current
-    /// incarnation count.
+    /// Counts the blocks among `numbers` for which the directory node `reader` lists a replica on `node`. If `node` runs,
+    /// only replicas of its current incarnation count.
     fn count_listed(&self, reader: usize, node: usize, numbers: impl Iterator<Item = u64>) -> usize {
         let node_id = hosts()[node].lock().node_id;
         let is_running = hosts()[node].lock().cluster.is_some();
@@ -474,7 +491,8 @@ impl Scenarios {
         self.groups(node).iter().map(|group| group.blocks).sum()
     }
 
-    /// Returns the term of each group by its id, and the incarnation of each node by its name.
+    /// Returns the term of each group by its id, and the incarnation of each node by its name, according to the first node.
+    /// An election increases a term, and a new registration increases an incarnation.
     fn terms_and_incarnations(&self) -> BTreeMap<String, u64> {
         let mut counters = BTreeMap::new();
         for group in self.groups(0) {
@@ -486,7 +504,8 @@ impl Scenarios {
         counters
     }
 
-    /// Returns the sum by which the counters of [`Self::terms_and_incarnations`] have grown. New nodes do not count.
+    /// Returns the number of elections and new registrations since `counters_before` was read from
+    /// [`Self::terms_and_incarnations`]. Nodes that have joined since then do not count.
     fn count_disruptions_since(&self, counters_before: &BTreeMap<String, u64>) -> u64 {
         let counters_now = self.terms_and_incarnations();
         let mut disruptions = 0;
@@ -502,13 +521,15 @@ impl Scenarios {
         self.read(node, Cluster::groups).unwrap_or_default()
     }
 
-    /// Calls `read` with the member of a node, at no cost to the node. Returns `None` if the member is not running.
+    /// Calls `read` with the member of a node, without charging the node any processor time. Returns `None` if the member
+    /// is not running.
     fn read<T>(&self, node: usize, read: impl FnOnce(&Cluster) -> T) -> Option<T> {
         let cluster = hosts()[node].cluster()?;
         self.scheduler.inspect(node, move || read(&cluster))
     }
 
-    /// Runs the simulation until `is_done` returns true. Returns the simulated seconds.
+    /// Runs the simulation until `is_done` returns true, and returns the simulated seconds that this took. Fails with
+    /// `problem` after [`TIMEOUT`], and also if a member has ended.
     fn wait(&mut self, problem: &str, is_done: impl Fn(&Self) -> bool) -> anyhow::Result<f64> {
         let began = now();
         while !is_done(self) {
@@ -566,7 +587,8 @@ fn busiest_sender_bytes() -> u64 {
     sent_bytes.max().unwrap_or(0)
 }
 
-/// Makes a running node claim a block of its own, and returns the receiver of the answer.
+/// Schedules a task on a running node that claims a block which no other node claims. Returns at once, with the receiver of
+/// the answer.
 fn start_claim(node: usize) -> oneshot::Receiver<AnsweredClaim> {
     let cluster = hosts()[node].cluster().expect("the scenario has started the node");
     let (sender, receiver) = oneshot::channel();
@@ -578,7 +600,8 @@ fn start_claim(node: usize) -> oneshot::Receiver<AnsweredClaim> {
     receiver
 }
 
-/// Claims a block that is not stored. The call is repeated until it is acknowledged.
+/// Claims the block `number` after [`FIRST_CLAIMED`], which is never stored, and returns the cluster's decision. Repeats
+/// the call until there is one.
 async fn claim(cluster: &Cluster, number: u64, claimant: &'static str) -> ClaimState {
     let key = block_key(FIRST_CLAIMED + number);
     loop {
@@ -595,7 +618,8 @@ fn goodput_percent(samples: &LoadSamples) -> f64 {
     samples.lookup_ms.len() as f64 * 100.0 / samples.lookups.max(1) as f64
 }
 
-/// Returns a percentile by the nearest-rank method.
+/// Sorts `values`, and returns the percentile `share`, from 0 to 1, by the nearest-rank method. Fails if there are no
+/// values.
 fn percentile(values: &mut [f64], share: f64) -> anyhow::Result<f64> {
     values.sort_by(f64::total_cmp);
     let rank = (values.len() as f64 * share).ceil() as usize;

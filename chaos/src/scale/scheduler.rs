@@ -116,7 +116,8 @@ impl Scheduler {
         self.nodes[node] = None;
     }
 
-    /// Calls `read` with the clock of a node, at no cost to the node. Returns `None` if the node has no power.
+    /// Calls `read` inside the runtime of a node, so that it sees the node's clock. The node is charged no processor time.
+    /// Returns `None` if the node has no power.
     pub(crate) fn inspect<T>(&self, node: usize, read: impl FnOnce() -> T) -> Option<T> {
         let running = self.nodes[node].as_ref()?;
         let _clock = running.runtime.enter();
@@ -138,7 +139,8 @@ impl Scheduler {
         }
     }
 
-    /// Advances the simulation.
+    /// Advances the simulation by `duration_ms`. In each millisecond, runs the events that are due in order of time, and
+    /// then schedules the steps in which nodes check their timers.
     pub(crate) fn run_ms(&mut self, duration_ms: usize) {
         for _ in 0..duration_ms {
             self.elapsed_ms += 1;
@@ -174,7 +176,8 @@ impl Scheduler {
         self.schedule_step(node);
     }
 
-    /// Schedules a step of a running node for the time at which it is free, unless one is scheduled.
+    /// Queues a step of `node` for now, or for the end of its previous step if it is still busy. Does nothing if the node
+    /// has no power, or has a queued step already.
     fn schedule_step(&mut self, node: usize) {
         let Some(running) = &mut self.nodes[node] else { return };
         if running.is_scheduled {
@@ -185,7 +188,8 @@ impl Scheduler {
         add_event(begins_at, Event::Step { node });
     }
 
-    /// Runs the arrived actions and the tasks of a node until all of them wait, and charges the processor time to the node.
+    /// Runs one step of a node: advances its clock to the time of the event, runs the actions that have arrived, and then
+    /// its tasks until all of them wait. The node stays busy for the processor time of the step, divided by its cores.
     fn step(&mut self, node: usize) {
         let Some(running) = &mut self.nodes[node] else { return };
         let began = EVENT_TIME.get();
@@ -239,7 +243,8 @@ pub(crate) fn current_node() -> Option<usize> {
     STEP.get().map(|step| step.node)
 }
 
-/// Runs `action` in the runtime of `node` at a future time. It is dropped if the node has no power then.
+/// Schedules `action` to run in the runtime of `node`, in its first step from the simulated time `at` on. The action is
+/// dropped if the node has no power at that time.
 pub(crate) fn post(node: usize, at: Duration, action: impl FnOnce() + 'static) {
     add_event(at, Event::Arrival { node, action: Box::new(action) });
 }
@@ -251,7 +256,7 @@ pub(crate) fn post_task(node: usize, task: impl Future<Output = ()> + Send + 'st
     });
 }
 
-/// Waits for an exact time, independently of the interval at which timers are checked.
+/// Sleeps for `duration` of simulated time. Unlike a Tokio timer, it does not wait for the next check of the node's timers.
 pub(crate) async fn sleep(duration: Duration) {
     let node = current_node().expect("tasks run in steps");
     // Dropping the sender wakes the receiver.
@@ -260,7 +265,8 @@ pub(crate) async fn sleep(duration: Duration) {
     let _dropped = due.await;
 }
 
-/// Runs work that has a thread of its own on a real node. Returns its processor time, which does not delay the step.
+/// Runs work that would have a thread of its own on a real node, and returns its processor time. That time is not charged
+/// to the running step.
 pub(crate) fn run_blocking(work: &mut dyn FnMut()) -> Duration {
     let began = thread_cpu();
     work();

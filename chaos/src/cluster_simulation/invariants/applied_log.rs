@@ -38,14 +38,15 @@ impl AppliedEntry {
         self.applied.time_ms
     }
 
-    /// Whether the entry advances the replicated time, and with it ends expired claims and pins.
+    /// Whether the entry has a command. Only such an entry advances the replicated time, and thereby ends expired claims
+    /// and pins.
     pub(super) fn advances_time(&self) -> bool {
         self.applied.command.is_some()
     }
 }
 
 impl AppliedLog {
-    /// Adds the entries that no other node has applied before.
+    /// Records the result of each entry in `events`, unless a result of that entry is recorded already.
     pub(super) fn add(&mut self, events: &[AppliedEvent]) {
         for AppliedEvent { machine, applied } in events {
             self.entries

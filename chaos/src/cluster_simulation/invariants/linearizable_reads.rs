@@ -14,7 +14,7 @@ use super::retention::{NamespaceHistory, NamespaceState};
 use crate::workload::{LogIndexes, ReadFreshness, ReadRecord, ReadResult};
 use crate::world::World;
 
-/// Checks the results of completed reads.
+/// Checks that each of the completed `reads` has returned a state that is as new as its freshness requires.
 pub(super) fn check(
     world: &World,
     reads: &[ReadRecord],
@@ -34,7 +34,8 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Checks that a lookup reflects an entry that is as new as required, and that a node has applied.
+/// Checks that `index`, the last directory entry that a lookup reflects, is as new as `freshness` requires, and that some
+/// node has applied that entry.
 fn check_lookup(index: u64, freshness: &ReadFreshness, applied_log: &AppliedLog) -> Result<(), String> {
     let index_min = match freshness {
         ReadFreshness::Any => 0,
@@ -67,11 +68,12 @@ fn check_pins(
     Ok(())
 }
 
+/// Returns the latest index of `group` in `acknowledged`, or 0 if no client had received one.
 fn latest_index(acknowledged: &LogIndexes, group: GroupId) -> u64 {
     acknowledged.get(&group).copied().unwrap_or(0)
 }
 
-/// Whether a response equals the default namespace in `state`.
+/// Whether `response` has the time of `state`, and the pins, pinned bytes and quota of the default namespace in `state`.
 fn shows_state(response: &v1::ListPinsResponse, state: &NamespaceState) -> bool {
     let namespace = NamespaceId::DEFAULT.0;
     response.time_ms == state.time_ms

@@ -74,7 +74,8 @@ impl InvariantChecks {
         Self { clients, ..Self::default() }
     }
 
-    /// Checks every invariant.
+    /// Checks every invariant against what has happened since the last call. The order matters: later checks use the logs
+    /// that earlier ones have recorded.
     ///
     /// # Errors
     /// The violated invariant, and how it is violated.
@@ -108,7 +109,8 @@ impl InvariantChecks {
         self.check_applied(world, &nodes, &acknowledged)
     }
 
-    /// Checks the invariants that depend on the results of applied entries.
+    /// Takes the entries that nodes have applied since the last call, adds them to the models, and checks the invariants
+    /// that depend on their outcomes. `acknowledged` has the writes that clients have completed since the last call.
     fn check_applied(
         &mut self,
         world: &World,
@@ -129,7 +131,7 @@ impl InvariantChecks {
         linearizable_reads::check(world, &self.clients.take_reads(), applied_log, namespaces)
     }
 
-    /// Starts the recovery check. No faults are injected from here on.
+    /// Records the progress of the clients, which [`Self::is_healed`] requires them to exceed. Call it when the faults end.
     pub(crate) fn begin_healing(&mut self) {
         self.recovery.begin(&self.clients);
     }
@@ -168,7 +170,8 @@ impl InvariantChecks {
     }
 }
 
-/// Returns the running directory nodes. A node that has just joined may not be one yet.
+/// Returns the present state of the running directory nodes. Omits a node that has just joined and does not run all groups
+/// yet.
 fn observe_nodes(world: &World) -> Vec<NodeView> {
     let mut nodes = Vec::new();
     for machine in world.directory_machines() {

@@ -35,7 +35,7 @@ impl Recovery {
         &self.problem
     }
 
-    /// Returns whether the cluster has recovered, and otherwise keeps the first unmet condition.
+    /// Returns whether the cluster has recovered. If not, stores the first unmet condition for [`Self::problem`].
     pub(super) fn check(&mut self, world: &World, nodes: &[NodeView], clients: &Clients) -> bool {
         match self.check_conditions(world, nodes, clients) {
             Ok(()) => {
@@ -49,6 +49,7 @@ impl Recovery {
         }
     }
 
+    /// Checks all conditions of a recovered cluster. The error describes the first one that is not met yet.
     fn check_conditions(&self, world: &World, nodes: &[NodeView], clients: &Clients) -> Result<(), String> {
         check_nodes_ready(world)?;
         check_one_leader(nodes)?;
@@ -121,6 +122,7 @@ fn check_nodes_ready(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that exactly one of `nodes` considers itself the leader of each group.
 fn check_one_leader(nodes: &[NodeView]) -> Result<(), String> {
     for group in GROUPS {
         let leaders = nodes.iter().filter(|node| node.group(group).leads.is_some()).count();
@@ -131,7 +133,8 @@ fn check_one_leader(nodes: &[NodeView]) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a node's directory lists the block that marks a report.
+/// Whether the directory of `node` lists the `marker_block` that the report `sequence` of `reporter` adds, and that the
+/// next report removes.
 fn has_marker(node: &NodeView, reporter: u64, sequence: u64) -> bool {
     let marker = Fingerprint::of(&marker_block(reporter, sequence));
     let replicas = node.cluster.block_replicas(GroupId::DIRECTORY, &marker);

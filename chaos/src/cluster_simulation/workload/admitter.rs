@@ -13,7 +13,8 @@ use crate::world::world;
 /// Number of different nodes.
 const UUIDS: u64 = 4;
 
-/// Runs one client until the simulation ends.
+/// Admits random ones of [`UUIDS`] nodes until the simulation ends. Reports a violation if a node receives another id than
+/// at its first admission, or is refused because of its own name.
 pub(super) async fn run(clients: Clients) {
     let mut caller = Caller::new();
     let mut first_id_by_uuid: BTreeMap<u64, u64> = BTreeMap::new();

@@ -45,6 +45,7 @@ pub(super) struct CommittedCommand {
 }
 
 impl NodeClient {
+    /// Creates the clients of the node on `host`. They share one connection, which opens at the first call.
     fn new(host: &str) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://{host}"))
             .expect("a host name is a valid address")
@@ -72,7 +73,9 @@ impl Caller {
         world().rng().index(self.nodes.len())
     }
 
-    /// Proposes a command until it is acknowledged. It may be committed more than once.
+    /// Proposes a command to one node after the other, mostly following their hints at the leader, until a node
+    /// acknowledges it. Returns the index and outcome of its log entry. The command may be committed more than once,
+    /// because an attempt without an answer is repeated.
     pub(super) async fn propose(&mut self, group: GroupId, command: &v1::Command) -> CommittedCommand {
         loop {
             let request = Request::new(v1::ProposeCommandRequest {
@@ -94,7 +97,7 @@ impl Caller {
                 Some(Answer::Applied(_)) | None => None,
             };
             self.target = match hinted_leader {
-                // The hint may be out of date for a long time.
+                // Sometimes ignore the hint, because it may be out of date for a long time.
                 Some(leader) if leader != self.target && world().rng().chance(80) => leader,
                 _ => self.choose_node(),
             };
@@ -109,7 +112,7 @@ fn find_machine(address: &str) -> Option<usize> {
     world().machines.iter().position(|machine| machine.name == host)
 }
 
-/// Returns the response, or `None` after an error or a timeout.
+/// Awaits a gRPC call for at most [`CALL_TIMEOUT`]. Returns its response, or `None` after an error or a timeout.
 pub(super) async fn call_with_timeout<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Option<T> {

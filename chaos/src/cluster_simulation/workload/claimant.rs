@@ -22,7 +22,8 @@ const CLAIMED_BLOCKS: u64 = 3;
 /// Number of the first of these blocks.
 const FIRST_CLAIMED_BLOCK: u64 = 500;
 
-/// Runs one worker until the simulation ends.
+/// Claims random blocks until the simulation ends. The worker holds a claim that it is granted, and watches a claim that
+/// another worker holds. `number` distinguishes the names of the workers.
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut worker = Worker { clients, caller: Caller::new(), name: format!("worker-{number}").into() };
     loop {
@@ -57,7 +58,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Claims a block through the service of a random node.
+    /// Claims a block through the service of a random node, and records the answer as an acknowledged write. Returns the
+    /// outcome, or `None` if the call fails.
     async fn claim_via_service(&mut self, id: &BlockId, ttl_ms: u64) -> Option<Kind> {
         let keys = vec![key_to_wire(id.key)];
         let request = Request::new(v1::ClaimBlockRequest { keys, claimant: self.name.clone(), ttl_ms });
@@ -90,7 +92,8 @@ impl Worker {
         self.propose(Body::ClaimPrefill(claim)).await
     }
 
-    /// Renews the claim up to three times, then releases it or lets it expire.
+    /// Renews a granted claim up to three times, sometimes too late, and then releases it or lets it expire. Stops at the
+    /// first renewal that is not granted.
     async fn hold_claim(&mut self, id: &BlockId, token: u64, ttl_ms: u64) {
         let renewal_count = world().rng().below(4);
         for _ in 0..renewal_count {
@@ -128,7 +131,7 @@ impl Worker {
         self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(body)).await
     }
 
-    /// Waits on a random node until the block can be claimed.
+    /// Asks a random node to wait until the claim on a block ends. The answer is only added to the trace.
     async fn watch(&mut self, id: &BlockId) {
         let request = Request::new(v1::WatchClaimRequest { key: key_to_wire(id.key), wait_ms: 0 });
         let node = self.caller.choose_node();

@@ -103,7 +103,7 @@ impl Clients {
         self.ledger().violations.first().cloned()
     }
 
-    /// Runs all clients on one host.
+    /// Starts all clients as tasks of the calling host, and never returns.
     pub(crate) async fn run(self) -> turmoil::Result {
         for number in 0..REPORTERS {
             tokio::spawn(reporter::run(self.clone(), number));
@@ -122,7 +122,8 @@ impl Clients {
         std::future::pending().await
     }
 
-    /// Proposes a command until it is acknowledged.
+    /// Proposes a command until it is acknowledged, records the write for the checks of the invariants, and returns its
+    /// outcome.
     async fn write(&self, caller: &mut Caller, group: GroupId, command: v1::Command) -> Kind {
         let CommittedCommand { index, outcome } = caller.propose(group, &command).await;
         self.record_write(AcknowledgedWrite {
@@ -134,6 +135,7 @@ impl Clients {
         outcome
     }
 
+    /// Traces and counts an acknowledged write, and keeps it for the next check of the invariants.
     fn record_write(&self, write: AcknowledgedWrite) {
         world()
             .record_event(&format!("acknowledged at {}/{}: {:?}", write.group, write.index, write.outcome));
@@ -149,6 +151,7 @@ impl Clients {
         ledger.acknowledged.push(write);
     }
 
+    /// Traces and counts a pin that a node's service has confirmed, and keeps it for the next check of the invariants.
     fn record_pin(&self, pin: ObservedPin) {
         world().record_event(&format!("received {pin:?}"));
         let mut ledger = self.ledger();
@@ -156,6 +159,7 @@ impl Clients {
         ledger.pins.push(pin);
     }
 
+    /// Traces and counts an answered read, and keeps it for the next check of the invariants.
     fn record_read(&self, read: ReadRecord) {
         world().record_event(&format!("{} answers {read:?}", world().machines[read.machine].name));
         let mut ledger = self.ledger();
@@ -170,6 +174,7 @@ impl Clients {
         ledger.reads.push(read);
     }
 
+    /// Records a violation that a client has found in a response. The next check of the invariants ends the run.
     fn report_violation(&self, what: String) {
         self.ledger().violations.push(what);
     }

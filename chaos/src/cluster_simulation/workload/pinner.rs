@@ -16,7 +16,8 @@ pub(super) const PINNERS: u64 = 2;
 /// Number of pins of each client.
 const PINS: u64 = 4;
 
-/// Runs one client until the simulation ends.
+/// Creates, renews and removes random pins until the simulation ends, and sometimes renews a claim that does not exist.
+/// `number` selects the pin ids of this client.
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut pinner = Pinner { clients, caller: Caller::new() };
     loop {
@@ -58,6 +59,7 @@ impl Pinner {
         self.clients.write(&mut self.caller, GroupId::CONTROL, command(body)).await;
     }
 
+    /// Proposes a pin of a few random blocks until it is acknowledged.
     async fn pin(&mut self, pin_id: Bytes, namespace_id: u32, ttl_ms: u64) {
         let keys = choose_keys();
         let size_bytes = keys.len() as u64 * u64::from(BLOCK_BYTES);
@@ -66,13 +68,15 @@ impl Pinner {
         self.propose(Body::PinBlocks(pin)).await;
     }
 
-    /// Renews a pin, which may not exist. A pin without keys keeps its blocks.
+    /// Proposes the renewal of a pin, which may not exist. A command without keys is a renewal, and keeps the blocks of the
+    /// pin.
     async fn renew_pin(&mut self, pin_id: Bytes, namespace_id: u32, ttl_ms: u64) {
         let renewal = v1::PinBlocks { pin_id, namespace_id, ttl_ms, ..Default::default() };
         self.propose(Body::PinBlocks(renewal)).await;
     }
 
-    /// Pins blocks through the service of a random node, which determines their size.
+    /// Pins a few random blocks through the service of a random node, which determines their size. Records a confirmed pin
+    /// for the checks of the invariants.
     async fn pin_via_service(&mut self, pin_id: Bytes, ttl_ms: u64) {
         let keys = choose_keys().into_iter().map(key_to_wire).collect();
         let request = Request::new(v1::PinBlocksRequest { pin_id: pin_id.clone(), keys, ttl_ms });
@@ -86,6 +90,7 @@ impl Pinner {
         }
     }
 
+    /// Asks a random node once to remove a pin. The answer is ignored, because the checks take the outcome from the log.
     async fn unpin_via_service(&mut self, pin_id: Bytes) {
         let request = Request::new(v1::UnpinBlocksRequest { pin_id });
         let node = self.caller.choose_node();

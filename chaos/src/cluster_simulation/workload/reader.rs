@@ -53,10 +53,12 @@ pub(super) async fn run(clients: Clients) {
     }
 }
 
-/// Sends a random kind of read to a random node. Returns `None` if the read fails.
+/// Sends a random kind of read to a random node. Returns its result with the freshness that the checks must require, or
+/// `None` if the read fails.
 async fn read_once(clients: &Clients, caller: &mut Caller) -> Option<ReadRecord> {
     let machine = caller.choose_node();
     let kind_percentile = world().rng().below(100);
+    // Copy the indexes before the call, because a read must reflect only what was acknowledged before it began.
     let acknowledged = clients.ledger().latest_indexes.clone();
 
     match kind_percentile {

@@ -24,12 +24,14 @@ pub(crate) fn reporter_id(number: u64) -> NodeId {
     NodeId(FIRST_REPORTER_ID + number)
 }
 
-/// Returns the block that marks a reporter's last report. Each report adds its own and removes the previous one.
+/// Returns the block that only the report `sequence` of `reporter` adds. The next report removes it, so the directory shows
+/// which report it has applied last.
 pub(crate) fn marker_block(reporter: u64, sequence: u64) -> BlockId {
     block(1_000_000 * (reporter + 1) + sequence)
 }
 
-/// Sends one report after the other, and repeats some of them later, as a network can.
+/// Sends the reports of one node in order until the simulation ends. In between, it sometimes repeats an old report or
+/// sends one too early, as a network can, or begins a new incarnation.
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut reporter = Reporter { clients, caller: Caller::new(), number, incarnation: 1 };
     for sequence in 1.. {
@@ -64,7 +66,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Sends the report that follows the acknowledged ones, which the directory must apply.
+    /// Sends the report `sequence`, which follows the acknowledged ones, and reports a violation unless the directory
+    /// applies it. Records the number for the check of the recovery.
     async fn send_next(&mut self, sequence: u64) {
         let number = self.number;
         let report = v1::BlockReport { reset: sequence == 1, ..self.build_report(sequence) };
@@ -81,7 +84,8 @@ impl Reporter {
         self.clients.ledger().last_reports.insert(number, sequence);
     }
 
-    /// Sends a report before its predecessor, which the directory must refuse as a gap.
+    /// Sends a report that skips one number after `last_sequence`. Reports a violation unless the directory refuses it as a
+    /// gap.
     async fn send_early(&mut self, last_sequence: u64) {
         let early_report = self.build_report(last_sequence + 2);
         let outcome = self.propose(early_report).await;
@@ -94,7 +98,8 @@ impl Reporter {
         }
     }
 
-    /// Begins a new incarnation while a report of the previous one is in flight, which the directory must refuse.
+    /// Begins a new incarnation with a report that resets the node's blocks, and then sends a late report of the previous
+    /// incarnation. Reports a violation unless the directory refuses the late report.
     async fn restart(&mut self, last_sequence: u64) {
         let late_report = self.build_report(last_sequence + 1);
         self.incarnation += 1;
@@ -108,6 +113,7 @@ impl Reporter {
         }
     }
 
+    /// Proposes a report to the directory group until it is acknowledged, and returns its outcome.
     async fn propose(&mut self, report: v1::BlockReport) -> Kind {
         self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::BlockReport(report))).await
     }

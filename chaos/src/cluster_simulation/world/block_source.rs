@@ -16,7 +16,7 @@ const QUEUE_MAX: usize = 8;
 /// Payload length of every block.
 pub(crate) const BLOCK_BYTES: u32 = 4_096;
 
-/// Returns the block with a number.
+/// Returns the id of the simulated block `number` in the default namespace. Different numbers give different keys.
 pub(crate) fn block(number: u64) -> BlockId {
     let mut key = [0; 32];
     key[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
@@ -48,7 +48,8 @@ struct StoredBlocks {
 }
 
 impl SimulatedStore {
-    /// Adds a block to a tier, or removes it if it is there.
+    /// Adds a block to a tier, or removes it if it is there, and queues the change for the node's next report. A queue that
+    /// overflows loses all its changes.
     pub(crate) fn toggle(&self, number: u64, tier: Tier) {
         let mut blocks = self.blocks.lock();
         let tiers = blocks.tiers.entry(number).or_default();

@@ -21,7 +21,8 @@ pub(crate) struct DeadlineGuard {
 }
 
 impl DeadlineGuard {
-    /// Starts the measurement of a call that must return within `limit`.
+    /// Starts to measure a call that must return within `limit`. Keep the guard until the call ends: its drop reports a
+    /// violation if the call has exceeded the limit by more than [`SLACK`].
     pub(crate) fn new(node: NodeId, call: &'static str, limit: Duration) -> Self {
         Self { node, call, started: Instant::now(), limit: limit + SLACK }
     }

@@ -176,7 +176,7 @@ impl Machine {
         self.state.lock().identity.member.map(|member| member.node_id)
     }
 
-    /// Whether the node's votes on this disk are valid.
+    /// Whether the node's votes on this disk are valid. They are not if the data folder was restored from an older copy.
     pub(crate) fn may_vote(&self) -> bool {
         !self.state.lock().identity.is_restored
     }
@@ -216,15 +216,16 @@ impl Machine {
         self.state.lock().exit_error.clone()
     }
 
-    /// Completes a crash after the runtime was dropped, and returns the number of lost writes. `keep` receives the
-    /// number of unsynced writes and returns how many of them remain.
+    /// Applies the effects of a crash to the store and the disk. Call it after `Sim::crash` has dropped the machine's
+    /// runtime. `keep` receives the number of unsynced writes and returns how many of them remain. Returns the number of
+    /// lost writes.
     pub(crate) fn crash(&self, keep: impl FnOnce(usize) -> usize) -> usize {
         self.state.lock().cluster = None;
         self.store.crash();
         self.disk.crash(keep)
     }
 
-    /// Completes a crash after the runtime was dropped, without losing any write to the disk.
+    /// Applies the effects of a crash like [`Self::crash`], but the disk keeps all unsynced writes.
     pub(crate) fn crash_keeping_writes(&self) {
         self.crash(|unsynced| unsynced);
     }
@@ -234,14 +235,15 @@ impl Machine {
         self.clock_ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 
-    /// Changes the seeds and the node's name of the stopped machine.
+    /// Sets the values of `--join` and `--name` for the next start of the stopped machine. `seeds` are indexes of machines.
     pub(crate) fn configure(&self, seeds: Vec<usize>, node_name: &str) {
         let mut state = self.state.lock();
         state.seeds = seeds;
         node_name.clone_into(&mut state.node_name);
     }
 
-    /// Makes the running node remove another one by force, as soon as the cluster allows that.
+    /// Asks the running node to remove `node` by force, and returns at once. A task of the node retries until the cluster
+    /// allows the removal.
     pub(crate) fn request_removal(&self, node: NodeId) {
         self.removal.send_replace(Some(node));
     }
@@ -251,7 +253,7 @@ impl Machine {
         self.state.lock().port += 1;
     }
 
-    /// Copies the data folder of the stopped machine.
+    /// Copies the data folder of the stopped machine for [`Self::restore_backup`]. The copy replaces any earlier one.
     pub(crate) fn back_up(&self) {
         let mut state = self.state.lock();
         let dir = self.dir.with_extension("backup");
@@ -259,8 +261,9 @@ impl Machine {
         state.backup = Some(Backup { identity: state.identity.clone(), disk: self.disk.copy(), dir });
     }
 
-    /// Replaces the data folder of the stopped machine by its copy. Returns false if there is none that the cluster can
-    /// recognise: the node must have started since.
+    /// Replaces the data folder of the stopped machine by the copy from [`Self::back_up`], and returns whether it has done
+    /// so. The copy must be of the same node, and the node must have started since, because the cluster could not recognise
+    /// the folder as outdated otherwise. The copy is used up in either case.
     pub(crate) fn restore_backup(&self) -> bool {
         let mut state = self.state.lock();
         let Some(backup) = state.backup.take() else { return false };
@@ -288,7 +291,8 @@ impl Machine {
         self.state.lock().has_left
     }
 
-    /// Gives the stopped node a new identity, with which it joins again.
+    /// Deletes the Raft logs, votes and snapshots of the stopped node and gives it a new identity, so that it joins as a
+    /// new node at its next start. Its stored blocks remain.
     pub(crate) fn leave_cluster(&self) {
         let mut state = self.state.lock();
         state.folder_count += 1;
@@ -299,7 +303,8 @@ impl Machine {
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 
-    /// Runs one boot of the node.
+    /// Runs one boot of the node, as the main task of its simulated host. The first boot waits for the planned delay. If
+    /// the node stops, [`Self::has_left`] or [`Self::exit_error`] reports why.
     pub(crate) async fn power_on(self: Arc<Self>) -> turmoil::Result {
         world().register_runtime(self.index);
         if self.boot_number() == 0 {
@@ -319,7 +324,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Runs the node until it fails.
+    /// Joins or forms a cluster if the data folder names none, and then runs the node with its server and a store whose
+    /// blocks change at random. Returns only with the error that has stopped the node.
     async fn run(&self) -> anyhow::Result<()> {
         let saved_member = self.state.lock().identity.member;
         let member = match saved_member {
@@ -348,6 +354,7 @@ impl Machine {
         bail!("the member task ended")
     }
 
+    /// Returns the configuration with which the node runs as `member` in the current boot.
     fn cluster_config(&self, member: Membership) -> ClusterConfig {
         let identity = self.state.lock().identity.clone();
         ClusterConfig {
@@ -400,7 +407,8 @@ impl Machine {
         true
     }
 
-    /// Joins the cluster, or forms it together with the other directory machines.
+    /// Joins the cluster through the seeds, or decides to form it, and saves the membership in the data folder. Meanwhile
+    /// the node answers the other nodes that are looking for a cluster.
     async fn find_cluster(&self) -> anyhow::Result<Membership> {
         let node_uuid = self.state.lock().identity.node_uuid;
         let request = JoinRequest {
@@ -423,7 +431,7 @@ impl Machine {
             discovery = joining_node.find_cluster(|reason| self.record_wait(reason)) => discovery?,
             _ = server.serve_with_incoming(incoming) => bail!("the listener ended"),
         };
-        // Clients reconnect to the services of the member.
+        // Break the accepted connections, so that their clients reconnect to the services that the node has as a member.
         close.cancel();
 
         match discovery {
@@ -454,6 +462,7 @@ impl Machine {
         member
     }
 
+    /// Adds to the trace why the node cannot join or form a cluster yet.
     fn record_wait(&self, reason: &WaitReason) {
         world().record_event(&format!("{} waits: {reason}", self.name));
     }
@@ -475,7 +484,8 @@ impl Machine {
 }
 
 impl FolderIdentity {
-    /// The identity in a new folder.
+    /// Returns the identity in an empty data folder. Its uuid is different for each machine and each of its folders, and
+    /// sorts by `uuid_rank`.
     fn new(machine: usize, uuid_rank: u8, folder_count: u8) -> Self {
         let mut node_uuid = [machine as u8 + 1; 16];
         node_uuid[0] = uuid_rank;
@@ -501,7 +511,7 @@ fn requires_new_identity(error: &anyhow::Error) -> bool {
     is_refused_at_join || is_refused_as_member
 }
 
-/// Replaces the folder `to` by a copy of `from`, which may not exist.
+/// Replaces the folder `to` by a copy of `from`. If `from` does not exist, only removes `to`.
 fn replace_dir(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     if from.exists() {
@@ -523,7 +533,7 @@ fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Removes the nodes that an operator names.
+/// Removes each node that `Machine::request_removal` names, by force. Retries until the cluster accepts the removal.
 async fn remove_nodes(cluster: Cluster, mut removal: watch::Receiver<Option<NodeId>>) {
     while removal.changed().await.is_ok() {
         let Some(node) = *removal.borrow_and_update() else { continue };

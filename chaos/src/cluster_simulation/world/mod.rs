@@ -58,7 +58,8 @@ pub(crate) struct AppliedEvent {
 }
 
 impl World {
-    /// Creates the world and replaces the environment of `hearth_cluster` by it.
+    /// Creates the world of this process, and makes `hearth_cluster` use its simulated network, disks and clocks. Call it
+    /// once, before any host starts.
     pub(crate) fn install(machines: Vec<Arc<Machine>>, rng: Rng, trace: Trace) -> &'static Self {
         let world = Self {
             machines,
@@ -112,6 +113,7 @@ impl World {
         self.trace.lock()
     }
 
+    /// Adds an event to the trace, at the current virtual time.
     pub(crate) fn record_event(&self, event: &str) {
         self.trace().record_event(self.now_ms(), event);
     }
@@ -124,6 +126,7 @@ impl World {
         self.healing.load(Ordering::Relaxed)
     }
 
+    /// Marks the end of the faults. The stores then stop changing their blocks, and most clients slow down.
     pub(crate) fn begin_healing(&self) {
         self.healing.store(true, Ordering::Relaxed);
     }
@@ -133,7 +136,9 @@ impl World {
         std::mem::take(&mut self.applied.lock())
     }
 
-    /// Records that a machine forms a cluster. Returns its id, which is higher for a later cluster.
+    /// Records that `founder` forms a cluster, and returns the cluster's id, which is higher for a later cluster. Reports a
+    /// violation if fewer directory nodes have started than the founder expects, or if the history allows no further
+    /// cluster.
     fn form_cluster(&self, founder: &Machine) -> ClusterId {
         let name = &founder.name;
         self.record_event(&format!("{name} forms the cluster"));
@@ -168,7 +173,7 @@ impl World {
         runtimes.get(&runtime_id).map(|machine| &self.machines[*machine])
     }
 
-    /// Assigns the calling runtime to a machine.
+    /// Records that the calling tokio runtime belongs to `machine`, so that the hooks can find the machine that calls them.
     pub(crate) fn register_runtime(&self, machine: usize) {
         let mut runtimes = self.runtimes.lock();
         runtimes.insert(runtime::Handle::current().id(), machine);
@@ -193,7 +198,7 @@ fn sync_duration() -> Duration {
     Duration::from_micros(micros)
 }
 
-/// Runs blocking work, which takes no virtual time.
+/// Runs blocking work of a node on the calling thread. Returns the virtual time that the work takes, which is zero.
 fn run_blocking(work: &mut dyn FnMut()) -> Duration {
     work();
     Duration::ZERO

@@ -22,11 +22,14 @@ pub(crate) const CURRENT_PORT: u16 = 0;
 /// Timeout of connecting. The simulated network does not retransmit lost packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns a channel that connects on first use. Without a port it connects to the current one of the node.
+/// Returns a channel over the simulated network that connects on first use. If `endpoint` has no port or [`CURRENT_PORT`],
+/// each connection goes to the port on which the node listens at that time.
 pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(open_connection))
 }
 
+/// Opens a simulated TCP connection to `uri` within [`CONNECT_TIMEOUT`]. A missing port or [`CURRENT_PORT`] stands for the
+/// port on which the node listens now.
 async fn open_connection(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
     let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?;
     let port = match uri.port_u16() {

@@ -41,7 +41,9 @@ impl NodeServices {
             .add_service(RetentionServer::new(self))
     }
 
-    /// Reports a call whose argument is the id of another cluster. The clients of two clusters mark their calls like this.
+    /// Reports a violation if `argument` is the id of another cluster than that of this node. In histories with two
+    /// clusters, each client puts the id of its own cluster into its keys and pin ids, so such a `call` has reached the
+    /// wrong cluster.
     fn check_not_crossed(&self, call: &str, argument: &[u8]) {
         if argument == self.cluster.cluster_id().0 {
             return;
@@ -53,7 +55,8 @@ impl NodeServices {
         }
     }
 
-    /// Starts a call. Returns a guard that reports a violation if it is dropped too late, and the call's deadline.
+    /// Starts to measure the call `name`. Returns a guard, which the caller keeps until it answers and which reports a
+    /// violation if that is too late, and the deadline to pass to the cluster.
     fn begin_call(&self, name: &'static str) -> (DeadlineGuard, Instant) {
         let guard = DeadlineGuard::new(self.cluster.node_id(), name, DEADLINE);
         (guard, Instant::now() + DEADLINE)
@@ -112,7 +115,8 @@ impl Directory for NodeServices {
 
 #[tonic::async_trait]
 impl Claims for NodeServices {
-    /// Claims the first key. Finding the first missing block of a chain needs the server.
+    /// Claims the first key of the request. `hearthd` would claim the first missing block of the chain, but the simulation
+    /// does not run that code.
     async fn claim_block(
         &self,
         request: Request<v1::ClaimBlockRequest>,
@@ -214,7 +218,8 @@ impl RetentionRpc for NodeServices {
         Ok(Response::new(v1::UnpinBlocksResponse { changed }))
     }
 
-    /// Returns a linearizable list of pins, or an error.
+    /// Returns the pins of the default namespace, after refreshing the control state so that the list is linearizable.
+    /// Fails if the refresh does not succeed before the deadline.
     async fn list_pins(
         &self,
         _: Request<v1::ListPinsRequest>,

@@ -15,7 +15,7 @@ impl Trace {
         Self { print, ..Self::default() }
     }
 
-    /// Adds an event.
+    /// Adds an event and its time to the digest, counts the event, and prints it if the trace is verbose.
     pub(crate) fn record_event(&mut self, now_ms: u64, event: &str) {
         (now_ms, event).hash(&mut self.hasher);
         self.events += 1;

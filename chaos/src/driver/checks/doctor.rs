@@ -34,7 +34,7 @@ impl Checker for DoctorChecker {
     }
 }
 
-/// Runs the doctor until one of its errors or warnings describes the symptom.
+/// Runs `hearth doctor` repeatedly until one of its errors or warnings describes `symptom`. Fails after [`READY_TIMEOUT`].
 async fn wait_until_reported(cluster: &FaultCluster, symptom: &Symptom) -> anyhow::Result<()> {
     let Symptom { node, cause } = symptom;
     let deadline = Instant::now() + READY_TIMEOUT;

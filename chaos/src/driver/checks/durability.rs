@@ -72,6 +72,8 @@ struct LostBlock {
 }
 
 impl DurabilityChecker {
+    /// Spawns [`TASKS`] tasks that put and get random chains until the check finishes. Their local nodes differ as far as
+    /// possible.
     pub(super) fn start(cluster: &FaultCluster, seed: u64) -> Self {
         let mut load = BlockLoad {
             chain_count: 1_000,
@@ -84,7 +86,8 @@ impl DurabilityChecker {
         };
         let mut homes = 0..cluster.node_count();
         if cluster.shape.has_small_disks {
-            // Another check fills these disks, and counts the evictions of the first node.
+            // The check of moves fills these disks, so this workload uses few chains with the highest priority. It avoids
+            // the first node, whose evictions that check counts.
             load.chain_count = 8;
             load.block_bytes = BLOCK_BYTES;
             load.priority = Priority::MAX;
@@ -103,7 +106,8 @@ impl DurabilityChecker {
         Self { load, tasks, has_halted_node: false }
     }
 
-    /// Reads every acknowledged block. Returns their number.
+    /// Reads every block that was acknowledged as durable, and records a violation for each one that is lost. Returns the
+    /// number of acknowledged blocks.
     async fn verify_acks(&self, cluster: &FaultCluster) -> anyhow::Result<usize> {
         let client = cluster.processes.client(0).await?;
         let acks = self.load.acks.lock().clone();
@@ -144,7 +148,8 @@ impl DurabilityChecker {
         Ok(())
     }
 
-    /// Returns the acknowledged blocks of a chain that cannot be read within `timeout`.
+    /// Gets the chain of `seed` repeatedly until all blocks in `chain_acks` are readable, or until `timeout` has passed.
+    /// Returns the acknowledged blocks that the last attempt missed.
     async fn find_lost_blocks(
         &self,
         client: &Client,
@@ -225,7 +230,8 @@ impl BlockLoad {
         Ok(())
     }
 
-    /// Ends the promise for all blocks that a node has acknowledged until now.
+    /// Forgets the acknowledgements that `node` has given until now, so that the final check does not require these blocks.
+    /// Called when a fault has destroyed the node's blocks.
     fn forget_acks_of(&self, node: NodeId) {
         for ack in self.acks.lock().values_mut().flatten() {
             if ack.is_some_and(|ack| ack.node == node) {
@@ -234,7 +240,8 @@ impl BlockLoad {
         }
     }
 
-    /// Puts the chain of `seed`, checks the deadline, and records the durable acknowledgements.
+    /// Puts the chain of `seed`, and records each durable acknowledgement for the final check. Records a violation if the
+    /// put returns an error or exceeds its timeout.
     async fn put(&self, client: &Client, seed: u64, ack: AckLevel, timeout: Duration) {
         let chain = chain(seed, CHAIN_BLOCKS);
         let mut payload = blocks(&chain, self.block_bytes);

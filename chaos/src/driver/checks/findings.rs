@@ -34,7 +34,8 @@ impl Findings {
         *self.not_stored.entry(reason).or_default() += 1;
     }
 
-    /// Checks by how much a call exceeded its deadline (INV-DEADLINE).
+    /// Records the `overrun` by which a call has exceeded its `timeout`, and a violation of INV-DEADLINE if it is more than
+    /// [`OVERRUN_MAX`].
     pub(super) fn check_deadline(&mut self, call: &str, timeout: Duration, overrun: Duration) {
         self.longest_overrun = self.longest_overrun.max(overrun);
         if overrun > OVERRUN_MAX {
@@ -42,6 +43,7 @@ impl Findings {
         }
     }
 
+    /// Counts a violation. Keeps its description only if it is among the first [`VIOLATIONS_KEPT`].
     pub(super) fn record_violation(&mut self, violation: String) {
         self.violation_count += 1;
         if self.violations.len() < VIOLATIONS_KEPT {
@@ -55,6 +57,7 @@ impl Findings {
         reasons.any(|reason| matches!(*reason, "unreachable" | "deadline" | "unknown"))
     }
 
+    /// Returns the described violations, and the counts as figures.
     pub(super) fn to_report(&self) -> CheckReport {
         let mut figures = vec![
             Figure::new("violations", "", self.violation_count as f64),
@@ -71,7 +74,8 @@ impl Findings {
     }
 }
 
-/// Gets a chain, and checks its bytes (INV-BYTES) and the deadline.
+/// Gets a chain, and adds its hits and misses to `findings`. Records a violation if a block has wrong bytes (INV-BYTES), or
+/// if the get exceeds its timeout.
 pub(super) async fn get_and_record(
     client: &Client,
     chain: &Chain,

@@ -31,6 +31,7 @@ pub(super) struct MetadataChecker {
 }
 
 impl MetadataChecker {
+    /// Creates the pin and registers the engine that must survive all faults.
     pub(super) async fn start(cluster: &FaultCluster) -> anyhow::Result<Self> {
         let client = cluster.processes.client(0).await?;
         let blocks = chain_in(LAYOUT, 0, 1);
@@ -63,6 +64,7 @@ async fn lists_engine(node: &NodeProcess) -> bool {
 
 #[tonic::async_trait(?Send)]
 impl Checker for MetadataChecker {
+    /// Creates one more namespace and renews the pin. Then verifies that every node lists the engine and all namespaces.
     async fn after_recovery(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
         let name = format!("n{}", self.namespaces.len());
         run_hearth(&cluster.seeds(), &["namespace", "put", &name])?;

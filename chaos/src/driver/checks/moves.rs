@@ -93,6 +93,8 @@ struct BlockCounts {
 }
 
 impl MovesChecker {
+    /// Fills the disk of the first node with durable chains. Then spawns three tasks: one puts further chains over
+    /// `planned_duration`, one fills the other nodes with blocks of a low priority, and one reads.
     pub(super) async fn start(
         cluster: &FaultCluster,
         seed: u64,
@@ -127,7 +129,8 @@ impl MovesChecker {
         })
     }
 
-    /// Returns the number of blocks that all processes of the first node have evicted from its disk.
+    /// Returns the number of blocks that the current and all earlier processes of the first node have evicted from its
+    /// disk. Retries for up to [`TIMEOUT`] while the node does not answer.
     async fn count_evictions(&self, cluster: &FaultCluster) -> anyhow::Result<u64> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -141,7 +144,8 @@ impl MovesChecker {
         }
     }
 
-    /// Reads all durable chains, and records a violation if more blocks are lost than were evicted.
+    /// Reads all durable chains, and records a violation if a pinned block is lost, or if more blocks are lost than the
+    /// first node has evicted. Repeats the reads for up to [`TIMEOUT`] before it records one. The writer waits meanwhile.
     async fn verify(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
         let chains = self.load.chains.lock().await;
         let client = cluster.processes.client(FIRST_NODE).await?;
@@ -164,7 +168,8 @@ impl MovesChecker {
         }
     }
 
-    /// Ends the promise for the blocks that are missing now, and excludes the evictions until now from later checks.
+    /// Stops requiring the blocks that are missing now, and excludes the evictions until now from later checks. Called
+    /// after a fault has destroyed a disk, which may have held any of the blocks.
     async fn forget_missing_blocks(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
         let mut chains = self.load.chains.lock().await;
         self.forgotten_evictions = self.count_evictions(cluster).await?;
@@ -188,6 +193,8 @@ impl Checker for MovesChecker {
         Ok(())
     }
 
+    /// If the first node is about to stop, pauses the writer and saves the node's count of evictions, which a restart
+    /// resets.
     async fn before_stop(&mut self, cluster: &FaultCluster, nodes: &[usize]) -> anyhow::Result<()> {
         if nodes.contains(&FIRST_NODE) {
             self.paused_writer = Some(Arc::clone(&self.load.chains).lock_owned().await);
@@ -196,6 +203,7 @@ impl Checker for MovesChecker {
         Ok(())
     }
 
+    /// Resumes the writer, and notes whether the fault has destroyed a disk.
     async fn during_fault(&mut self, _cluster: &FaultCluster, fault: &ActiveFault) -> anyhow::Result<()> {
         self.paused_writer = None;
         if fault.emptied_node.is_some() {
@@ -229,7 +237,8 @@ impl Checker for MovesChecker {
 }
 
 impl MovesLoad {
-    /// Puts chains at intervals. While the first node is full, it puts fewer, so that few are evicted.
+    /// Puts durable chains at intervals, until there are [`CHAINS`] or `stop` is cancelled. Skips some intervals while the
+    /// first node is full, so that the node has to evict few blocks.
     async fn write(
         self: Arc<Self>,
         mut client: WorkloadClient,
@@ -253,7 +262,8 @@ impl MovesLoad {
         Ok(())
     }
 
-    /// Puts the next chain durably, and pins some of them. Only a chain whose blocks are all stored is recorded.
+    /// Puts the next chain durably, and pins one chain in [`PINNED_INTERVAL`]. Records the chain for verification only if
+    /// all its blocks were stored.
     async fn put_next(&self, client: &Client) -> anyhow::Result<()> {
         let mut chains = self.chains.lock().await;
         let seed = self.next_seed.fetch_add(1, Ordering::Relaxed);
@@ -276,7 +286,8 @@ impl MovesLoad {
         Ok(())
     }
 
-    /// Fills the other nodes with blocks that all others displace.
+    /// Puts chains of a low priority at intervals until `stop` is cancelled. They fill the other nodes, where moved blocks
+    /// then have to displace them.
     async fn fill(
         self: Arc<Self>,
         mut client: WorkloadClient,
@@ -286,7 +297,8 @@ impl MovesLoad {
         while !stop.is_cancelled() {
             tokio::time::sleep(self.interval).await;
             let client = client.current()?;
-            // The client would turn to the first node if its own one failed.
+            // Put nothing while the client's local node is down, because the client would then put the blocks on the first
+            // node.
             if local_status(&client).await.is_none() {
                 continue;
             }
@@ -303,7 +315,8 @@ impl MovesLoad {
         Ok(())
     }
 
-    /// Reads random chains, which may be moving.
+    /// Gets random chains of the writer until `stop` is cancelled, and checks their bytes and deadlines while their blocks
+    /// may be moving.
     async fn read(
         self: Arc<Self>,
         mut client: WorkloadClient,
@@ -329,7 +342,8 @@ async fn local_status(client: &Client) -> Option<v1::ReadStatusResponse> {
     answer.ok()
 }
 
-/// Gets and locates all chains, and counts their lost and moved blocks. Forgotten blocks are neither.
+/// Gets and locates all `chains`. Counts the blocks that are missing, and those that are on another node than the one that
+/// acknowledged them. Ignores the blocks that the check has forgotten after the loss of a disk.
 async fn count_blocks(client: &Client, chains: &[DurableChain]) -> anyhow::Result<BlockCounts> {
     let mut counts = BlockCounts::default();
     for durable in chains {

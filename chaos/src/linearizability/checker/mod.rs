@@ -63,7 +63,8 @@ pub struct CheckResult {
     pub states: u64,
 }
 
-/// Checks a history.
+/// Checks whether a history is linearizable: searches for a valid order of the operations on each key, and then checks that
+/// no two claims share a token. Stops at the first key that does not pass.
 pub fn check(history: &History) -> CheckResult {
     let mut entries_by_key: BTreeMap<u64, Vec<SearchEntry<'_>>> = BTreeMap::new();
     for record in &history.records {
@@ -93,7 +94,8 @@ struct TokenOwner {
     claimant: u32,
 }
 
-/// Returns a violation if two claims have the same token.
+/// Returns a violation if one token was granted for two different keys or claimants. The search cannot find that across
+/// keys, because it checks each key separately.
 fn find_shared_token(records: &[Record]) -> Option<Verdict> {
     let mut owners_by_token = HashMap::new();
     for record in records {
@@ -125,7 +127,8 @@ struct SearchEntry<'a> {
 }
 
 impl<'a> SearchEntry<'a> {
-    /// Returns `None` for a read without a reply, which constrains nothing.
+    /// Prepares a record for the search, and derives from its start and end the window of replicated time in which it was
+    /// applied. Returns `None` for a read without a reply, which constrains nothing.
     fn new(record: &'a Record, header: &HistoryHeader) -> Option<Self> {
         let (reply, ended_ns) = match &record.outcome {
             Outcome::Replied { at_ns, reply } => (Some(reply), *at_ns),
@@ -147,7 +150,9 @@ impl<'a> SearchEntry<'a> {
     }
 }
 
-/// Searches depth-first for a valid order of the operations on one key.
+/// Searches depth-first for an order of `entries`, the operations on `key` sorted by start time, in which the model gives
+/// every recorded reply. If there is none, the violation lists the operations that cannot follow the longest valid order.
+/// Gives up after [`STATES_MAX`] states.
 fn search(key: u64, entries: &[SearchEntry<'_>]) -> CheckResult {
     let mut order = Order::new(entries);
     let mut path = vec![Step { untried: order.successors(&Model::default()), placed_index: None }];
@@ -279,8 +284,8 @@ impl<'a> Order<'a> {
         self.placed_answered.contains(index) || self.placed_unknown.contains(index)
     }
 
-    /// Returns the operations that real time allows to be next: the unplaced ones that began before any unplaced one
-    /// ended.
+    /// Returns the indexes of the operations that real time allows to be next in the order. An unplaced operation qualifies
+    /// unless another unplaced one ended before it began.
     fn candidates(&self) -> Vec<usize> {
         let mut candidates = Vec::new();
         let mut first_end_ns = u64::MAX;
@@ -297,8 +302,9 @@ impl<'a> Order<'a> {
         candidates
     }
 
-    /// Returns the possible next operations with the states after them. The search tries the list from its end: first the
-    /// operations that ended first, and last those with an unknown end.
+    /// Returns each operation that can follow the current order, which has led to `state`, once for each state that is
+    /// possible after it. The search takes them from the end of the list, so it tries the operations that ended earliest
+    /// first, and those without a reply last.
     fn successors(&self, state: &Model) -> Vec<Successor> {
         let mut candidates = self.candidates();
         candidates.retain(|index| !self.is_interchangeable(*index));
@@ -314,8 +320,8 @@ impl<'a> Order<'a> {
         successors
     }
 
-    /// Whether an earlier unordered operation is identical and neither has a reply. Such operations are
-    /// interchangeable, so only the earlier one is tried.
+    /// Whether the search can skip the operation `index`, because an earlier unplaced operation is identical and neither
+    /// has a reply. Placing either of them has the same effect, so only the earlier one is tried.
     fn is_interchangeable(&self, index: usize) -> bool {
         let entry = &self.entries[index];
         if entry.reply.is_some() {
@@ -372,13 +378,15 @@ impl<'a> Order<'a> {
         })
     }
 
-    /// Adds `state` after the current order to the cache.
+    /// Records that the search has reached `state` with the operations that are placed now, for [`Self::is_covered`].
     fn mark_searched(&mut self, state: &Model) {
         let key = self.cache_key(state);
         let searched = SearchedState { placed_unknown: self.placed_unknown.clone(), lease: state.lease };
         self.searched.entry(key).or_default().push(searched);
     }
 
+    /// Returns what a searched state must have in common with `state` to cover it: the placed operations with a reply, and
+    /// the object.
     fn cache_key(&self, state: &Model) -> (OperationSet, Object) {
         (self.placed_answered.clone(), state.object.clone())
     }

@@ -54,8 +54,9 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Returns the possible states after an operation with this reply, or none if the reply is impossible. For an
-    /// operation without a reply, returns only the states that it changed.
+    /// Returns all states that are possible after `operation`, which was applied within `window` and answered with `reply`.
+    /// An empty list means that the reply is impossible. Without a reply, returns only states in which the operation had an
+    /// effect, because the search covers the other case by omitting the operation.
     pub(super) fn step(&self, operation: &Operation, window: Window, reply: Option<&Reply>) -> Vec<Self> {
         match *operation {
             Operation::Report { incarnation, sequence, reset } => {
@@ -69,7 +70,8 @@ impl Model {
         }
     }
 
-    /// Applies a block report.
+    /// Returns the state after a block report, or no state if the directory would not have given `reply`. Without a reply,
+    /// returns a state only if the report changes the object.
     ///
     /// The report's timestamp may expire a claim. Only a later command with a later timestamp can observe that, so the
     /// model leaves the expiry to that command.
@@ -90,7 +92,9 @@ impl Model {
         if is_possible { vec![after] } else { Vec::new() }
     }
 
-    /// Applies a command with a timestamp: expires what is due, then applies the operation.
+    /// Returns the possible states after an operation on a claim or pin, which the cluster applies at some time in
+    /// `window`. If the result depends on whether the current claim or pin has expired by then, returns the states of both
+    /// cases, as far as the time bounds allow them.
     fn apply_timed(&self, operation: &Operation, window: Window, reply: Option<&Reply>) -> Vec<Self> {
         let Some(lease) = self.lease.advance_to(window) else { return Vec::new() };
         if self.object.grant.is_none() || !self.object.depends_on_grant(operation) {
@@ -112,7 +116,8 @@ impl Model {
         states
     }
 
-    /// Applies an operation on a claim or pin. If the operation depends on the grant, that grant has not expired.
+    /// Returns the possible states after an operation on a claim or pin, which was applied by the replicated time `to_ms`.
+    /// The caller has decided about expiry: if the operation depends on the object's claim or pin, that is still active.
     fn apply(self, operation: &Operation, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         match *operation {
             Operation::Claim { claimant, ttl_ms } => self.claim(claimant, ttl_ms, to_ms, reply),
@@ -137,12 +142,16 @@ impl Model {
         }
     }
 
-    /// Returns the result of an operation that changes nothing and is answered with `answer`: the unchanged state if
-    /// `reply` is that answer, and otherwise no state. Without a reply, the search need not place such an operation.
+    /// Checks the reply of an operation that changes nothing and must be answered with `answer`. Returns the unchanged
+    /// state if `reply` is that answer, and otherwise no state. That includes a missing reply, because the search need not
+    /// place such an operation.
     fn expect_reply(self, reply: Option<&Reply>, answer: &Reply) -> Vec<Self> {
         if reply == Some(answer) { vec![self] } else { Vec::new() }
     }
 
+    /// Returns the possible states after `claimant` has requested the claim, or none if `reply` is impossible. A stored
+    /// block cannot be claimed, a free one is granted, the current claimant renews its claim, and any other receives
+    /// `Held`.
     fn claim(self, claimant: u32, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         if self.object.holds_block() {
             return self.expect_reply(reply, &Reply::Present);
@@ -160,7 +169,8 @@ impl Model {
         }
     }
 
-    /// Grants the claim of a block that has none.
+    /// Returns the state in which `claimant` has a new claim on a block that had none. Returns no state unless `reply` is
+    /// missing, or is a grant with a token above all known ones and a possible expiry.
     fn grant_claim(mut self, claimant: u32, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         // The cluster chooses the token. Without a reply, only a lower bound is known.
         let token = match reply {
@@ -173,7 +183,8 @@ impl Model {
         self.with_reply(reply)
     }
 
-    /// Applies a claim of the current claimant, which renews its claim and receives `held_token` again.
+    /// Returns the possible states after the current claimant has requested its claim again. That renews the claim, so
+    /// `reply` must be a grant whose token agrees with `held_token`.
     fn repeat_claim(self, held_token: Token, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         let token = match reply {
             Some(Reply::Granted { token, .. }) => self.object.match_token(*token),
@@ -184,7 +195,9 @@ impl Model {
         self.renew(token, ttl_ms, to_ms, reply)
     }
 
-    /// Extends a claim. `token` is what is known about its token afterwards.
+    /// Returns the possible states after a renewal of the active claim for `ttl_ms`: one in which the expiry has moved, and
+    /// one in which it was late enough already. `token` is what is known about the claim's token, with which `reply` must
+    /// agree.
     fn renew(mut self, token: Token, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         let Some(Grant::Claim { claimant, .. }) = self.object.grant else { return Vec::new() };
         let is_possible = match reply {
@@ -213,15 +226,16 @@ impl Model {
         states
     }
 
-    /// Creates or replaces the pin.
+    /// Returns the state in which the object has a pin for `ttl_ms`, which replaces any earlier pin. Returns no state if
+    /// `reply` contradicts that.
     fn pin(mut self, ttl_ms: u64, to_ms: u64, reply: Option<&Reply>) -> Vec<Self> {
         self.object.set_grant(Grant::Pin);
         self.lease = self.lease.expiring_in(ttl_ms, to_ms);
         self.with_reply(reply)
     }
 
-    /// Returns the state after a granted claim or pin, with its expiry narrowed to the one in `reply`. Returns no state
-    /// if the reply is no grant.
+    /// Narrows the expiry of the claim or pin that was just granted to the time in `reply`. Returns the state unchanged if
+    /// there is no reply, and no state if the reply is no grant or its time is impossible.
     fn with_reply(self, reply: Option<&Reply>) -> Vec<Self> {
         match reply {
             Some(Reply::Granted { end_ms, .. } | Reply::Pinned { end_ms }) => self.expiring_at(*end_ms),
@@ -238,7 +252,8 @@ impl Model {
         }
     }
 
-    /// Applies a release or an unpin. `is_held` says whether the claim or pin that it names exists.
+    /// Returns the state after a release or an unpin, or no state if `reply` is impossible. `is_held` is whether the claim
+    /// or pin that the operation names exists. The reply must report a change exactly in that case.
     fn end_grant(self, is_held: bool, reply: Option<&Reply>) -> Vec<Self> {
         if !is_held {
             return self.expect_reply(reply, &Reply::Done { changed: false });
@@ -298,7 +313,8 @@ impl Object {
         }
     }
 
-    /// Returns `token` as the known token of the claim, if the object has a claim that can have this token.
+    /// Returns `token` as a known token if the object has a claim that can have it: the claim's token is either equal, or
+    /// unknown with a bound below `token`. Returns `None` otherwise.
     fn match_token(&self, token: u64) -> Option<Token> {
         let Some(Grant::Claim { token: held_token, .. }) = self.grant else { return None };
         let is_possible = match held_token {
@@ -308,6 +324,7 @@ impl Object {
         if is_possible { Some(Token::Known(token)) } else { None }
     }
 
+    /// Replaces the claim or pin. Remembers a claim's known token as the bound that later tokens must exceed.
     fn set_grant(&mut self, grant: Grant) {
         if let Grant::Claim { token: Token::Known(token), .. } = grant {
             self.token_max = self.token_max.max(token);

@@ -41,7 +41,7 @@ pub(super) struct RenewedBounds {
 }
 
 impl LeaseBounds {
-    /// Whether every time that is possible in `other` is also possible here.
+    /// Whether every replicated time and every expiry that `other` allows is also allowed by these bounds.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let are_expiries_covered = match (&self.expiry, &other.expiry) {
             (None, None) => true,
@@ -55,8 +55,8 @@ impl LeaseBounds {
         are_expiries_covered && self.time_min_ms <= other.time_min_ms
     }
 
-    /// Advances to the next operation, whose timestamp is in `window` and not before that of the last one. Returns
-    /// `None` if that is impossible.
+    /// Returns the bounds at the next operation, whose timestamp is in `window` and not before that of the previous
+    /// operation. Returns `None` if no such timestamp is possible.
     pub(super) fn advance_to(mut self, window: Window) -> Option<Self> {
         self.time_min_ms = self.time_min_ms.max(window.from_ms);
         if let Some(expiry) = &mut self.expiry {
@@ -70,15 +70,16 @@ impl LeaseBounds {
         self.if_consistent()
     }
 
-    /// Assumes that the claim or pin has not expired. Returns `None` if that is impossible.
+    /// Returns the bounds narrowed to the case that the claim or pin expires after the current operation. Returns `None` if
+    /// the bounds exclude that case.
     pub(super) fn assume_active(mut self) -> Option<Self> {
         let expiry = self.expiry.as_mut()?;
         expiry.min_ms = expiry.min_ms.max(self.time_min_ms.saturating_add(1));
         self.if_consistent()
     }
 
-    /// Assumes that the claim or pin had expired before an operation that ended at `to_ms`. Returns `None` if that is
-    /// impossible.
+    /// Returns the bounds for the case that the claim or pin had expired before the current operation, which ended at
+    /// `to_ms`. They have no expiry. Returns `None` if the bounds exclude that case.
     pub(super) fn assume_expired(mut self, to_ms: u64) -> Option<Self> {
         let expiry = self.expiry.take()?;
         self.time_min_ms = self.time_min_ms.max(expiry.min_ms);
@@ -103,7 +104,8 @@ impl LeaseBounds {
         Self { expiry: Some(expiry), ..self }
     }
 
-    /// Extends the expiry to `ttl_ms` after this operation, which ended at `to_ms`, unless it is later already.
+    /// Returns the bounds after a renewal for `ttl_ms` that ended at `to_ms`. A renewal moves the expiry only if that makes
+    /// it later. The bounds may allow both cases, so the result has each separately.
     pub(super) fn renewed(self, ttl_ms: u64, to_ms: u64) -> RenewedBounds {
         RenewedBounds {
             extended: self.assume_extended(ttl_ms, to_ms),
@@ -111,7 +113,8 @@ impl LeaseBounds {
         }
     }
 
-    /// Assumes that a renewal for `ttl_ms` has moved the expiry. Returns `None` if that is impossible.
+    /// Returns the bounds for the case that a renewal for `ttl_ms`, which ended at `to_ms`, has moved the expiry to a later
+    /// time. Returns `None` if the bounds exclude that case.
     fn assume_extended(self, ttl_ms: u64, to_ms: u64) -> Option<Self> {
         let expiry = self.expiry?;
         // The renewal came before the old expiry, but late enough for the new expiry to be after the old one.
@@ -126,14 +129,16 @@ impl LeaseBounds {
         Some(at_renewal.expiring_in(ttl_ms, latest_ms))
     }
 
-    /// Assumes that the expiry was at least `ttl_ms` after a renewal already. Returns `None` if that is impossible.
+    /// Returns the bounds for the case that a renewal has changed nothing, because the expiry was at least `ttl_ms` after
+    /// it already. Returns `None` if the bounds exclude that case.
     fn assume_not_extended(mut self, ttl_ms: u64) -> Option<Self> {
         let expiry = self.expiry.as_mut()?;
         expiry.min_ms = expiry.min_ms.max(self.time_min_ms.saturating_add(ttl_ms));
         self.if_consistent()
     }
 
-    /// Restricts the expiry to `end_ms`. Returns `None` if the bounds exclude that time.
+    /// Narrows the expiry to exactly `end_ms`, which a reply has revealed. That also bounds the time of the grant. Returns
+    /// `None` if the bounds exclude `end_ms`.
     pub(super) fn expiring_at(mut self, end_ms: u64) -> Option<Self> {
         let expiry = self.expiry.as_mut()?;
         if !(expiry.min_ms..=expiry.max_ms).contains(&end_ms) {
@@ -145,7 +150,7 @@ impl LeaseBounds {
         self.if_consistent()
     }
 
-    /// Returns `None` if no expiry satisfies the bounds.
+    /// Returns the bounds unchanged, or `None` if the earliest possible expiry is after the latest.
     fn if_consistent(self) -> Option<Self> {
         match self.expiry {
             Some(expiry) if expiry.min_ms > expiry.max_ms => None,

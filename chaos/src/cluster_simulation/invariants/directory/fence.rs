@@ -22,8 +22,8 @@ pub(in crate::invariants) struct FencedLookups {
 }
 
 impl FencedLookups {
-    /// Checks that a lookup on one of `nodes` returns only replicas that their nodes have stored. Each call takes the
-    /// next node.
+    /// Checks that a lookup returns only replicas that their nodes have stored. Each call makes the lookup on the next one
+    /// of `nodes`, in turn.
     pub(in crate::invariants) fn check(&mut self, world: &World, nodes: &[NodeView]) -> Result<(), String> {
         // A machine knows only the blocks of its current boot, so `check_lookup` needs the boot of each incarnation.
         for node in nodes {
@@ -40,7 +40,8 @@ impl FencedLookups {
         self.check_lookup(world, &nodes[self.lookup_count % nodes.len()])
     }
 
-    /// Looks up all blocks on a node, and checks every replica that it returns.
+    /// Looks up all blocks on `node`. Checks that each returned replica has the incarnation that `node` knows for the
+    /// replica's node, and that the replica's machine has stored the block on that tier at some time.
     fn check_lookup(&self, world: &World, node: &NodeView) -> Result<(), String> {
         let name = &node.machine.name;
         let keys: Vec<BlockKey> = (0..BLOCKS).map(|number| block(number).key).collect();

@@ -50,7 +50,8 @@ impl IncarnationsGrow {
         Ok(())
     }
 
-    /// Checks that a registered node has a higher start count and another incarnation than in its earlier boots.
+    /// Checks that a registered node has a higher start count than in its previous registered boot, and an incarnation that
+    /// no earlier boot had. Records both values for the checks of later boots.
     fn check_registration(&mut self, node: &NodeView) -> Result<(), String> {
         let Some(incarnation) = node.cluster.incarnation() else { return Ok(()) };
         let name = &node.machine.name;

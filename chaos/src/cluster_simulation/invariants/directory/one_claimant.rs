@@ -74,7 +74,8 @@ impl OneClaimant {
         Ok(())
     }
 
-    /// Compares the claims in a node's state with those that follow from the log.
+    /// Checks that a node has the claims that the model had after the last entry that the node has applied. Skips a node
+    /// that is ahead of the model, or that has applied nothing since its last comparison.
     fn compare(&mut self, node: &NodeView) -> Result<(), String> {
         let Some((applied_index, _)) = node.group(GroupId::DIRECTORY).applied else { return Ok(()) };
         let is_ahead_of_model = applied_index >= self.next_index;
@@ -128,7 +129,8 @@ impl OneClaimant {
         }
     }
 
-    /// Applies a request for a claim. A claimant that repeats its request renews its claim.
+    /// Checks the outcome of a request for a claim against the model, and records a grant. A claimant that repeats its
+    /// request renews its claim. `now_ms` is the replicated time of the entry.
     fn apply_claim(
         &mut self,
         now_ms: u64,
@@ -157,7 +159,8 @@ impl OneClaimant {
         }
     }
 
-    /// Adds a claim that was granted for a block without a claimant.
+    /// Adds a newly granted claim to the model. Fails unless its token is greater than all earlier tokens and it lasts for
+    /// the requested time.
     fn add_claim(
         &mut self,
         now_ms: u64,
@@ -183,7 +186,8 @@ impl OneClaimant {
         Ok(())
     }
 
-    /// Applies a renewal, which must succeed if and only if its token still holds the claim.
+    /// Checks the outcome of a renewal, and extends or removes the claim in the model. A renewal must succeed if and only
+    /// if its token still holds the claim.
     fn apply_renewal(
         &mut self,
         now_ms: u64,
@@ -208,7 +212,8 @@ impl OneClaimant {
         }
     }
 
-    /// Applies a release, which must change the state if and only if its token still holds the claim.
+    /// Checks the outcome of a release, and removes the claim from the model. The outcome must report a change if and only
+    /// if the token still holds the claim.
     fn apply_release(&mut self, request: &v1::ReleaseClaim, done: &v1::Done) -> Result<(), &'static str> {
         let id = block_id(request.namespace_id, &request.key);
         let Some(claim) = self.current.get(&id).filter(|claim| claim.token == request.token) else {
@@ -250,7 +255,8 @@ fn lacks_claim(actual: &[ClaimView], expected: &ExpectedClaims) -> bool {
     false
 }
 
-/// Extends a claim as granted. The grant must last for the requested time, and must not shorten the claim.
+/// Moves the end of a claim in the model to the granted time. Fails unless the grant keeps the token, and ends at the later
+/// of the previous end and `ttl_ms` after `now_ms`.
 fn extend_claim(
     now_ms: u64,
     claim: &mut ExpectedClaim,

@@ -58,8 +58,8 @@ struct ReportedChange {
 }
 
 impl ReportsAppliedOnce {
-    /// Applies the new committed entries one by one. The model keeps no earlier states, so the nodes are compared with it
-    /// after each entry.
+    /// Applies the new committed entries of the directory to the model, and checks that the nodes' directories equal the
+    /// model. The model keeps no earlier states, so the nodes are compared with it after each entry.
     pub(in crate::invariants) fn check(
         &mut self,
         nodes: &[NodeView],
@@ -74,7 +74,8 @@ impl ReportsAppliedOnce {
         }
     }
 
-    /// Compares a node's directory with the model if both have applied the same entries.
+    /// Checks that a node's directory equals the model, if both have applied the same entries and the node was not compared
+    /// at this entry before.
     fn compare(&mut self, node: &NodeView) -> Result<(), String> {
         let Some((applied_index, _)) = node.group(GroupId::DIRECTORY).applied else { return Ok(()) };
         if applied_index + 1 != self.next_index {
@@ -158,7 +159,9 @@ impl ReportsAppliedOnce {
         replicas.tiers.retain(|_, tiers| *tiers != 0);
     }
 
-    /// Applies a command that begins a resync, or continues one where the previous command ended. Ignores all others.
+    /// Applies a resync command to the model: in the ranges that the command covers, drops the replicas whose digests
+    /// differ from those of the node, and marks the ranges as in sync. Ignores a command that neither begins a resync nor
+    /// continues one where the previous command ended.
     fn apply_resync(&mut self, resync: &v1::ResyncNode) {
         let replicas = self.replicas_by_node.entry(NodeId(resync.node_id)).or_default();
         if replicas.is_outdated(resync.incarnation, resync.sequence) {
@@ -187,7 +190,8 @@ impl ReportsAppliedOnce {
         replicas.synced_ranges = end_range;
     }
 
-    /// Hides all replicas of a node, refuses further reports of its incarnation, and drops the replicas of a few ranges.
+    /// Applies a purge to the model: hides all replicas of the node, and refuses further reports of the purged incarnation.
+    /// As in the directory, one command drops only the replicas of the first [`PURGE_RANGES`] ranges that have any.
     fn apply_purge(&mut self, purge: &v1::PurgeReplicas) {
         let node = NodeId(purge.node_id);
         let Some(replicas) = self.replicas_by_node.get_mut(&node) else { return };
@@ -215,7 +219,8 @@ impl ReportsAppliedOnce {
 }
 
 impl NodeReplicas {
-    /// Whether a command comes from an earlier incarnation, or repeats a number of the current one.
+    /// Whether a report or resync command comes from an earlier incarnation, or has a sequence number that the current
+    /// incarnation has passed already.
     fn is_outdated(&self, incarnation: u64, sequence: u64) -> bool {
         incarnation < self.incarnation || (incarnation == self.incarnation && sequence < self.next_sequence)
     }
@@ -225,8 +230,8 @@ impl NodeReplicas {
         incarnation == self.incarnation && self.next_sequence != 0 && sequence == self.next_sequence
     }
 
-    /// Removes a tier from the blocks in those parts of a range whose digests differ from the reported ones. If the
-    /// digest of the whole range is equal, the parts are not compared.
+    /// Compares the digests of one range and tier with those in `resync`, and removes the tier from the blocks in each part
+    /// whose digest differs. If the digest of the whole range is equal, the parts are not compared.
     fn drop_differing_parts(&mut self, resync: &v1::ResyncNode, range: usize, tier: u8) {
         let parts = resync.parts as usize;
         let reported_digests = (0..parts).map(|part| reported_digest(resync, tier, range, part));
@@ -261,11 +266,13 @@ impl NodeReplicas {
     }
 }
 
-/// Returns the digest that a resync has for one part of a range. A tier that it omits has no blocks there.
+/// Returns the digest that `resync` reports for one part of a range on a tier. Returns 0, the digest of no blocks, if the
+/// command omits the tier.
 fn reported_digest(resync: &v1::ResyncNode, tier: u8, range: usize, part: usize) -> u64 {
     let Some(reported) = resync.tiers.iter().find(|reported| reported.tier == i32::from(tier)) else {
         return 0;
     };
+    // Each digest has eight bytes. They are ordered by range, and within a range by part.
     let (digests, _) = reported.digests.as_chunks::<8>();
     let earlier_ranges = range - resync.first_range as usize;
     u64::from_le_bytes(digests[earlier_ranges * resync.parts as usize + part])
@@ -295,7 +302,8 @@ fn digest(block: &Fingerprint) -> u64 {
     mixed ^ (mixed >> 32)
 }
 
-/// Returns the changes in the runs of a report, in order.
+/// Returns the changes that a report contains, in order. The report packs them into runs: a header of [`RUN_HEADER_BYTES`],
+/// followed by the fingerprints of the blocks to which the header applies.
 fn decode_changes(report: &v1::BlockReport) -> Vec<ReportedChange> {
     let mut changes = Vec::new();
     let mut unread = &report.runs[..];

@@ -33,7 +33,9 @@ impl CommittedLog {
         Ok(())
     }
 
-    /// Adds the entries of a group that a node has applied since the last check.
+    /// Records the entries of one group that `node` has applied since the last check, reading them from its disk. Fails if
+    /// one differs from the entry that was applied at its index before. Also counts the snapshots that the node has
+    /// installed.
     fn check_group(&mut self, node: &NodeView, view: &GroupView) -> Result<(), String> {
         let Some((applied_index, leader)) = view.applied else { return Ok(()) };
         let key = (node.machine.boot(), view.group);
@@ -64,7 +66,7 @@ impl CommittedLog {
         Ok(())
     }
 
-    /// Adds an entry that the machine `name` has applied. It must equal what was applied at its index before.
+    /// Records an entry that the machine `name` has applied. Fails if another entry was applied at its index before.
     fn add(&mut self, group: GroupId, entry: EntryView, name: &str) -> Result<(), String> {
         let first = self.entries.entry((group, entry.index)).or_insert_with(|| entry.clone());
         if *first != entry {

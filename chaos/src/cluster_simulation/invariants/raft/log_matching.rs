@@ -62,7 +62,8 @@ impl LogMatching {
         Ok(())
     }
 
-    /// Compares the tail of a machine's log with all other logs, if it has changed.
+    /// Reads the end of a machine's log for `group`, from the last entry that was applied at an earlier check. If that part
+    /// has changed, compares its entries with those of all other logs.
     fn check_log(&mut self, machine: &Machine, group: GroupId) -> Result<(), String> {
         let applied_index = machine.cluster().and_then(|cluster| cluster.records_applied(group)).unwrap_or(0);
         let log_id = LogId { machine: machine.index, folder_number: machine.folder_number(), group };
@@ -82,7 +83,8 @@ impl LogMatching {
         self.add_entries(&machine.name, group, &log)
     }
 
-    /// Adds entries from the log of the machine `name`. They must have no gap, and match the entries of all other logs.
+    /// Records consecutive entries from the log of the machine `name`. Fails if they have a gap, or if an entry with the
+    /// same id in another log has another content or predecessor.
     fn add_entries(&mut self, name: &str, group: GroupId, log: &[EntryView]) -> Result<(), String> {
         let mut previous: Option<&EntryView> = None;
         for entry in log {

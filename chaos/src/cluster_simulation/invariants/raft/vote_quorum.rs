@@ -43,11 +43,13 @@ impl VoteQuorum {
         Ok(())
     }
 
+    /// Returns the number of leaderships that were observed in all groups.
     pub(in crate::invariants) fn leaderships(&self) -> u64 {
         self.leaderships.len() as u64
     }
 
-    /// Records the leaderships that were not observed before, and returns their groups.
+    /// Records the leaderships that were not observed before, with their voters, and adds them to the trace. Returns the
+    /// groups that have such a new leader.
     fn record_leaderships(&mut self, world: &World, nodes: &[NodeView]) -> Vec<GroupId> {
         let mut groups = Vec::new();
         for node in nodes {

@@ -70,7 +70,8 @@ impl NamespaceHistory {
         self.states.get(index as usize)
     }
 
-    /// Returns the state before an entry, without the pins that expire at its timestamp.
+    /// Returns the pins and namespaces to which `entry`, at `index`, is applied: the state after the previous entry,
+    /// without the pins that have expired by the time of `entry`.
     pub(in crate::invariants) fn state_before(&self, index: u64, entry: &AppliedEntry) -> NamespaceState {
         let previous = if index == 0 { None } else { self.state_after(index - 1) };
         let mut state = previous.cloned().unwrap_or_default();
@@ -78,14 +79,14 @@ impl NamespaceHistory {
         state
     }
 
-    /// Returns the states after an entry and all later ones.
+    /// Returns the state after the entry `index`, followed by the states after all later entries.
     pub(in crate::invariants) fn states_from(&self, index: u64) -> &[NamespaceState] {
         self.states.get(index as usize..).unwrap_or_default()
     }
 }
 
 impl NamespaceState {
-    /// Moves on to the time of an entry, and removes the pins that expire by then.
+    /// Sets the time to that of `entry`, and removes the pins that have expired by then.
     fn advance_time(&mut self, entry: &AppliedEntry) {
         self.time_ms = entry.time_ms();
         if entry.advances_time() {
@@ -159,7 +160,7 @@ impl NamespaceState {
         listed
     }
 
-    /// Returns the sum of the pins of a namespace.
+    /// Returns the total size of the pins of a namespace.
     pub(in crate::invariants) fn pinned_bytes(&self, namespace: u32) -> u64 {
         let pins = self.pins.iter().filter(|((pin_namespace, _), _)| *pin_namespace == namespace);
         pins.map(|(_, pin)| pin.size_bytes).sum()
@@ -182,7 +183,7 @@ impl NamespaceState {
     }
 }
 
-/// Returns the number of distinct keys of a pin.
+/// Returns the number of distinct block keys in `joined_keys`, in which a pin command concatenates them.
 fn count_distinct(joined_keys: &[u8]) -> usize {
     let (keys, _) = joined_keys.as_chunks::<KEY_BYTES>();
     keys.iter().collect::<BTreeSet<_>>().len()

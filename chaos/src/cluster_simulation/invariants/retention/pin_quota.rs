@@ -46,7 +46,8 @@ impl PinQuota {
         Ok(())
     }
 
-    /// Compares the pinned bytes and quotas on a node with those that follow from the log.
+    /// Checks that a node reports the pinned bytes and quotas that the model has at the node's index of the control log.
+    /// Skips a node that is ahead of the model, or whose index has not changed since its last comparison.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
         // The node may answer from a relayed copy of the control state, which is ahead of its own log.
         let applied_index = node.cluster.control_index();
@@ -72,7 +73,8 @@ impl PinQuota {
     }
 }
 
-/// Checks that the outcome of an entry agrees with the quotas and pins before and after it.
+/// Checks that a granted pin stays within the quota, that a pin refused for the quota would have exceeded it, and that a
+/// deleted namespace had no pinned bytes. `before` and `after` are the states of the model around `entry`.
 fn check_entry(before: &NamespaceState, after: &NamespaceState, entry: &AppliedEntry) -> Result<(), String> {
     match (entry.body(), entry.outcome()) {
         (Some(Body::PinBlocks(pin)), Some(Kind::Pinned(pinned))) => {

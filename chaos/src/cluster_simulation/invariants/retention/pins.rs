@@ -56,7 +56,8 @@ impl PinLifetimes {
         Ok(())
     }
 
-    /// Checks that the outcome of an entry agrees with the pins before it.
+    /// Checks that the outcome of a pin or unpin command agrees with the pins that existed `before` its entry. Records each
+    /// granted pin.
     fn check_entry(&mut self, before: &NamespaceState, entry: &AppliedEntry) -> Result<(), &'static str> {
         match (entry.body(), entry.outcome()) {
             (Some(Body::PinBlocks(pin)), Some(outcome)) => {
@@ -73,7 +74,9 @@ impl PinLifetimes {
         }
     }
 
-    /// Checks the outcome of a request that creates or renews a pin, and records the pin if it was granted.
+    /// Checks the outcome of a request that creates or renews a pin: only an existing pin is renewed, a granted pin lasts
+    /// for the requested time, and an existing pin is not refused as unknown. Records a granted pin, for comparison with
+    /// the pins that clients have received.
     fn check_pin(
         &mut self,
         before: &NamespaceState,
@@ -105,7 +108,8 @@ impl PinLifetimes {
         }
     }
 
-    /// Compares the pins on a node with those that follow from the log.
+    /// Checks that a node lists the pins that the model has at the node's index of the control log. Skips a node that is
+    /// ahead of the model, or whose index has not changed since its last comparison.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
         // The node may answer from a relayed copy of the control state, which is ahead of its own log.
         let applied_index = node.cluster.control_index();

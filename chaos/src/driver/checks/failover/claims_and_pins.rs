@@ -57,7 +57,8 @@ struct GrantedPin {
 }
 
 impl ClaimsAndPins {
-    /// Claims a missing block, and returns the time since `fault_at`.
+    /// Claims a new block that is never put, and keeps the claim for later renewals. Returns the time from `fault_at` until
+    /// the grant, for which claims were unavailable.
     pub(super) async fn claim_block(
         &mut self,
         client: &Client,
@@ -72,7 +73,7 @@ impl ClaimsAndPins {
         Ok(fault_at.elapsed())
     }
 
-    /// Puts new blocks and pins them.
+    /// Puts a new chain durably and pins it. Remembers the pin and the nodes of its blocks for [`Self::verify`].
     pub(super) async fn put_and_pin(&mut self, client: &Client) -> anyhow::Result<()> {
         let number = self.pins.len() as u64;
         let chain = chain_in(PINNED_LAYOUT, number, PINNED_BLOCKS);
@@ -86,8 +87,9 @@ impl ClaimsAndPins {
         Ok(())
     }
 
-    /// Checks each claim by a request of another claimant and by a renewal. Releases the oldest claim if there are too
-    /// many. `clock_advance` is that of the cluster.
+    /// Checks that each claim is still held and renews it, and counts the claims that were lost. Then releases the oldest
+    /// claim if more than [`HELD_CLAIMS_MAX`] are held. `clock_advance` is the sum of all forward jumps of the cluster's
+    /// clocks.
     pub(super) async fn renew_claims(
         &mut self,
         client: &Client,
@@ -113,7 +115,8 @@ impl ClaimsAndPins {
         Ok(())
     }
 
-    /// Ends the promise for the blocks on a node. Their pins must still survive.
+    /// Stops requiring the blocks of every pin that has a block on `node`, because a fault has destroyed that node's
+    /// blocks. The pins themselves must still survive.
     pub(super) fn forget_blocks_of(&mut self, node: NodeId) {
         for pin in &mut self.pins {
             if pin.nodes.contains(&node) {
@@ -159,7 +162,8 @@ impl ClaimsAndPins {
 }
 
 impl GrantedClaim {
-    /// Returns the renewed claim, if the cluster refuses the block to another claimant and renews the claim with its token.
+    /// Checks that the claim is still held, and renews it. Returns `None` if the claim is lost: a rival's request does not
+    /// find it held by this claimant, or the renewal does not return the same token.
     async fn renew(self, client: &Client) -> anyhow::Result<Option<Self>> {
         let rival_status = request_claim(client, &self.chain, b"rival").await?;
         let is_held = matches!(rival_status, ClaimStatus::Held { claimant, .. } if claimant == CLAIMANT);
@@ -192,7 +196,8 @@ async fn request_claim(client: &Client, chain: &Chain, claimant: &[u8]) -> anyho
     Ok(claim.status)
 }
 
-/// Repeats a call, up to [`RETRIES_MAX`] times, until its result is known. All of these calls are idempotent.
+/// Repeats a call up to [`RETRIES_MAX`] times while its outcome is unknown or the cluster is unavailable, and returns its
+/// last result. The call must be idempotent.
 async fn retry_until_answered<T>(call: impl AsyncFn() -> Result<T, CallError>) -> anyhow::Result<T> {
     let mut retries = 0;
     loop {

@@ -69,7 +69,9 @@ impl FailoverChecker {
         })
     }
 
-    /// Measures the time until each kind of write succeeds again, and then puts and pins blocks.
+    /// Runs while a leader is killed or paused. Measures the time from the start of `fault` until the directory, the
+    /// control group and claims each accept a write again. Then pins new blocks and renews the claims, which later faults
+    /// must not lose.
     async fn run_round(&mut self, cluster: &FaultCluster, fault: &ActiveFault) -> anyhow::Result<()> {
         let halted = fault.halted_nodes[0];
         self.writer.avoid_node(Some(halted));
@@ -96,6 +98,7 @@ impl FailoverChecker {
         self.claims_and_pins.renew_claims(&client, cluster.clock_advance).await
     }
 
+    /// Records for how long the writes of one `kind` were unavailable after `fault`, for the figures of the report.
     fn record_outage(&mut self, fault: &ActiveFault, kind: &'static str, outage: Duration) {
         self.outages.entry((fault.fault, kind)).or_default().push(outage);
     }
@@ -152,7 +155,8 @@ impl Checker for FailoverChecker {
     }
 }
 
-/// Returns the sum of the terms of all Raft groups, which each election increases.
+/// Returns the sum of the terms of all Raft groups on `node`. Each election increases it, so the difference of two sums
+/// counts elections.
 async fn sum_terms(cluster: &FaultCluster, node: usize) -> anyhow::Result<u64> {
     let status = cluster.processes.status(node).await?;
     Ok(status.groups.iter().map(|group| group.term).sum())
@@ -180,7 +184,7 @@ async fn find_incomplete_directories(
     Ok(violations)
 }
 
-/// Waits until every node has applied everything that any node has applied now.
+/// Reads the highest applied index of each group among all nodes, and waits until every node has reached these indexes.
 async fn wait_until_caught_up(cluster: &FaultCluster) -> anyhow::Result<()> {
     let mut highest_indexes = BTreeMap::<u32, u64>::new();
     for node in 0..cluster.node_count() {
@@ -197,7 +201,8 @@ async fn wait_until_caught_up(cluster: &FaultCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a node answers that each of its groups has applied its log up to `indexes`, which are by group id.
+/// Whether `node` answers, and each of its groups has applied its log at least up to the index that `indexes` has for the
+/// group's id.
 async fn has_applied(cluster: &FaultCluster, node: usize, indexes: &BTreeMap<u32, u64>) -> bool {
     let Ok(status) = cluster.processes.status(node).await else { return false };
     status.groups.iter().all(|group| {

@@ -39,6 +39,7 @@ struct AcknowledgedReport {
 }
 
 impl Writer {
+    /// Spawns the task that reports one new block after the other to the directory, and returns at once.
     pub(super) fn start(nodes: watch::Receiver<NodeChannels>) -> Self {
         let no_report = AcknowledgedReport { sequence: 0, sent_at: Instant::now() };
         let (sender, acknowledged) = watch::channel(no_report);
@@ -51,7 +52,8 @@ impl Writer {
         Self { acknowledged, avoided_node, task }
     }
 
-    /// Excludes a faulty node, as a client does after failed calls.
+    /// Makes the writer skip the faulty node at this position, as a client does after failed calls. `None` allows all nodes
+    /// again.
     pub(super) fn avoid_node(&self, node: Option<usize>) {
         self.avoided_node.send_replace(node);
     }
@@ -61,7 +63,8 @@ impl Writer {
         self.acknowledged.borrow().sequence
     }
 
-    /// Waits until a write is acknowledged that was first sent after `fault_at`. Returns the time since then.
+    /// Waits until a write is acknowledged that was first sent after `fault_at`, and returns the time since `fault_at`.
+    /// Fails after [`TIMEOUT`], or with the error of the writer's task.
     pub(super) async fn wait_acknowledged_after(&mut self, fault_at: Instant) -> anyhow::Result<Duration> {
         let next_report = self.acknowledged.wait_for(|report| report.sent_at >= fault_at);
         let waited = tokio::time::timeout(TIMEOUT, next_report).await;
@@ -89,6 +92,8 @@ struct WriterTask {
 }
 
 impl WriterTask {
+    /// Writes reports with consecutive numbers until `stop` is cancelled, and publishes each acknowledgement. Fails if the
+    /// directory has lost a report.
     async fn run(mut self, stop: CancellationToken) -> anyhow::Result<()> {
         let mut sequence = 1;
         while !stop.is_cancelled() {
@@ -100,8 +105,9 @@ impl WriterTask {
         Ok(())
     }
 
-    /// Reports one block until the directory has it. Repeated reports have no effect. A gap means that an
-    /// earlier write was lost.
+    /// Sends the report `sequence` until the directory acknowledges it, following the nodes' hints at the leader or else
+    /// trying the next node. A repeated report has no effect, so retries are safe. Fails if the directory answers with a
+    /// gap, which means that it has lost an acknowledged report.
     async fn write(&mut self, sequence: u64) -> anyhow::Result<()> {
         loop {
             let nodes = self.nodes.borrow().clone();
@@ -167,8 +173,9 @@ fn report_command(sequence: u64) -> v1::Command {
     v1::Command { version: 1, stamp_ms: 0, body: Some(Body::BlockReport(report)) }
 }
 
-/// Commits a write of the control group through one of `nodes`, which forwards it to the leader. The write
-/// always admits the same node. Returns the time since `fault_at`.
+/// Asks one of `nodes` after the other to admit a node that does not exist, until one succeeds. That is a write of the
+/// control group, which any node forwards to the leader. Returns the time since `fault_at`, for which such writes were
+/// unavailable. Every call admits the same node, so that the cluster does not grow.
 pub(super) async fn commit_control_write(nodes: &[Channel], fault_at: Instant) -> anyhow::Result<Duration> {
     let request = v1::JoinClusterRequest {
         node_uuid: vec![0xfa; 16].into(),

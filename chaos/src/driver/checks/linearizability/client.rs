@@ -60,7 +60,8 @@ pub(super) struct ObjectView {
 }
 
 impl ObjectView {
-    /// Takes over what a reply reveals about the object.
+    /// Updates the view with what `reply` reveals about the object, so that the client's next operations are likely to
+    /// succeed.
     fn update(&mut self, reply: &Reply) {
         match *reply {
             Reply::Applied { next } | Reply::Gap { next } => {
@@ -109,8 +110,8 @@ impl RecordingClient {
         Ok(())
     }
 
-    /// Chooses an operation. One third of the objects is reported and looked up, one third is mostly claimed, and one
-    /// third is pinned.
+    /// Chooses a random operation for the object `key`. The key decides its kind: one third of the objects is reported and
+    /// looked up, one third is mostly claimed, and one third is pinned.
     fn choose(&mut self, key: usize) -> Operation {
         let percentile = self.rng.random_range(0..100);
         match key % 3 {
@@ -120,6 +121,7 @@ impl RecordingClient {
         }
     }
 
+    /// Chooses a report or a read, equally often. `percentile` is a random number below 100.
     fn choose_report_or_read(&mut self, key: usize, percentile: i32) -> Operation {
         match percentile {
             0..50 => self.choose_report(key),
@@ -127,6 +129,8 @@ impl RecordingClient {
         }
     }
 
+    /// Chooses an operation for an object that is mostly claimed: a claim, a renewal or release with the client's last
+    /// token, or sometimes a report or a read. `percentile` is a random number below 100.
     fn choose_claim_operation(&mut self, key: usize, percentile: i32) -> Operation {
         let ObjectView { token, is_present, .. } = self.views[key];
         let has_claimed = token != 0;
@@ -141,6 +145,7 @@ impl RecordingClient {
         }
     }
 
+    /// Chooses whether to create, renew or remove a pin. `percentile` is a random number below 100.
     fn choose_pin_operation(&mut self, percentile: i32) -> Operation {
         match percentile {
             0..30 => Operation::Pin { ttl_ms: self.choose_ttl_ms(&PIN_TTLS_MS) },
@@ -149,6 +154,8 @@ impl RecordingClient {
         }
     }
 
+    /// Chooses a report for the object `key`. It is a reset with the number 1 if the client does not know which number the
+    /// directory expects.
     fn choose_report(&mut self, key: usize) -> Operation {
         let next_sequence = self.views[key].next_sequence;
         let incarnation = self.reporters[key].incarnation;
@@ -173,7 +180,8 @@ impl RecordingClient {
         ttls_ms[self.rng.random_range(0..ttls_ms.len())]
     }
 
-    /// Performs an operation, and records it with its start, its end and its reply.
+    /// Performs an operation on the object `key`, and adds it to the history with its start, its end and its reply. Without
+    /// a reply, its outcome is recorded as unknown.
     async fn perform(&mut self, key: usize, operation: Operation) {
         let began_ns = self.recorder.now_ns();
         let outcome = match self.send_with_retries(key, &operation).await {
@@ -186,8 +194,8 @@ impl RecordingClient {
         self.recorder.record(Record { client: self.id, key: key as u64, operation, began_ns, outcome });
     }
 
-    /// Sends an operation to one node after the other, as long as it was certainly not applied. Returns `None` if there is
-    /// no reply.
+    /// Sends an operation to one node after the other, for as long as each attempt has certainly not applied it. Returns
+    /// the reply, or `None` if the outcome of an attempt is unknown or [`OPERATION_TIMEOUT`] has passed.
     async fn send_with_retries(&mut self, key: usize, operation: &Operation) -> Option<Reply> {
         let mut node = self.choose_node();
         let deadline = Instant::now() + OPERATION_TIMEOUT;
@@ -204,7 +212,8 @@ impl RecordingClient {
         None
     }
 
-    /// Sends an operation to one node: a read as a lookup, and any other as a command.
+    /// Sends an operation to one node: a read as a lookup, and any other operation as a command. The outcome is unknown if
+    /// there is no answer by `deadline`.
     async fn attempt(&self, node: usize, key: usize, operation: &Operation, deadline: Instant) -> Attempt {
         let reporter = &self.reporters[key];
         let attempt = async {
@@ -216,6 +225,8 @@ impl RecordingClient {
         tokio::time::timeout_at(deadline, attempt).await.unwrap_or(Attempt::Unknown)
     }
 
+    /// Proposes a command to one node, and classifies the answer. The command is certainly not applied only if the node is
+    /// not the leader, or if the request was never sent.
     async fn propose(&self, node: usize, group: GroupId, command: v1::Command) -> Attempt {
         match self.nodes.propose(node, group, command).await {
             Ok(Some(Answer::Applied(applied))) => {
@@ -236,7 +247,8 @@ impl RecordingClient {
         }
     }
 
-    /// Looks up an object. A failed read changes nothing, so another node can be tried.
+    /// Reads the number of the last report of the object `key` by a linearizable lookup on one node. A failed read counts
+    /// as not applied, because it changes nothing and may be repeated on another node.
     async fn look_up(&self, node: usize, key: usize, deadline: Instant) -> Attempt {
         let mut request = Request::new(lookup_request(key as u64));
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));

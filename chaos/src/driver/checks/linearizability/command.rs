@@ -29,7 +29,8 @@ impl Reporter {
     }
 }
 
-/// Returns the group and the command of an operation, or `None` for a read.
+/// Returns the command that performs `operation` on the object `key`, with the Raft group that must commit it. Returns
+/// `None` for a read, which is no command.
 pub(super) fn build_command(
     key: u64,
     reporter: &Reporter,
@@ -84,7 +85,7 @@ pub(super) fn build_command(
     Some((group, v1::Command { version: 1, stamp_ms: 0, body: Some(body) }))
 }
 
-/// Converts an outcome to a reply. Returns `None` if no operation can have this outcome.
+/// Converts the outcome of a command to the reply that the history records. Returns `None` if the model has no such reply.
 pub(super) fn interpret_outcome(kind: &Kind) -> Option<Reply> {
     let reply = match kind {
         Kind::ReportApplied(applied) => Reply::Applied { next: applied.next_sequence },
@@ -107,7 +108,8 @@ pub(super) fn interpret_outcome(kind: &Kind) -> Option<Reply> {
     Some(reply)
 }
 
-/// Returns a lookup of the blocks that encode the number of an object's last report.
+/// Returns a linearizable lookup of the blocks that encode the number of the last report of the object `key`: one block for
+/// each bit, the lowest bit first.
 pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     let linearizable = freshness::Kind::Linearizable(v1::Linearizable {});
     v1::LookupBlocksRequest {
@@ -119,7 +121,8 @@ pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     }
 }
 
-/// Decodes the number of the last report from a lookup. A bit is set if the reporter has the block of that bit.
+/// Decodes the number of the last report from the response to `lookup_request`. A bit is set if `reporter` has a replica of
+/// the block of that bit.
 pub(super) fn decode_lookup(reporter: &Reporter, response: &v1::LookupBlocksResponse) -> Reply {
     let mut last = 0;
     for block in response.blocks.iter().rev() {
@@ -131,7 +134,9 @@ pub(super) fn decode_lookup(reporter: &Reporter, response: &v1::LookupBlocksResp
     Reply::Value { last }
 }
 
-/// Returns the deltas of a report, which set the state of every block of the reporter.
+/// Returns the changes in the report `sequence` of the object `key`. They add the block of each bit that is set in
+/// `sequence` and remove the others, so that a lookup can read the number back. The last change adds or removes the block
+/// that clients claim.
 fn deltas(key: u64, sequence: u64) -> Vec<BlockDelta> {
     let mut deltas = Vec::new();
     for bit in 0..SEQUENCE_BITS {
@@ -149,6 +154,7 @@ fn delta(block_key: &[u8], added: bool) -> BlockDelta {
     BlockDelta { id, tier: Tier::Host, added, payload_len: 1 }
 }
 
+/// Returns the id of the only pin of the object `key`.
 fn pin_id(key: u64) -> Bytes {
     claimed_block(key).slice(..16)
 }

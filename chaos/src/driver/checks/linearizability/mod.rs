@@ -50,6 +50,8 @@ pub(super) struct LinearizabilityChecker {
 }
 
 impl LinearizabilityChecker {
+    /// Registers one reporter for each object, and spawns the reporters' heartbeats and the [`CLIENTS`] clients that record
+    /// the history.
     pub(super) async fn start(
         cluster: &FaultCluster,
         seed: u64,
@@ -86,7 +88,8 @@ impl LinearizabilityChecker {
         })
     }
 
-    /// Extends the valid part of the history until now, if all reporters are still up.
+    /// Marks the history as valid until now, if all reporters are still up. The check drops the part after the last such
+    /// mark, because it does not model a reporter that is down.
     async fn extend_history(&mut self, cluster: &FaultCluster) {
         let now_ns = self.recorder.now_ns();
         let nodes = cluster.current_channels();

@@ -71,7 +71,8 @@ async fn register_one(nodes: &NodeChannels, number: u64) -> anyhow::Result<Repor
     Ok(Reporter { node_id: admitted.node_id, incarnation: registered.incarnation, boot_id: uuid })
 }
 
-/// Sends heartbeats of all reporters to all nodes until the set is dropped. Only the leader accepts them.
+/// Spawns tasks that send heartbeats of all reporters to all nodes, of which only the leader accepts them. The tasks run
+/// until the returned set is dropped.
 pub(super) fn send_heartbeats(
     nodes: &watch::Receiver<NodeChannels>,
     reporters: &Arc<Vec<Reporter>>,
@@ -112,7 +113,8 @@ async fn send_heartbeats_once(nodes: &NodeChannels, node: usize, reporters: &[Re
     }
 }
 
-/// Whether the nodes confirm that no reporter was declared down until now. Reporters never register again.
+/// Whether at least one node answers, and all nodes that answer list every reporter as up. That proves that no reporter was
+/// ever declared down, because reporters never register again.
 pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> bool {
     let mut has_answer = false;
     for channel in &nodes.channels {
@@ -135,7 +137,8 @@ fn is_listed_as_up(reporter: &Reporter, listed_nodes: &[v1::Node]) -> bool {
         .any(|node| reporter.is(node.node_id, node.incarnation) && node.state() == NodeState::Up)
 }
 
-/// Commits a command in the control group, and returns its outcome. Tries one node after the other.
+/// Proposes a command of the control group to one node after the other until it is committed, and returns its outcome.
+/// Fails after [`ATTEMPTS`] attempts.
 async fn commit(nodes: &NodeChannels, body: Body) -> anyhow::Result<Kind> {
     let command = v1::Command { version: 1, stamp_ms: 0, body: Some(body) };
     for attempt in 0..ATTEMPTS {
