@@ -45,7 +45,8 @@ impl BitFlips {
     }
 }
 
-/// Flips `count` bits, one per record at a time, and reads each record with a newly opened store.
+/// Flips at least `count` single bits in stored records, and checks that the store never returns damaged bytes. Each round
+/// flips one bit in every record, and reads them with a newly opened store.
 ///
 /// # Errors
 /// [`Violation`] if a get returns a damaged record.
@@ -66,7 +67,8 @@ pub fn flip_bits(seed: u64, count: u64) -> Result<BitFlips, Box<Violation>> {
     Ok(flips)
 }
 
-/// Stores one set of blocks, and then damages, reads and restores all its records until `flips` has reached `total`.
+/// Stores one set of blocks, and repeats rounds until `flips` has counted `total`. A round flips one bit in each record,
+/// gets all blocks from a newly opened store, and then restores the disks and the index.
 fn flip_until(world: &mut World, flips: &mut BitFlips, total: u64) -> Result<(), BrokenInvariant> {
     world.faults = Faults::default();
     store_all_names(world)?;
@@ -111,7 +113,8 @@ fn store_all_names(world: &mut World) -> Result<(), BrokenInvariant> {
     world.close()
 }
 
-/// Gets a block whose record has a flipped bit in `region`, and counts the flip if the store has handled it correctly.
+/// Gets the block of `entry`, whose record has a flipped bit in `region`, and counts the flip in `flips`. The store must
+/// refuse the record, unless the bit is in a compressed payload that still decodes to the correct bytes.
 fn read_damaged(
     world: &mut World,
     entry: &BlockEntry,
@@ -146,7 +149,7 @@ enum FlippedRegion {
     Footer,
 }
 
-/// Flips one bit in the record of an entry.
+/// Flips one random bit in the record of `entry` on the disk, and returns the region of the record that contains the bit.
 fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
     let location =
         world.medium.disk_index.lock().location_of(entry).expect("the store was closed without a crash");

@@ -47,6 +47,7 @@ enum Boundary {
 }
 
 impl Boundary {
+    /// Whether the history has come to this boundary, or the power has failed, so that the crash is due.
     fn is_reached(self, world: &World) -> bool {
         match self {
             Self::Completions(count) => world.completions >= count || world.power_failed(),
@@ -72,8 +73,9 @@ impl CrashCombination {
         }
     }
 
-    /// Returns the effect on a write of `atoms` atoms. The digits of the combination's number in base [`EFFECTS`] select
-    /// the effects on the writes, starting with the lowest digit.
+    /// Returns the effect of this combination on one volatile write, which has `atoms` atoms and follows `earlier_writes`
+    /// others. Written in base [`EFFECTS`], the combination's number has one digit for each write, the lowest for the
+    /// first.
     fn effect(self, earlier_writes: u64, atoms: usize) -> CrashEffect {
         let digit_value = EFFECTS.saturating_pow(earlier_writes as u32);
         match self.0 / digit_value % EFFECTS {
@@ -85,7 +87,9 @@ impl CrashCombination {
     }
 }
 
-/// Crashes the history of `seed` at every boundary, in every way.
+/// Runs the history of `seed` again and again, and crashes it at each boundary: after each operation of a device, and
+/// during each commit. At each boundary it tries the combinations of kept, lost and torn writes up to a limit, and verifies
+/// the reopened store.
 ///
 /// # Errors
 /// [`Violation`], whose detail contains the boundary.
@@ -129,8 +133,8 @@ fn find_boundaries(seed: u64) -> Result<Vec<Boundary>, Box<Violation>> {
     Ok(boundaries)
 }
 
-/// Runs a history up to a boundary, crashes there, and verifies what is left. Returns the number of volatile
-/// writes.
+/// Runs the history of `seed` up to `boundary`, crashes it with the effects of `combination`, and verifies the reopened
+/// store. Returns the number of writes that were volatile at the crash.
 fn crash_at(seed: u64, boundary: Boundary, combination: CrashCombination) -> Result<u64, Box<Violation>> {
     let mut volatile_writes = 0;
     let result = run_without_faults(seed, |world| {
@@ -156,6 +160,8 @@ fn crash_at(seed: u64, boundary: Boundary, combination: CrashCombination) -> Res
     Ok(volatile_writes)
 }
 
+/// Opens the store, and runs the history until it reaches `boundary` or has nothing left to do. For a boundary in a commit,
+/// first plans the power failure in the index.
 fn run_to_boundary(world: &mut World, boundary: Boundary) -> Result<(), BrokenInvariant> {
     if let Boundary::Commit(power_failure) = boundary {
         world.medium.disk_index.lock().power_failure = Some(power_failure);
@@ -171,6 +177,7 @@ fn run_to_boundary(world: &mut World, boundary: Boundary) -> Result<(), BrokenIn
     Ok(())
 }
 
+/// Runs `history` in a new world of `seed` in which no random fault is injected.
 fn run_without_faults(
     seed: u64,
     history: impl FnOnce(&mut World) -> Result<(), BrokenInvariant>,
@@ -181,7 +188,7 @@ fn run_without_faults(
     })
 }
 
-/// Opens the store, and lets the following steps make the calls of the history.
+/// Opens the store, and sets the number of random calls that the following steps start.
 fn begin_history(world: &mut World) -> Result<(), BrokenInvariant> {
     world.open()?;
     world.calls_to_come = CALLS;

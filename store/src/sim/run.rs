@@ -78,7 +78,8 @@ impl SimulationCounters {
     }
 }
 
-/// Runs one seed.
+/// Runs the history of one seed: opens a store one to five times, makes random calls under faults until a crash or a close,
+/// and verifies at the end what is left.
 ///
 /// # Errors
 /// [`Violation`], which contains the seed. The same run can be repeated with a log of every event.
@@ -131,6 +132,7 @@ enum PlannedCrash {
 }
 
 impl PlannedCrash {
+    /// Draws when the power fails, counted from the present step or from the operations that have ended until now.
     fn choose(world: &World, plan_rng: &mut Rng) -> Self {
         match plan_rng.below(5) {
             0 => Self::Never,
@@ -162,7 +164,7 @@ fn run_plan(world: &mut World) -> Result<(), BrokenInvariant> {
     world.close()
 }
 
-/// Opens the store, makes random calls, and then crashes or closes the store.
+/// Opens the store, sometimes reads or puts all recovered blocks, makes random calls, and then crashes or closes the store.
 fn run_store_once(world: &mut World, plan_rng: &mut Rng) -> Result<(), BrokenInvariant> {
     world.open()?;
     match plan_rng.below(4) {

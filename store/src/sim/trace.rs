@@ -36,6 +36,7 @@ impl Trace {
         self.events
     }
 
+    /// Takes the readable log out of the trace. It is empty unless the trace is verbose.
     pub(crate) fn take_log(&mut self) -> Vec<String> {
         self.log.take().unwrap_or_default()
     }

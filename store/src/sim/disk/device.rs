@@ -111,7 +111,8 @@ impl SimulatedDevice {
         self.state.lock().failed_writes.clone()
     }
 
-    /// Starts the operations that can start now, and ends the reads whose deadline has passed.
+    /// Starts the operations that the transfer table allows now, and notifies the waiters of all finished transfers. These
+    /// include reads whose deadline has passed.
     pub(crate) fn pump(&self) {
         loop {
             let mut state = self.state.lock();
@@ -124,7 +125,8 @@ impl SimulatedDevice {
         }
     }
 
-    /// Ends the operation with this index among those in flight.
+    /// Ends the operation at `index` among those in flight: performs it on the disk, or injects one of `faults` in its
+    /// place. Then notifies the store and starts further operations. Returns the event for the trace.
     pub(crate) fn complete(&self, index: usize, rng: &mut Rng, faults: &Faults) -> Completion {
         let mut state = self.state.lock();
         let in_flight = state.in_flight.swap_remove(index);
@@ -136,7 +138,8 @@ impl SimulatedDevice {
         completion
     }
 
-    /// Loses power. Operations in flight may have reached the disk's cache.
+    /// Cuts the power of the device, which refuses further requests. Writes and discards in flight reach the disk's cache,
+    /// so that the crash of the disk decides their effect. No transfer is completed.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
@@ -280,7 +283,8 @@ impl SimulatedDevice {
 }
 
 impl DeviceState {
-    /// Puts every operation in flight that the transfer table allows now.
+    /// Starts every operation that the transfer table allows now, by adding it to `in_flight`. A sync covers only the
+    /// writes that have ended by now.
     fn submit_all(&mut self, disk: &Mutex<SimulatedDisk>, time: &SimulatedTime) {
         while let Some(submission) = self.transfers.next(time.now()) {
             let operation = match submission.operation {
@@ -346,8 +350,8 @@ fn record(memory: &TransferMemory) -> &[u8] {
     }
 }
 
-/// Returns the length of a transfer, which a fault sometimes shortens to whole atoms. At least one sector remains: real
-/// devices transfer less only at their end.
+/// Returns how many of `len` bytes a transfer moves: usually all, but after a fault only some whole atoms, the units that
+/// the disk writes atomically. At least one sector remains, because real devices transfer less only at their end.
 fn shorten(len: usize, rng: &mut Rng, faults: &Faults) -> usize {
     let is_short = len > SECTOR_BYTES && rng.chance(faults.short);
     if !is_short {
@@ -357,7 +361,8 @@ fn shorten(len: usize, rng: &mut Rng, faults: &Faults) -> usize {
     SECTOR_BYTES + rng.index(further_atoms) * ATOM_BYTES
 }
 
-/// A random other offset with enough space for the transfer.
+/// Returns a random offset for a misdirected transfer. It is aligned to an atom, and `len` bytes fit between it and the end
+/// of the disk.
 fn misdirected_offset(rng: &mut Rng, disk_bytes: usize, len: usize) -> usize {
     let last_atom = disk_bytes.saturating_sub(len) / ATOM_BYTES;
     rng.index(last_atom + 1) * ATOM_BYTES

@@ -80,7 +80,8 @@ impl DiskIndexState {
         }))
     }
 
-    /// Starts a new run of the store.
+    /// Prepares the index for a newly opened store: sets the faults to inject, and resets the counts and the state of the
+    /// power.
     pub(crate) fn begin_run(&mut self, faults: Faults) {
         self.faults = faults;
         self.crashed = false;
@@ -92,7 +93,7 @@ impl DiskIndexState {
         self.faults = faults;
     }
 
-    /// The extents that are out of service according to the index.
+    /// Returns the extents that the index marks as out of service, with the blocks that it still lists in them.
     pub(crate) fn failed(&self) -> FailedExtents {
         let extents: Vec<u32> =
             self.extents.values().filter(|entry| entry.failed).map(|entry| entry.extent).collect();
@@ -123,7 +124,7 @@ impl DiskIndexState {
         }
     }
 
-    /// The entry that an extent has after a commit of `changes`.
+    /// Returns the entry that the extent `number` will have after `changes` are committed, or `None` if it will have none.
     fn extent_after(&self, changes: &DiskIndexChanges, number: u32) -> Option<ExtentEntry> {
         for change in changes.list.iter().rev() {
             if let DiskIndexChange::PutExtent(entry) = change
@@ -135,7 +136,7 @@ impl DiskIndexState {
         self.extents.get(&number).copied()
     }
 
-    /// Makes changes durable.
+    /// Applies `changes` to the contents of the index, which survive a crash, and keeps them in `committed` for the trace.
     fn apply(&mut self, changes: &DiskIndexChanges) {
         self.committed.extend_from_slice(&changes.list);
         if changes.clock.is_some() {
@@ -157,7 +158,8 @@ impl DiskIndexState {
         }
     }
 
-    /// Ends a commit. After a power failure or an injected error, its changes may be durable or not.
+    /// Performs a commit, or injects a fault in its place: a power failure, which also fails all later commits of this run,
+    /// or an error. After a fault, the changes may have been applied or not.
     fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
         if changes.list.is_empty() {
             return Ok(());
@@ -212,14 +214,14 @@ impl SimulatedDiskIndex {
         self.state.lock().pending.is_some()
     }
 
-    /// Ends the commit in flight.
+    /// Performs the commit in flight, if there is one, and passes its result to the store's callback.
     pub(crate) fn end_commit(&self) {
         let Some((changes, done)) = self.state.lock().pending.take() else { return };
         let result = self.state.lock().commit(&changes);
         done(result);
     }
 
-    /// Fails the power. The changes of a commit in flight become durable or are lost.
+    /// Cuts the power. The changes of a commit in flight are applied or lost at random, and its callback is never called.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
         let Some((changes, done)) = state.pending.take() else { return };
@@ -231,13 +233,15 @@ impl SimulatedDiskIndex {
         drop(done);
     }
 
+    /// Performs a commit at once, after checking that the records of its new entries are durable.
     fn check_and_commit(&self, changes: &DiskIndexChanges) -> io::Result<()> {
         self.check_durable(changes);
         self.state.lock().commit(changes)
     }
 
-    /// Checks that the records of new entries are durable when the commit is requested. Until the commit
-    /// ends, they may be released again.
+    /// Checks that the record of each new entry in `changes` is durable, and stores the first entry that fails in
+    /// `premature`, for the world to report. The check runs when a commit is requested, because the records may be released
+    /// again before the commit ends.
     fn check_durable(&self, changes: &DiskIndexChanges) {
         let mut state = self.state.lock();
         for change in &changes.list {
@@ -248,7 +252,8 @@ impl SimulatedDiskIndex {
         }
     }
 
-    /// True if an entry among `changes` names a record that could be read after a crash, but is not durable yet.
+    /// Whether committing `entry`, one of `changes`, would list a record that is not durable yet, so that the store could
+    /// try to read it after a crash.
     fn is_premature(&self, state: &DiskIndexState, entry: &BlockEntry, changes: &DiskIndexChanges) -> bool {
         // A new rank for a listed record makes no new claim about its bytes.
         if let Some(listed) = state.blocks.get(&entry.id)
@@ -287,7 +292,8 @@ impl RecordLocation {
     }
 }
 
-/// True if the record of the entry is durable, or if a fault may have changed it.
+/// Whether the durable bytes at `location` are the complete record of `entry`, with its id, generation and checksum. Also
+/// true if a silent fault may have damaged the record, because the store cannot know of that.
 pub(crate) fn is_durable(disks: &Disks, entry: &BlockEntry, location: RecordLocation) -> bool {
     if location.may_be_damaged(disks) {
         return true;

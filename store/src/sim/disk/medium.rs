@@ -24,13 +24,13 @@ pub(crate) struct DurableReplica {
 }
 
 impl Medium {
-    /// The index, for a store.
+    /// Returns a new handle to the simulated index, through which a store reads and commits.
     pub(crate) fn index(&self) -> SimulatedDiskIndex {
         SimulatedDiskIndex { state: Arc::clone(&self.disk_index), disks: self.disks.clone() }
     }
 
-    /// The replica of a block that would survive a crash now; `None` if a fault makes this uncertain. The
-    /// error describes why there is none.
+    /// Returns the replica of the block `id` that would survive a crash now. Returns `Ok(None)` if a silent fault may have
+    /// damaged its record, so that nothing is certain. The error describes why the block would not survive.
     pub(crate) fn durable(&self, id: BlockId) -> Result<Option<DurableReplica>, &'static str> {
         let disk_index = self.disk_index.lock();
         let Some(entry) = disk_index.blocks.get(&id) else {

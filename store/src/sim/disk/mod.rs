@@ -110,14 +110,15 @@ impl SimulatedDisk {
         self.limit_bytes = limit_bytes;
     }
 
-    /// Reads up to the end of the disk. Returns the number of bytes.
+    /// Fills `into` with the visible bytes at `offset`, and returns their number. It is smaller if the disk ends earlier.
     pub(crate) fn read(&self, offset: usize, into: &mut [u8]) -> usize {
         let range = self.clamp(offset, into.len());
         into[..range.len()].copy_from_slice(&self.visible[range.clone()]);
         range.len()
     }
 
-    /// Performs a write up to the end of the disk. Returns the number of bytes.
+    /// Writes `data` at `offset`, and returns the number of bytes, which is smaller if the disk ends earlier. The write is
+    /// visible at once, but volatile until a sync covers it. It clears earlier marks of damage in its range.
     pub(crate) fn write(&mut self, offset: usize, data: &[u8]) -> usize {
         let range = self.clamp(offset, data.len());
         let data = &data[..range.len()];
@@ -146,7 +147,8 @@ impl SimulatedDisk {
         self.volatile.len()
     }
 
-    /// Makes the first `covered` writes durable.
+    /// Makes the current length of the disk durable, and all writes among the first `covered` that it has ever ended. The
+    /// caller reads `covered` from [`Self::writes_ended`] when the sync starts.
     pub(crate) fn sync(&mut self, covered: u64) {
         self.durable_len = self.len_bytes();
         let mut volatile = std::mem::take(&mut self.volatile);
@@ -157,7 +159,8 @@ impl SimulatedDisk {
         self.volatile = volatile;
     }
 
-    /// Reports a successful sync without an effect.
+    /// Records that a sync has reported success without making anything durable. From then on, every record on this disk
+    /// counts as possibly damaged.
     pub(crate) fn false_sync(&mut self) {
         self.had_false_sync = true;
     }
@@ -211,7 +214,8 @@ impl SimulatedDisk {
         self.visible.clone_from(&self.durable);
     }
 
-    /// The bytes that every crash preserves.
+    /// Returns the bytes of a range as they would be after a crash that loses every volatile write, or `None` if the range
+    /// exceeds the disk.
     pub(crate) fn durable(&self, offset: usize, len: usize) -> Option<&[u8]> {
         self.durable.get(offset..offset + len)
     }
@@ -230,7 +234,8 @@ impl SimulatedDisk {
         self.volatile.clear();
     }
 
-    /// Flips one bit in all copies of a byte.
+    /// Flips one bit of the byte at `offset`, in the visible and durable bytes and in all volatile writes. Marks its atom
+    /// as damaged.
     pub(crate) fn flip_bit(&mut self, offset: usize, bit: u8) {
         self.taint(offset, 1);
         self.visible[offset] ^= 1 << bit;
@@ -242,7 +247,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Marks a range whose bytes differ from what the store wrote.
+    /// Marks the atoms of a range as damaged by a silent fault, so that the oracle no longer requires the records there.
     pub(crate) fn taint(&mut self, offset: usize, len: usize) {
         let range = self.clamp(offset, len);
         self.tainted[atoms(&range)].fill(true);
@@ -254,7 +259,7 @@ impl SimulatedDisk {
         self.tainted[atoms(&range)].contains(&true)
     }
 
-    /// Makes those atoms of a write durable that `effect` keeps.
+    /// Copies to the durable bytes those atoms of a volatile write that `effect` keeps.
     fn persist(&mut self, write: &VolatileWrite, effect: CrashEffect) {
         if effect == CrashEffect::Keep {
             self.durable[write.range()].copy_from_slice(&write.data);

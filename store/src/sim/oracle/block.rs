@@ -35,7 +35,7 @@ pub(crate) struct IntactReplica {
 }
 
 impl BlockState {
-    /// Updates the last steps of all conditions after the tiers have changed in `step`.
+    /// Updates `absent_at`, `held_at` and `nvme_at` after `host` or `nvme` has changed in `step`.
     pub(crate) fn update_steps(&mut self, step: u64) {
         let is_held = self.host || self.nvme;
         self.absent_at = last_step(!is_held, self.absent_at, step);
@@ -44,7 +44,8 @@ impl BlockState {
     }
 }
 
-/// Returns the last step in which a condition held, given the last step that was known before `step`.
+/// Returns the new value of a field that has the last step in which a condition held: [`NOW`] while the condition holds,
+/// `step` if it has just ended, and otherwise the previous value `last_step_before`.
 fn last_step(holds_now: bool, last_step_before: u64, step: u64) -> u64 {
     if holds_now {
         return NOW;

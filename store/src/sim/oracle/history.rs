@@ -57,6 +57,7 @@ struct PutAttempts {
 }
 
 impl PutHistory {
+    /// Returns a payload version that no put has used yet.
     pub(crate) fn new_version(&mut self) -> PayloadVersion {
         self.last_version += 1;
         PayloadVersion(self.last_version)
@@ -80,12 +81,15 @@ impl PutHistory {
         self.attempts.range(versions).map(|(&(_, version), attempts)| Payload { version, len: attempts.len })
     }
 
+    /// Records the start of a put. While the put is in flight, a read may return its payload.
     pub(crate) fn put_began(&mut self, name: BlockName, version: PayloadVersion, len: usize) {
         let attempts = self.attempts.entry((name, version)).or_default();
         attempts.len = len;
         attempts.running += 1;
     }
 
+    /// Records that a put has ended in `step`. With `PutEffect::MaybeStored`, reads may return its payload until a later
+    /// removal.
     pub(crate) fn put_ended(
         &mut self,
         name: BlockName,
@@ -101,7 +105,8 @@ impl PutHistory {
         }
     }
 
-    /// Records a removal that has ended, with the steps in which it began and ended.
+    /// Records a removal that has ended, with the steps in which it began and ended. Only the removal that began last is
+    /// kept for each name.
     pub(crate) fn removed(&mut self, name: BlockName, began: u64, ended: u64) {
         let last_removal = self.last_removals.entry(name).or_default();
         *last_removal = RemovalSteps { began, ended }.max(*last_removal);
@@ -112,8 +117,9 @@ impl PutHistory {
         self.last_removals.clear();
     }
 
-    /// Checks that a read that began in step `read_began` may return this payload: a put may have stored it, and
-    /// no removal that ended before the read came after all puts of it.
+    /// Checks that a read that began in step `read_began` may return this version of a block. A put of it must be in
+    /// flight, or may have stored it. In the second case, no removal may have begun after the last such put and ended
+    /// before the read.
     pub(crate) fn check_readable(
         &self,
         name: BlockName,
@@ -141,7 +147,8 @@ impl PutHistory {
         Ok(())
     }
 
-    /// Checks that a generation always belongs to the same put.
+    /// Checks that `generation` has never been observed with another name or payload version (INV-FENCE), and records it
+    /// for later checks.
     pub(crate) fn check_generation(
         &mut self,
         generation: Generation,

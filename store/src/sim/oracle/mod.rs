@@ -58,7 +58,8 @@ impl Oracle {
         Self { step: 1, blocks: vec![absent; NAMES as usize], ..Self::default() }
     }
 
-    /// A payload for a put; often one that the name had before.
+    /// Chooses the payload for a put of `name`. It is often one that the name had before, so that puts are repeated, and
+    /// otherwise a new version.
     pub(crate) fn choose_payload(&mut self, name: BlockName, rng: &mut Rng) -> Payload {
         let earlier = match rng.below(10) {
             0..=3 => self.history.latest(name),
@@ -77,13 +78,13 @@ impl Oracle {
         Payload { version: self.history.new_version(), len }
     }
 
-    /// New bytes for a name, with the length of its last payload.
+    /// Returns a new payload version for `name`, with the length of its last payload.
     pub(crate) fn replace_payload(&mut self, name: BlockName) -> Payload {
         let len = self.history.latest(name).map_or(PAYLOAD_BYTES_MIN, |latest| latest.len);
         Payload { version: self.history.new_version(), len }
     }
 
-    /// Records the start of a call.
+    /// Records the start of a call. The payload of a put may be read from now on, and a removal may end the block's pin.
     pub(crate) fn began(&mut self, call: &Call) {
         match call.kind {
             CallKind::Put { version, len, .. } => self.history.put_began(call.name, version, len),
@@ -96,7 +97,8 @@ impl Oracle {
         }
     }
 
-    /// Handles a call that was dropped. It may have had its effect.
+    /// Records the end of a call whose result is not checked, such as one that its caller has dropped. A put may have
+    /// stored its payload, and a removal is not required to have had an effect.
     pub(crate) fn abandoned(&mut self, call: &Call) {
         match call.kind {
             CallKind::Put { version, .. } => {
@@ -107,7 +109,9 @@ impl Oracle {
         }
     }
 
-    /// Takes the new deltas of the store, applies them, and checks what they add and remove.
+    /// Takes the deltas that the store has published since the last call, and applies them to the oracle's view of the
+    /// tiers. Checks that new replicas on NVMe are durable, that no intact record was removed as damaged, and that pinned
+    /// blocks are still stored.
     pub(crate) fn apply_deltas(&mut self, store: &Store, medium: &Medium) -> Result<(), BrokenInvariant> {
         let mut deltas = std::mem::take(&mut self.deltas);
         deltas.clear();
@@ -126,7 +130,8 @@ impl Oracle {
         self.check_pins()
     }
 
-    /// Applies the deltas of one step, and checks the replicas that they publish on NVMe.
+    /// Applies the deltas of one step, and checks that the replicas that they add on NVMe are durable. Returns the replicas
+    /// that they remove from NVMe.
     fn apply_all(
         &mut self,
         deltas: &[BlockDelta],
@@ -151,7 +156,9 @@ impl Oracle {
         Ok(removed)
     }
 
-    /// Checks that the store has not removed an intact record as damaged (INV-ACK).
+    /// Checks that the store has not removed an intact record as damaged (INV-ACK): if its count of corrupt or stale blocks
+    /// has grown, a fault must have been able to affect one of the `removed` replicas. After any damage or I/O error, also
+    /// stops requiring pins.
     fn check_removed_replicas(
         &mut self,
         removed: &RemovedReplicas,
@@ -194,7 +201,8 @@ impl Oracle {
         &self.deltas
     }
 
-    /// Applies one delta. If it removes a replica on NVMe, adds that to `removed`.
+    /// Applies one delta to the state of its block, and fails if it changes nothing. If the delta removes a replica from
+    /// NVMe, adds that replica to `removed`.
     fn apply(&mut self, delta: &BlockDelta, removed: &mut RemovedReplicas) -> Result<(), BrokenInvariant> {
         let name = BlockName::of(&delta.id);
         let block = &mut self.blocks[name.0 as usize];
@@ -219,7 +227,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that a replica which was published in this step would survive every crash.
+    /// Checks that the replica of `name` that the store has published on NVMe in this step would survive every crash.
+    /// Remembers the replica as intact, unless a silent fault may have damaged it.
     fn check_published(&mut self, name: BlockName, medium: &Medium) -> Result<(), BrokenInvariant> {
         let block = &mut self.blocks[name.0 as usize];
         // A later delta of this step may have removed the replica again.
@@ -233,7 +242,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Compares the sum of all deltas with the inventory of the store.
+    /// Checks that the store's inventory and its counts of blocks agree with the state that follows from all its deltas.
     pub(crate) fn compare(&self, store: &Store) -> Result<(), BrokenInvariant> {
         let mut host_inventory = [false; NAMES as usize];
         let mut nvme_inventory = [false; NAMES as usize];
@@ -268,7 +277,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks the result of a call. Returns the lease of a hit.
+    /// Checks the result of a call that has ended at `now_us`, and records its effect. Returns the lease of a hit, so that
+    /// the caller can hold it for a while.
     pub(crate) fn check(
         &mut self,
         call: &Call,
@@ -299,7 +309,8 @@ impl Oracle {
         Ok(None)
     }
 
-    /// Checks that a call got no slot only because the store is closed or the deadline has passed.
+    /// Checks that a reservation has failed only because the store is closed or the deadline has passed. Records that a put
+    /// without a slot has stored nothing.
     fn check_no_slot(
         &mut self,
         call: &Call,
@@ -366,8 +377,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the bytes of a hit. They must be those of a put under this name that may have stored them, that
-    /// was not removed since, and that has this generation.
+    /// Checks the bytes of a hit. They must be the payload of a put under the requested name. That put may have stored
+    /// them, no removal has followed it, and the lease has its generation.
     fn check_hit(&mut self, call: &Call, lease: &Lease) -> Result<(), BrokenInvariant> {
         self.hits += 1;
         let Some((name, version)) = identify(lease).filter(|(name, _)| *name == call.name) else {
@@ -401,7 +412,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records a granted pin, unless another event may have ended it already.
+    /// Records a granted pin, so that the block must stay until the pin ends. Ignores the pin if it may have ended already:
+    /// the block was absent at some time during the call, or a removal is in flight.
     fn record_pin(&mut self, call: &Call) {
         let CallKind::Pin { duration_us } = call.kind else { return };
         let block = &mut self.blocks[call.name.0 as usize];
@@ -412,7 +424,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that the block was absent at some time during a removal, and also held if the removal reports that.
+    /// Checks the result of a removal, and records it. The block must have been absent at some time during the call. If the
+    /// store reports that it `was_stored`, it must also have been held at some time.
     fn check_removed(&mut self, call: &Call, was_stored: bool) -> Result<(), BrokenInvariant> {
         let block = &mut self.blocks[call.name.0 as usize];
         if block.absent_at < call.began {
@@ -427,7 +440,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Compares the blocks of a newly opened store with those that must have survived.
+    /// Resets the oracle's view to the inventory of a newly opened store, which has no pins and no blocks in host memory.
+    /// Checks that every replica that was intact on NVMe has survived with its generation (INV-ACK).
     pub(crate) fn reopened(&mut self, store: &Store, medium: &Medium) -> Result<(), BrokenInvariant> {
         let mut inventory = BTreeMap::new();
         for delta in store.inventory() {

@@ -143,8 +143,8 @@ impl CallKind {
     }
 }
 
-/// Chooses the block for a call. A few blocks are chosen more often than the others. A workload that `churns` uses only
-/// two blocks.
+/// Chooses the block for a call. The first four blocks are chosen more often than the others. With `churns`, only two
+/// blocks are used, so that their slots on disk are reused all the time.
 pub(crate) fn choose_name(rng: &mut Rng, churns: bool) -> BlockName {
     let name_count = if churns { 2 } else { rng.pick(&[4, u64::from(NAMES)]) };
     BlockName(rng.below(name_count) as u32)
@@ -171,7 +171,7 @@ fn choose_pause_us(rng: &mut Rng) -> u64 {
     rng.pick(&[0, 0, 0, 200, 20_000])
 }
 
-/// Returns the future of a call, which does nothing until it is polled.
+/// Returns a future that makes `call` on the store with this `deadline`. Nothing happens until the simulation polls it.
 pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFuture {
     let store = store.clone();
     let Call { kind, name, .. } = *call;

@@ -23,6 +23,7 @@ pub(crate) struct Payload {
 }
 
 impl BlockName {
+    /// Returns the id under which the store knows this block. Two consecutive names share a key, in different namespaces.
     pub(crate) fn id(self) -> BlockId {
         let mut key = [0; 32];
         key[0] = (self.0 / 2) as u8;
@@ -36,7 +37,7 @@ impl BlockName {
     }
 }
 
-/// Writes the payload of this name and version, with the length of the buffer.
+/// Fills `payload` with the bytes of this name and version. `identify` reads both back from the first eight bytes.
 pub(crate) fn fill(payload: &mut [u8], name: BlockName, version: PayloadVersion) {
     let len = payload.len();
     for (index, chunk) in payload.chunks_mut(8).enumerate() {
@@ -66,7 +67,8 @@ pub(crate) fn is_payload_of(payload: &[u8], name: BlockName, version: PayloadVer
     last_word.starts_with(last_bytes)
 }
 
-/// Returns the eight bytes with this index in a payload of `len` bytes. The first eight contain name and version.
+/// Returns the word of eight bytes at `index` in the payload of this name, version and length. The first word contains the
+/// name and the version.
 fn word(index: usize, name: BlockName, version: PayloadVersion, len: usize) -> u64 {
     let name_and_version = (u64::from(name.0) << 32) | u64::from(version.0);
     if index == 0 {

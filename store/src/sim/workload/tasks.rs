@@ -33,6 +33,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
+    /// Adds a call that is ready for its first poll. It does not run until [`Self::poll_any`] selects it.
     pub(crate) fn spawn(&mut self, call: Call, future: CallFuture) {
         let ready = Arc::new(ReadyFlag(AtomicBool::new(true)));
         let waker = Waker::from(Arc::clone(&ready));
@@ -49,7 +50,8 @@ impl Tasks {
         self.running.iter().filter(|task| task.is_ready()).count()
     }
 
-    /// Polls one of the tasks that are ready, selected by `choice`. Returns the number of its call.
+    /// Polls one of the ready calls once, which the random number `choice` selects. If the call ends, its result waits for
+    /// [`Self::take_ended`]. Returns the number of the call, or `None` if none is ready.
     pub(crate) fn poll_any(&mut self, choice: u64) -> Option<u64> {
         let ready_count = self.ready_count() as u64;
         if ready_count == 0 {
@@ -69,7 +71,7 @@ impl Tasks {
         Some(call.number)
     }
 
-    /// Drops the future of a call in flight.
+    /// Drops the future at `index` among the calls in flight, as a caller that gives up does, and returns its call.
     pub(crate) fn cancel(&mut self, index: usize) -> Call {
         self.running.swap_remove(index).call
     }

@@ -3,7 +3,8 @@
 use super::World;
 
 impl World {
-    /// Ends one of the operations in flight on any disk.
+    /// Ends a random one of the operations in flight on all devices, possibly with a fault, and traces it. At least one
+    /// operation must be in flight.
     pub(crate) fn complete_any(&mut self) {
         self.completions += 1;
         // The index counts the operations of all devices, one device after the other.
@@ -33,7 +34,8 @@ impl World {
         self.record_event("bit flip", &[slab as u64, offset as u64, u64::from(bit)]);
     }
 
-    /// Changes the free space of a disk.
+    /// Limits a random disk to a random number of extents, as if other files had used or freed space. The disk cannot grow
+    /// beyond that, but keeps its length.
     pub(crate) fn fill_disk(&mut self) {
         let slab = self.rng.index(self.medium.disks.len());
         let extents = self.rng.below(self.shape.disk_extents + 1);

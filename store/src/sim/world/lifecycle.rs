@@ -41,7 +41,8 @@ enum CrashStyle {
 }
 
 impl World {
-    /// Opens the store, even if the index refuses changes at first.
+    /// Opens the store on the simulated disks, and checks what it has recovered. An injected fault of the index may fail an
+    /// attempt, so there are up to [`OPENINGS_MAX`].
     pub(crate) fn open(&mut self) -> Result<(), BrokenInvariant> {
         for attempt in 1..=OPENINGS_MAX {
             // The last attempt has no faults, so that a correct store opens.
@@ -83,8 +84,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that failed extents returned to service if that was configured, without their old blocks
-    /// (INV-EIO).
+    /// Checks the extents that had failed before the store opened (INV-EIO). They must all be back in service if
+    /// `reuses_failed_extents` is set, and otherwise all still be failed. In both cases, the index must no longer list
+    /// their blocks there.
     fn check_reused_extents(
         &self,
         store: &Store,
@@ -109,7 +111,8 @@ impl World {
         Ok(())
     }
 
-    /// Creates the devices and the index for one run.
+    /// Creates a new device for each disk, which replace those in `medium`. Returns them with the index and the clock as
+    /// the parts from which a store is assembled.
     fn create_parts(&mut self) -> StoreParts {
         let mut devices = Vec::new();
         let mut slabs = Vec::new();
@@ -130,7 +133,7 @@ impl World {
         StoreParts { slabs, disk_index, clock, seed: self.rng.next() }
     }
 
-    /// Fails the power with random effects.
+    /// Cuts the power with random effects on the volatile writes, which ends the open store and all its calls.
     pub(crate) fn crash(&mut self) -> Result<(), BrokenInvariant> {
         let mut rng = self.rng.fork();
         let style = CrashStyle::choose(&mut rng);
@@ -148,7 +151,9 @@ impl World {
         )
     }
 
-    /// Fails the power. The arguments make the decisions of `SimulatedDisk::crash`, for one disk after the other.
+    /// Cuts the power: checks the store's last deltas and its leases, drops the store with all its calls, and crashes the
+    /// devices, the index and the disks. The arguments make the decisions of `SimulatedDisk::crash`, for one disk after the
+    /// other. Does nothing if no store is open.
     pub(crate) fn crash_with(
         &mut self,
         mut choose_len: impl FnMut(Range<usize>) -> usize,
@@ -180,7 +185,8 @@ impl World {
         Ok(())
     }
 
-    /// Closes the store while calls are open, and checks for leaks. The power may still fail during a commit.
+    /// Closes the store, although calls may still be in flight, runs until they have ended, and checks for leaks. If the
+    /// power fails during a commit meanwhile, the store crashes instead.
     pub(crate) fn close(&mut self) -> Result<(), BrokenInvariant> {
         self.begin_call(CallKind::Close, BlockName(0), LONG_TIMEOUT_US);
         let Some(store_run) = &self.store_run else { return Ok(()) };
@@ -222,7 +228,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the final state of a closed store, drops the store, and checks that its arena is empty.
+    /// Ends the run of a closed store. Checks its leases, its inventory, its used space and its failed extents, and that it
+    /// has no pending writes and no errors without a cause. Then drops the store, and checks that its arena is empty.
     fn end_run(&mut self) -> Result<(), BrokenInvariant> {
         let Some(mut store_run) = self.store_run.take() else { return Ok(()) };
         store_run.end_leases()?;
@@ -305,7 +312,8 @@ impl World {
         Ok(())
     }
 
-    /// Reads every block of the store, on devices without faults.
+    /// Gets every block that the oracle knows to be stored, one after the other, so that the oracle checks its bytes. No
+    /// faults are injected meanwhile.
     pub(crate) fn verify(&mut self) -> Result<(), BrokenInvariant> {
         let faults = std::mem::take(&mut self.faults);
         self.medium.disk_index.lock().set_faults(Faults::default());
@@ -320,7 +328,8 @@ impl World {
         Ok(())
     }
 
-    /// Puts every block of the store again. The store must verify the replicas of previous runs for that.
+    /// Puts the latest payload of every stored block again, durably and concurrently, and waits for the results. That makes
+    /// the store verify the replicas that it has recovered from previous runs.
     pub(crate) fn put_all_again(&mut self) -> Result<(), BrokenInvariant> {
         for name in self.oracle.stored_names() {
             let Some(payload) = self.oracle.history.latest(name) else { continue };
@@ -329,7 +338,8 @@ impl World {
         self.run_calls()
     }
 
-    /// Drops all calls at a crash, also those that have ended and whose results were not checked.
+    /// Drops all calls at a crash, including those that have ended but are not checked yet. The oracle treats each of them
+    /// as having an unknown effect.
     fn abandon_calls(&mut self) {
         let mut tasks = self.tasks.lock();
         while tasks.len() > 0 {
@@ -342,6 +352,7 @@ impl World {
         }
     }
 
+    /// Returns the configuration of a store with the simulated sizes.
     fn config(&self) -> StoreConfig {
         let extent_bytes = self.shape.extent_bytes as u64;
         StoreConfig {
@@ -367,7 +378,7 @@ impl CrashStyle {
         }
     }
 
-    /// Chooses the length of a disk after the crash. Both ends of the range are possible.
+    /// Chooses the length of a disk after the crash, from `possible_lens.start` to `possible_lens.end`, both included.
     fn choose_disk_len(self, rng: &mut Rng, possible_lens: Range<usize>) -> usize {
         if self == Self::KeepAll {
             return possible_lens.end;

@@ -174,7 +174,7 @@ impl StoreRun {
         Self { store, writer: Some(writer), arena, leases: Vec::new() }
     }
 
-    /// Drops all leases, and checks that their bytes have not changed.
+    /// Drops all leases that callers still hold, and checks that their bytes have not changed.
     fn end_leases(&mut self) -> Result<(), BrokenInvariant> {
         for held in self.leases.drain(..) {
             held.end()?;
@@ -190,6 +190,7 @@ impl StoreRun {
 }
 
 impl World {
+    /// Creates a world with empty disks and without an open store. The seed determines the store's sizes and the faults.
     pub(crate) fn new(seed: u64, options: &SimulationOptions) -> Self {
         let mut rng = Rng::new(seed);
         let shape = StoreShape::choose(&mut rng);
@@ -231,7 +232,8 @@ impl World {
         self.medium.disk_index.lock().crashed
     }
 
-    /// Starts a call.
+    /// Creates a call on the block `name`, and reports it to the oracle and the trace. The call only runs when later steps
+    /// poll it. Does nothing if no store is open.
     pub(crate) fn begin_call(&mut self, kind: CallKind, name: BlockName, timeout_us: u64) {
         let Some(store_run) = &self.store_run else { return };
         self.calls += 1;
@@ -255,7 +257,8 @@ impl World {
         Ok(())
     }
 
-    /// Performs one random action, and checks its results.
+    /// Performs one random action, advances the time by a few microseconds, and checks the results. Returns
+    /// `StepOutcome::Idle` if no action is possible. Fails after [`STEPS_MAX`] steps, because the run is then stuck.
     pub(crate) fn step(&mut self) -> Result<StepOutcome, BrokenInvariant> {
         self.oracle.step += 1;
         if self.oracle.step > STEPS_MAX {
@@ -271,7 +274,9 @@ impl World {
         Ok(StepOutcome::Acted)
     }
 
-    /// Checks the results of a step.
+    /// Lets the devices start and deliver their operations, and then checks what has happened since the last check: the
+    /// store's deltas, the new entries of the index, and the results of ended calls. Results are not checked after a power
+    /// failure, because the crash abandons their calls.
     pub(crate) fn check_step(&mut self) -> Result<(), BrokenInvariant> {
         let Some(store_run) = &self.store_run else { return Ok(()) };
         for device in &self.medium.devices {
@@ -302,7 +307,8 @@ impl World {
         Ok(())
     }
 
-    /// Passes the result of a call to the oracle, and keeps the lease of a hit.
+    /// Has the oracle check the result of a call. Keeps the lease of a hit until a later step drops it and checks its bytes
+    /// again.
     fn check_ended_call(&mut self, call: &Call, result: CallResult) -> Result<(), BrokenInvariant> {
         let now_us = self.time.now_us();
         self.trace.event(now_us, "ended", &[call.number]);
@@ -329,7 +335,7 @@ impl World {
         self.store_run.as_ref()?.writer.as_ref()
     }
 
-    /// Traces the changes of the index on disk and the deltas of the store.
+    /// Adds to the trace the changes that the index has applied since the last call, and the deltas of the last step.
     pub(crate) fn trace_changes(&mut self) {
         let now_us = self.time.now_us();
         let committed = std::mem::take(&mut self.medium.disk_index.lock().committed);
@@ -380,7 +386,7 @@ impl World {
         None
     }
 
-    /// Returns every action with its weight in the current state.
+    /// Returns every action with its weight, and whether it is possible in the current state.
     fn candidate_actions(&self, store_run: &StoreRun) -> [CandidateAction; 12] {
         let open_calls = self.tasks.lock().len();
         let has_ready_calls = self.tasks.lock().ready_count() > 0;
@@ -397,6 +403,7 @@ impl World {
         let waits_for_time = self.time.next_alarm_us().is_some() || (has_operations && is_stalled);
         let can_pass_time = waits_for_time && !has_ready_calls;
         let has_work = has_ready_calls || has_messages || is_committing || can_complete;
+        // Time passes seldom while there is other work, because a jump to the next alarm can expire the deadline of a call.
         let time_weight = if has_work { 8 } else { 100 };
 
         let has_leases = !store_run.leases.is_empty();
@@ -422,6 +429,7 @@ impl World {
         ]
     }
 
+    /// Performs an action that [`Self::candidate_actions`] has found possible, and traces it.
     fn act(&mut self, action: Action) -> Result<(), BrokenInvariant> {
         let Some(store_run) = &mut self.store_run else { return Ok(()) };
         let now_us = self.time.now_us();
@@ -476,7 +484,8 @@ impl World {
         Ok(())
     }
 
-    /// Starts one of the calls to come. After half of the removals, the next call puts that block again with other bytes.
+    /// Starts a random call, and counts it against `calls_to_come`. After half of the removals, the next call puts the
+    /// removed block again with other bytes.
     fn begin_random_call(&mut self) {
         self.calls_to_come -= 1;
         let (name, kind) = self.choose_call();
@@ -508,7 +517,7 @@ impl World {
 }
 
 impl HeldLease {
-    /// Checks that the bytes of the lease have not changed.
+    /// Drops the lease, and checks that its bytes have not changed while it was held.
     fn end(self) -> Result<(), BrokenInvariant> {
         if !is_payload_of(&self.lease, self.name, self.version) {
             return violated("INV-BYTES", format!("{:?} changed under a lease", self.name));
