@@ -21,7 +21,7 @@ pub fn chain(seed: u64, count: usize) -> Chain {
     chain_in(LayoutId([0x7e; 32]), seed, count)
 }
 
-/// Like [`chain`], in another layout.
+/// Returns a chain of `count` blocks in `layout`, which is different for each `seed`.
 ///
 /// # Panics
 /// `count` is not between 1 and 4,096.
@@ -37,7 +37,8 @@ pub fn chain_in(layout: LayoutId, seed: u64, count: usize) -> Chain {
     Chain::from_keys(keys).expect("the count is within the limits")
 }
 
-/// Returns the payloads of a chain's blocks, `len` bytes each.
+/// Returns a put for each block of a chain. Its `len` bytes are derived from the block's key, so that `get_all` can verify
+/// them.
 pub fn blocks(chain: &Chain, len: usize) -> Vec<PutBlock> {
     let mut blocks = Vec::with_capacity(chain.len());
     for (index, key) in chain.keys().iter().enumerate() {
@@ -48,8 +49,8 @@ pub fn blocks(chain: &Chain, len: usize) -> Vec<PutBlock> {
     blocks
 }
 
-/// Puts every block of a chain and returns the nodes that store them. Puts without an answer are repeated, because
-/// nodes on a busy machine may accept connections too late.
+/// Puts every block of a chain with `len` bytes, and returns the nodes that store them. Repeats the put for up to `TIMEOUT`
+/// while a block has no answer, because nodes on a busy machine may accept connections too late.
 ///
 /// # Errors
 /// A block is not stored.
@@ -99,7 +100,8 @@ pub struct ChainGetResult {
     pub overrun: Duration,
 }
 
-/// Looks up a chain, gets every block and checks every byte.
+/// Looks up a chain and gets every block, both within `timeout`. Checks that each hit has the `len` bytes that `blocks`
+/// gives it. A missing block is no error, but part of the result.
 ///
 /// # Errors
 /// A byte is wrong, or a block completes twice or never (INV-BYTES).
@@ -115,8 +117,8 @@ pub async fn get_all(
     Ok(got)
 }
 
-/// Like [`get_all`], but repeated for up to [`TIMEOUT`] until no block is missing. A node may learn of a block on another
-/// one only after the put has returned.
+/// Repeats [`get_all`] until no block is missing, because a node may learn of a block on another node only after the put
+/// has returned. After [`TIMEOUT`], returns the last result with its misses.
 ///
 /// # Errors
 /// The errors of [`get_all`].

@@ -49,7 +49,8 @@ impl CertificateAuthority {
         self.issue_role("engine", &format!("{TENANT_URI_PREFIX}{namespace}"))
     }
 
-    /// Issues a certificate for the DNS name `name` with a role, and returns a folder for `--tls-dir`.
+    /// Issues a certificate for the DNS name `name` with the role in `uri`, such as `hearth://node`. Returns a temporary
+    /// folder for `--tls-dir`.
     ///
     /// # Errors
     /// The folder cannot be created.
@@ -57,7 +58,8 @@ impl CertificateAuthority {
         self.sign(params_with_role(name, uri)?)
     }
 
-    /// Issues a certificate whose only name is a URI of at most 125 arbitrary bytes.
+    /// Issues a certificate whose only name is a URI of at most 125 arbitrary bytes, which need not be valid. Returns a
+    /// temporary folder for `--tls-dir`.
     ///
     /// # Errors
     /// The folder cannot be created.
@@ -70,7 +72,7 @@ impl CertificateAuthority {
         self.sign(params)
     }
 
-    /// Issues a certificate that is valid from `begin` to `end`, in seconds from now.
+    /// Issues a certificate like [`Self::issue_role`] that is valid only from `begin` to `end`, in seconds from now.
     ///
     /// # Errors
     /// The folder cannot be created.
@@ -82,7 +84,8 @@ impl CertificateAuthority {
         self.sign(params)
     }
 
-    /// Signs a certificate with a new key, and returns a folder with both and the authority's certificate.
+    /// Signs a certificate for a new key. Returns a temporary folder with the certificate, the key and the authority's
+    /// certificate, under the names that `--tls-dir` expects.
     fn sign(&self, params: CertificateParams) -> anyhow::Result<TempDir> {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?;

@@ -47,7 +47,8 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts the nodes, and waits until all are ready and know each other, and up to three are voters.
+    /// Starts the nodes one after the other: the first creates the cluster, and the others join it. Waits until all are
+    /// ready and know each other, and up to three are voters.
     ///
     /// # Errors
     /// A node does not reach this state. The message contains the end of its log.
@@ -110,7 +111,7 @@ impl TestCluster {
         Ok(Self { nodes: Vec::new(), timeout, folder })
     }
 
-    /// Adds a node, which [`Self::launch_all`] starts.
+    /// Adds a node with a new folder and a random name, without starting it. [`Self::launch_all`] starts it.
     ///
     /// # Errors
     /// The folder of the node cannot be created.
@@ -162,7 +163,7 @@ impl TestCluster {
         Ok(Client::connect(self.client_config(home)).await?)
     }
 
-    /// Returns a configuration whose deadline is long enough for a busy machine.
+    /// Returns the configuration of a client whose local node is `home`. Its deadline is long enough for a busy machine.
     fn client_config(&self, home: usize) -> ClientConfig {
         ClientConfig { deadline: TIMEOUT, ..ClientConfig::new(self.seeds(home)) }
     }
@@ -206,8 +207,8 @@ impl TestCluster {
         Ok(client.status(&self.nodes[index].control_address()).await?)
     }
 
-    /// Returns the position of the leader of a Raft group according to the running node with the latest term. `None` if
-    /// that node knows no leader, or the leader is not running.
+    /// Asks all running nodes for their view of a Raft group, and returns the position of the leader that the node with the
+    /// latest term names. Returns `None` if that node knows no leader, or if the leader does not answer.
     pub async fn leader(&mut self, group: u32) -> Option<usize> {
         let mut positions_by_id = BTreeMap::new();
         let mut group_statuses = Vec::new();

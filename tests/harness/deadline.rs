@@ -15,7 +15,8 @@ const TASK_SWITCHES: u32 = 10;
 /// The sleep that stands for one task switch: the resolution of Tokio's timers.
 const TASK_SWITCH_SLEEP: Duration = Duration::from_millis(1);
 
-/// Runs a call and returns by how much it exceeded its deadline, which is `timeout` from now.
+/// Runs `call`, whose deadline is `timeout` from now. Returns by how much it has exceeded that deadline, and its output.
+/// The call is never cancelled.
 ///
 /// On a busy machine, timers fire late and tasks wait to be scheduled. The overrun is therefore measured from the end
 /// of a reference task with the same deadline, followed by as many task switches as a call has.

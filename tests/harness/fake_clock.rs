@@ -29,7 +29,7 @@ impl FakeClock {
         None
     }
 
-    /// Configures `command` so that the process reads the offset of its clock from a file.
+    /// Makes `command` preload libfaketime, so that its process reads the offset of its time of day from `offset_file`.
     pub(crate) fn apply(&self, command: &mut Command, offset_file: &Path) {
         command
             .env("LD_PRELOAD", &self.library)
@@ -54,7 +54,8 @@ fn library_folders() -> Vec<PathBuf> {
     folders
 }
 
-/// Writes the offset of a clock atomically, so that no process reads a part of it.
+/// Writes the offset of a clock to the file that libfaketime reads, in signed seconds. Replaces the file atomically, so
+/// that no process reads a partial value.
 pub(crate) fn write_offset(file: &Path, offset_ms: i64) -> io::Result<()> {
     let sign = if offset_ms < 0 { '-' } else { '+' };
     let seconds = offset_ms.unsigned_abs() / 1_000;

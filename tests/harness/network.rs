@@ -75,7 +75,8 @@ impl Network {
         Ok(network)
     }
 
-    /// Creates the namespace of a node, and links it to the bridge.
+    /// Creates the network namespace of the node `index`, gives it an address, and links it to the bridge. Records each
+    /// part as soon as it exists, so that dropping the network removes it also after an error.
     fn add_node(&mut self, network_id: u32, index: usize) -> anyhow::Result<()> {
         let namespace = format!("hcn{network_id}-{index}");
         let address = subnet_address(network_id, FIRST_NODE_HOST + index as u8);
@@ -113,7 +114,7 @@ impl Network {
         run_command("ip", &["link", "set", &self.links[node], "down"])
     }
 
-    /// Limits what a node sends. The queue before the link holds 100 ms.
+    /// Limits the rate at which a node sends. Packets wait for up to 100 ms before they are dropped.
     ///
     /// # Errors
     /// The command `tc` or the kernel's token bucket filter is missing.
@@ -145,7 +146,7 @@ impl Network {
         Ok(())
     }
 
-    /// Drops all traffic between these nodes.
+    /// Drops all traffic between any two of `nodes`. They still reach the clients and all other nodes.
     ///
     /// # Errors
     /// The command `bridge` fails.

@@ -152,7 +152,8 @@ impl NodeProcess {
         self.http_port = free_port();
     }
 
-    /// Starts the process again with the same ports and folder.
+    /// Starts the process with the node's current ports, folder and options, and appends its output to the node's log. Does
+    /// not wait until it is ready.
     ///
     /// # Errors
     /// The process is still running, or cannot be started.
@@ -174,7 +175,8 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Returns a command that runs hearthd in the node's network namespace, or with the node's `/etc/hosts`.
+    /// Returns a command that runs hearthd: in the node's network namespace if it has one, or else with its own
+    /// `/etc/hosts` if it has that. [`Self::add_flags`] adds the node's other flags.
     fn hearthd_command(&self) -> anyhow::Result<Command> {
         let hearthd = hearthd_binary()?;
         if let Some(network) = &self.options.network {
@@ -234,7 +236,8 @@ impl NodeProcess {
         self.folder.join("hearthd.log")
     }
 
-    /// Returns the process id while the process is running.
+    /// Returns the process id, or `None` if the process was not started, or was killed or awaited since. A process that has
+    /// ended by itself keeps its id; [`Self::is_running`] detects that.
     pub fn process_id(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
@@ -302,7 +305,8 @@ impl NodeProcess {
         self.signal(Signal::CONT)
     }
 
-    /// Lowers a resource limit of the process, or with `None` restores it.
+    /// Sets the soft limit of a resource for the running process. `None` raises it to the hard limit of the calling
+    /// process.
     ///
     /// # Errors
     /// The process is not running.
@@ -331,7 +335,7 @@ impl NodeProcess {
         self.wait_exit(timeout).await
     }
 
-    /// Waits for the end of the process without a signal.
+    /// Waits until the process ends by itself, and returns its exit status.
     ///
     /// # Errors
     /// The process does not end within `timeout`.
@@ -383,7 +387,8 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Returns a command that runs the program in its arguments with another `/etc/hosts`. The process keeps its id.
+/// Returns a command that mounts the file `hosts` over `/etc/hosts` in a new mount namespace, and then executes the program
+/// that the caller appends as arguments. The process keeps its id, so signals reach that program.
 fn command_with_hosts(hosts: &Path) -> Command {
     let mut command = Command::new("unshare");
     // A user other than root becomes root in a namespace of its own.

@@ -19,7 +19,8 @@ struct ReservedPorts {
     unused_count: usize,
 }
 
-/// Returns a loopback port on which no process listens.
+/// Returns a loopback port on which no process listens. The port is from a range that this process has reserved, so
+/// concurrent tests do not receive it too.
 ///
 /// # Panics
 /// None of 12,000 ports is free.
@@ -30,7 +31,7 @@ pub fn free_port() -> u16 {
 }
 
 impl ReservedPorts {
-    /// Takes ports until it is possible to listen on one.
+    /// Returns the next reserved port on which no process listens, or `None` if it finds none.
     fn take_free(&mut self) -> Option<u16> {
         for _ in 0..PORT_COUNT {
             if let Some(port) = self.take_next()
@@ -42,7 +43,8 @@ impl ReservedPorts {
         None
     }
 
-    /// Returns an unused port. If no more can be reserved, returns the port that was returned longest ago.
+    /// Returns a reserved port that was never handed out, and reserves more if there is none. If no more can be reserved,
+    /// returns the port that was handed out longest ago.
     fn take_next(&mut self) -> Option<u16> {
         if self.unused_count == 0 {
             self.reserve();
@@ -53,7 +55,8 @@ impl ReservedPorts {
         Some(port)
     }
 
-    /// Reserves more ports, if other processes have not reserved all of them.
+    /// Reserves the first range of ports that no process has reserved, by listening on its first port, and adds its other
+    /// ports as unused. Does nothing if all ranges are reserved.
     fn reserve(&mut self) {
         for first in (FIRST_PORT..FIRST_PORT + PORT_COUNT).step_by(PORTS_PER_RESERVATION.into()) {
             let Some(listener) = listen(first) else { continue };
