@@ -89,7 +89,8 @@ pub(crate) async fn run_demo(args: DemoArgs) -> anyhow::Result<Verdict> {
     Ok(report_check(check))
 }
 
-/// Sets the missing options: the size of the workload, and the files for charts and report.
+/// Creates the folder `out`, and fills in the options that the user has not given: a workload that is small enough for a
+/// demo, and files in `out` for the charts and the report.
 fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayArgs> {
     std::fs::create_dir_all(out).with_context(|| format!("cannot create the folder {}", out.display()))?;
     replay.plot.get_or_insert_with(|| out.join("replay.svg"));
@@ -108,7 +109,7 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     Ok(replay)
 }
 
-/// Returns the verdict of a check, and prints the reason if it failed.
+/// Converts the result of a replay's check into the verdict of the benchmark. A failure is also printed.
 fn report_check(check: Result<(), CheckError>) -> Verdict {
     match check {
         Ok(()) => Verdict::Passed,

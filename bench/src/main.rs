@@ -120,8 +120,8 @@ enum Verdict {
 }
 
 impl ReportArgs {
-    /// Prints the figures, and writes them with `detail` to the file of `--json`. Returns `Failed` if there were wrong
-    /// answers or, with `--check`, a goal was missed.
+    /// Ends a benchmark: prints its figures as a table and, with `--json`, writes them and `detail` to that file. Returns
+    /// `Failed` if there were wrong answers or, with `--check`, a goal was missed.
     #[allow(clippy::print_stdout)]
     fn conclude(
         &self,
@@ -147,7 +147,8 @@ impl ReportArgs {
     }
 }
 
-/// Returns the command for a report. Absolute paths are reduced to file names, because reports are published.
+/// Joins `arguments` into the command line that a report shows. Absolute paths are reduced to their file names, because
+/// reports are published.
 fn command_line(arguments: impl Iterator<Item = String>) -> String {
     let mut words = Vec::new();
     for argument in arguments {
@@ -166,7 +167,7 @@ fn shorten_absolute_path(word: &str) -> &str {
     }
 }
 
-/// Creates a temporary folder in `parent`, or else in the system's folder for them.
+/// Creates a temporary folder in `parent`. Without a parent, the folder is in the system's temporary directory.
 fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
     let created = match parent {
         Some(parent) => tempfile::tempdir_in(parent),
@@ -181,6 +182,7 @@ fn main() -> ExitCode {
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
 
+    // The peer of the bare TCP stream uses blocking sockets, so it needs no runtime.
     if let Command::TcpPeer(args) = &arguments.command {
         return exit(fabric::tcp_peer::serve(args).map(|()| Verdict::Passed));
     }
@@ -235,7 +237,8 @@ fn exec_scale(options: &[OsString]) -> anyhow::Result<Verdict> {
     Err(error).context("cannot start hearth-bench-scale")
 }
 
-/// Handles SIGINT, SIGTERM and SIGHUP from now on. The future returns the name of the first signal.
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which from now on no longer end the process. The returned future
+/// completes with the name of the first signal that arrives.
 fn stop_signal() -> anyhow::Result<impl Future<Output = &'static str>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -249,8 +252,8 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = &'static str>> {
     })
 }
 
-/// Returns the exit status: 0 for success, 5 for a wrong answer or a missed goal, 1 if the benchmark could
-/// not run.
+/// Converts the outcome of a benchmark into the exit status: 0 for success, 5 for a wrong answer or a missed goal, and 1
+/// if the benchmark could not run. In the last case, the error is printed.
 fn exit(outcome: anyhow::Result<Verdict>) -> ExitCode {
     match outcome {
         Ok(Verdict::Passed) => ExitCode::SUCCESS,

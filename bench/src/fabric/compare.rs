@@ -67,6 +67,7 @@ struct DirectionSamples {
 }
 
 impl DirectionSamples {
+    /// Adds the times of one round: those that the client has measured, and the processor seconds of the server.
     fn add_round(&mut self, client_sample: TransferSample, server_cpu_s: f64) {
         self.rates.push(client_sample.gb_per_s());
         self.bytes += client_sample.bytes as f64;
@@ -74,7 +75,8 @@ impl DirectionSamples {
         self.server_cpu_s += server_cpu_s;
     }
 
-    /// Returns `None` without samples, as for a direction that the system does not support.
+    /// Returns the result of the system `side` in one direction: the median rate, the processor time and the latencies.
+    /// Returns `None` if there are no samples, which is the case if the system does not support the direction.
     fn summarize(
         self,
         side: &dyn BlockTransport,
@@ -112,7 +114,8 @@ pub(super) async fn compare(
     Ok(results)
 }
 
-/// Measures the rates and processor times of batches. `samples` has an entry for each system.
+/// Lets each system get and put all blocks of `plan` in batches, round after round. Adds the rate and the processor times
+/// of each round to the system's entry in `samples`, which has the order of `sides`.
 async fn measure_rounds(
     sides: &mut [Box<dyn BlockTransport + '_>],
     plan: &TransferPlan,
@@ -141,7 +144,8 @@ async fn measure_rounds(
     Ok(())
 }
 
-/// Measures the latency of single blocks, with a put after every second get. `samples` has an entry for each system.
+/// Measures the latency of gets and puts of one block each, with a put after every second get. Adds the latencies to each
+/// system's entry in `samples`, which has the order of `sides`.
 async fn measure_single_blocks(
     sides: &mut [Box<dyn BlockTransport + '_>],
     plan: &TransferPlan,
@@ -160,7 +164,8 @@ async fn measure_single_blocks(
                 side_samples.puts.singles_us.push(put.elapsed.as_secs_f64() * 1e6);
             }
 
-            // The verification removes the blocks, so that they are new again when their numbers repeat.
+            // `verify_puts` also removes the blocks that were put. It runs before their numbers repeat, so that every put
+            // stores a new block.
             let is_last_new_block = new_block + 1 == plan.new_blocks;
             let is_last_step = step + 1 == plan.single_gets;
             if is_last_new_block || is_last_step {
@@ -171,7 +176,8 @@ async fn measure_single_blocks(
     Ok(())
 }
 
-/// Transfers all blocks once in one direction. Returns `None` if the system does not support the direction.
+/// Gets all stored blocks or puts all new blocks of `plan`, one batch at a time, and returns the sum of the client's
+/// times. Returns `None` if the system does not support the direction.
 async fn run_round(
     side: &mut dyn BlockTransport,
     direction: TransferDirection,

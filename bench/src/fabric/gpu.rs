@@ -58,7 +58,7 @@ pub(super) struct GpuArgs {
     fake_driver: Option<PathBuf>,
 }
 
-/// A cache on the GPU, and a node.
+/// The two ends of the measured transfers: a paged cache on the GPU, and a node on this host.
 struct GpuBench {
     gpu: Gpu,
     memory: TransferMemory,
@@ -106,7 +106,11 @@ struct PathSamples {
     memcpy: Vec<TransferSample>,
 }
 
-/// Measures one GPU, and adds the figures and wrong blocks to `results`. Without a GPU, the only figure has the reason.
+/// Measures every path between a node and the GPU that `args` selects, and adds the figures and the number of wrong
+/// blocks to `results`.
+///
+/// A path that this host lacks is not an error. It gets a figure without a value, which states the reason. If the GPU
+/// cannot be opened, one such figure stands for all paths.
 pub(super) async fn measure(
     args: &GpuArgs,
     rounds: usize,
@@ -127,6 +131,7 @@ pub(super) async fn measure(
 
     // The node is on this host, so the measurement of GPUDirect already is one of the path `loopback`.
     for path in GpuPath::ALL.into_iter().filter(|path| *path != GpuPath::Loopback) {
+        // Both RDMA paths use the same kind of connection, which passes through host memory only if GPUDirect is off.
         if path == GpuPath::RdmaHost {
             bench.gpu.paths().disable_gpudirect("the benchmark measures the next path");
         }
@@ -188,7 +193,8 @@ impl GpuBench {
         })
     }
 
-    /// Connects to the node with the transport of `path`. The error is the reason why the path cannot be measured.
+    /// Connects to the node with the transport that `path` uses. Fails if this host lacks the path, and the caller then
+    /// reports the error as the reason why the path was not measured.
     async fn connect(&self, path: GpuPath, rdma_address: Option<SocketAddr>) -> anyhow::Result<Connection> {
         let options = ConnectionOptions { memory: self.memory.clone(), ..ConnectionOptions::default() };
         let address = format!("127.0.0.1:{}", self.cluster.nodes[0].data_port);
@@ -213,7 +219,8 @@ impl GpuBench {
         Ok(connection)
     }
 
-    /// Measures a path in turns with its peers, and returns the figures of loads and saves.
+    /// Measures loads and saves through `path`, and returns their figures. Each round also measures the baselines with
+    /// which the path is compared: its physical limit, the portable path and `memcpy`.
     async fn measure_path(
         &mut self,
         path: GpuPath,
@@ -256,8 +263,9 @@ impl GpuBench {
         Ok(figures)
     }
 
-    /// Runs a round with the pages on the GPU. Fails if any loaded byte took another path than `path`, or if memory had
-    /// to be registered during the round.
+    /// Runs a round that saves from the pages on the GPU and loads into them. Fails if a loaded byte took another path
+    /// than `path`, or if memory was registered during the round, because the samples would then not be those of the
+    /// path.
     async fn run_direct_round(
         &mut self,
         path: GpuPath,
@@ -276,7 +284,9 @@ impl GpuBench {
         Ok(samples)
     }
 
-    /// Saves new segments from `memory`, loads them into it again, verifies them, and removes them from the node.
+    /// Saves new segments from `memory` to the node, loads them back into `memory`, and returns the samples of both
+    /// transfers. Afterwards verifies the loaded bytes, counts mismatches in `wrong_blocks`, and removes the segments
+    /// from the node.
     async fn run_round(
         &mut self,
         connection: &Connection,
@@ -337,7 +347,8 @@ impl GpuBench {
         Ok(LoadAndSave { load, save })
     }
 
-    /// Copies all segments from the GPU into staging memory, and puts each as soon as its copy is complete.
+    /// Saves all segments from the GPU: starts their copies into staging memory, and puts each segment as soon as its
+    /// copy is complete. Returns when the node has stored all of them.
     async fn save_from_gpu(
         &self,
         connection: &Connection,
@@ -360,7 +371,8 @@ impl GpuBench {
         wait_for_puts(puts).await
     }
 
-    /// Measures the physical limit without RDMA: one copy of pinned memory to the GPU, and one back.
+    /// Measures the physical limit of the paths without RDMA: one `cudaMemcpy` of a round's bytes from pinned memory to
+    /// the GPU as the load, and one in the opposite direction as the save.
     async fn measure_cuda_memcpy(&self) -> anyhow::Result<LoadAndSave> {
         let mut pinned = self.memory.staging_buf(ROUND_BYTES).context("no staging memory")?;
         let load = self.measure_transfer(async { Ok(self.cache.write(pinned.as_ref())?) }).await?;
@@ -417,7 +429,8 @@ impl GpuBench {
 }
 
 impl PathSamples {
-    /// Returns the median rate of the path, beside its physical limit.
+    /// Returns a figure with the median rate of the path, compared with the rate of its physical limit. Only loads have a
+    /// goal, and those through TCP have none.
     fn rate_figure(&self, path: GpuPath, direction: GpuDirection) -> Figure {
         let limit_rate = median_gb_per_s(&self.limit);
         let memcpy_rate = median_gb_per_s(&self.memcpy);
@@ -438,7 +451,8 @@ impl PathSamples {
         figure
     }
 
-    /// Returns the median CPU time of the path, beside that of the portable path or, for a local load, of `memcpy`.
+    /// Returns a figure with the median CPU time of the path. A load through shared memory is compared with `memcpy`, and
+    /// every other transfer with the portable path.
     fn cpu_figure(&self, path: GpuPath, direction: GpuDirection) -> Figure {
         let figure =
             Figure::new(figure_name(path, direction), "CPU ms per GB", median_cpu_ms_per_gb(&self.direct));
@@ -480,7 +494,8 @@ fn is_rdma(path: GpuPath) -> bool {
     matches!(path, GpuPath::GpuDirect | GpuPath::RdmaHost)
 }
 
-/// Computes the checksum of each payload on the CPU and puts it, as the portable path does.
+/// Saves `payloads` as the portable path does: computes the checksum of each payload on the CPU, and puts it. Returns
+/// when the node has stored all of them.
 async fn save_from_host(
     connection: &Connection,
     blocks: &TestBlocks,
@@ -496,7 +511,7 @@ async fn save_from_host(
     wait_for_puts(puts).await
 }
 
-/// Waits for the answers to puts of one segment each.
+/// Waits until the node has answered all `puts`, each of which has one segment. Fails if a segment was not stored.
 async fn wait_for_puts(puts: Vec<PutStream>) -> anyhow::Result<()> {
     for mut put in puts {
         let answer = put.next().await.context("no answer")?;
@@ -505,7 +520,8 @@ async fn wait_for_puts(puts: Vec<PutStream>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gets a segment into each buffer. Appends the filled buffers to `received`, with the numbers of their segments.
+/// Gets segment `n` of `blocks` into `buffers[n]`, and fails if a segment is missing. Appends each filled buffer to
+/// `received` with the number of its segment, so that the caller can verify the bytes outside the measured time.
 async fn load_segments(
     connection: &Connection,
     blocks: &TestBlocks,
@@ -527,7 +543,8 @@ async fn load_segments(
     Ok(())
 }
 
-/// Measures the physical limit with RDMA. One bare write stands for both directions.
+/// Measures the physical limit of the RDMA paths: bare RDMA writes of one round's bytes. Returns this one sample as both
+/// the load and the save.
 async fn measure_bare_rdma(node_address: SocketAddr) -> anyhow::Result<LoadAndSave> {
     // The node already listens on its port, so the measurement uses the next one.
     let mut address = node_address;
@@ -537,8 +554,10 @@ async fn measure_bare_rdma(node_address: SocketAddr) -> anyhow::Result<LoadAndSa
     Ok(LoadAndSave { load: sample, save: sample })
 }
 
-/// Returns the pages of each segment. The layers follow each other in `cache`, and in each layer the segments take turns
-/// page by page, so that no two pages of a segment are adjacent.
+/// Divides `cache` into [`SEGMENTS`] segments, and returns the list of pages of each segment.
+///
+/// The layers follow each other in `cache`. Within a layer, the segments take turns page by page, so that no two pages of
+/// a segment are adjacent.
 fn lay_out_segments(cache: &DeviceMemory) -> anyhow::Result<Vec<ScatterList>> {
     let layer_bytes = ROUND_BYTES / LAYERS;
     let mut runs = Vec::new();
@@ -556,7 +575,8 @@ fn lay_out_segments(cache: &DeviceMemory) -> anyhow::Result<Vec<ScatterList>> {
     Ok(segments)
 }
 
-/// Returns the bytes of a cache that holds `segments` in the pages of [`lay_out_segments`].
+/// Returns the bytes that the cache on the GPU has when it holds the payloads `segments` in the pages that
+/// [`lay_out_segments`] assigns to them. A round writes these bytes before its save, and expects them after its load.
 fn cache_content(segments: &[Bytes]) -> Vec<u8> {
     let mut content = Vec::with_capacity(ROUND_BYTES);
     for layer in 0..LAYERS {

@@ -117,7 +117,7 @@ impl FabricArgs {
         if self.report.quick { self.rounds.min(3) } else { self.rounds }
     }
 
-    /// Returns a plan for each block size that is measured.
+    /// Returns a plan for each block size of `--block-bytes`. With `--quick`, only the sizes in [`QUICK_SIZES`] get one.
     fn plans(&self) -> anyhow::Result<Vec<TransferPlan>> {
         let mut plans = Vec::new();
         for &block_bytes in &self.block_bytes {
@@ -201,7 +201,8 @@ async fn measure_shm(
     Ok(())
 }
 
-/// Returns the rate of the gets of `side`, beside that of `memcpy`.
+/// Returns a figure that compares the get rate of the system named `side` with that of `memcpy`. `measured` has the
+/// results of one block size.
 fn shm_figure(measured: &[TransferResult], side: &str) -> anyhow::Result<Figure> {
     let memcpy = find_result(measured, "memcpy", TransferDirection::Get)?;
     let ours = find_result(measured, side, TransferDirection::Get)?;
@@ -253,7 +254,11 @@ async fn measure_tcp(
     Ok(())
 }
 
-/// Returns the figures of TCP for one direction and one block size. `redis_error` is the reason if Redis did not start.
+/// Returns the figures that compare Hearth over TCP with the bare stream and with Redis in one direction: the rate, the
+/// bytes per processor second, and the latency of single blocks.
+///
+/// `measured` has the results of one block size. If Redis did not start, `redis_error` is the reason, which the report
+/// then shows in place of its value.
 fn tcp_figures(
     measured: &[TransferResult],
     direction: TransferDirection,

@@ -27,7 +27,7 @@ impl TransferSample {
     }
 }
 
-/// Measures time and processor time of this process from its creation until [`Stopwatch::stop`].
+/// Measures the elapsed time and the processor time of this process, from [`Stopwatch::start`] to [`Stopwatch::stop`].
 pub(crate) struct Stopwatch {
     started: Instant,
     cpu: Duration,
@@ -57,7 +57,8 @@ fn cpu_time() -> Duration {
     Duration::new(now.tv_sec.try_into().unwrap_or(0), now.tv_nsec.try_into().unwrap_or(0))
 }
 
-/// Returns a percentile by the nearest-rank method, or `None` without values.
+/// Returns the percentile `share` of `values` by the nearest-rank method, or `None` if there are no values. `share` is
+/// between 0 and 1, so 0.5 selects the median.
 pub(crate) fn percentile(values: &[f64], share: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -65,8 +66,11 @@ pub(crate) fn percentile(values: &[f64], share: f64) -> Option<f64> {
     sorted.get(rank.saturating_sub(1)).copied()
 }
 
-/// Returns the pair with the median quotient of its first rate and its second. Both values of a pair are measured right
-/// after each other, so that changes of a shared disk over time affect them equally.
+/// Returns the median of `pairs`, ordered by the `rate` of the first value divided by the `rate` of the second. Returns
+/// `None` if there are no pairs.
+///
+/// A pair has the samples of Hearth and of its peer from one round. They are compared within the pair, because the speed
+/// of a shared disk changes over time and affects the two samples of a round about equally.
 pub(crate) fn median_pair<T: Copy>(pairs: &[(T, T)], rate: impl Fn(&T) -> f64) -> Option<(T, T)> {
     let mut sorted = pairs.to_vec();
     sorted.sort_by(|(ours, peer), (other_ours, other_peer)| {

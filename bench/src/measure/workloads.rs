@@ -6,7 +6,8 @@ use clap::Args;
 use hearth_workload::sessions::agents::{AgentShape, generate};
 use hearth_workload::sessions::{Workload, WorkloadSlice, read_trace};
 
-/// Size of the cache that is compared with an infinite one, in percent of the different blocks of agents.
+/// Size of the limited cache that is compared with an infinite one, in percent of the different blocks of an agent
+/// workload.
 pub(crate) const LIMITED_CACHE_PERCENT: usize = 40;
 /// Goal for the hit rate of the limited cache: maximum points below that of the infinite cache.
 pub(crate) const HIT_LOSS_POINTS_MAX: f64 = 1.0;
@@ -25,8 +26,8 @@ pub(crate) struct WorkloadArgs {
 }
 
 impl WorkloadArgs {
-    /// Reads the traces, with at most `sessions_max` sessions of each. Without traces, generates
-    /// `generated_sessions` sessions.
+    /// Returns a workload for each `--trace`, with at most `sessions_max` sessions of the trace. Without that option,
+    /// returns one workload of `generated_sessions` sessions, generated from `seed`.
     pub(crate) fn load(
         &self,
         sessions_max: Option<usize>,

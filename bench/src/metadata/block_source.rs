@@ -81,20 +81,22 @@ impl NumberedBlockSource {
         Self { node, turn_blocks, state: Mutex::new(state), changed: Notify::new() }
     }
 
-    /// Adds blocks that were reported before a restart.
+    /// Sets the number of blocks of a new source to `count`, and treats them as already reported. A restarted node begins
+    /// in this state, with the blocks that it had before.
     pub(crate) fn add_reported(&self, count: u64) {
         let mut state = self.state.lock();
         state.added_blocks = count;
         state.taken_blocks = count;
     }
 
-    /// Adds `count` blocks immediately.
+    /// Adds `count` blocks at once, and wakes the task that reports them to the directory.
     pub(crate) fn add_blocks(&self, count: u64) {
         self.state.lock().added_blocks += count;
         self.changed.notify_one();
     }
 
-    /// Adds `count` blocks at a rate.
+    /// Starts to add `count` blocks at `blocks_per_s`, and returns at once. [`Self::has_pending`] is true until all of
+    /// them have been added and taken for a report.
     pub(crate) fn add_blocks_at_rate(&self, blocks_per_s: f64, count: u64) {
         let mut state = self.state.lock();
         let start_blocks = state.added_blocks;
@@ -104,13 +106,14 @@ impl NumberedBlockSource {
         self.changed.notify_one();
     }
 
-    /// Returns true while blocks still have to be added or reported.
+    /// Returns whether any numbered block still has to be added, or to be taken for a report. Probes do not count.
     pub(crate) fn has_pending(&self) -> bool {
         let state = self.state.lock();
         state.add_rate.is_some() || state.taken_blocks < state.added_blocks
     }
 
-    /// Adds a probe and returns its key.
+    /// Adds a probe, which is reported ahead of all waiting blocks. Returns its key, with which the caller can watch for
+    /// it in the directory.
     pub(crate) fn add_probe(&self) -> BlockKey {
         let mut state = self.state.lock();
         let key = block_key(self.node, FIRST_PROBE + state.added_probes);
@@ -124,13 +127,15 @@ impl NumberedBlockSource {
     fn delta(&self, number: u64) -> BlockDelta {
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: block_key(self.node, number) };
         let turn = number / self.turn_blocks;
+        // The length alternates from turn to turn, because a change of the length ends a run of blocks in the directory.
         let payload_len = PAYLOAD_BYTES + (turn % 2) as u32;
         BlockDelta { id, tier: Tier::Nvme, added: true, payload_len }
     }
 }
 
 impl SourceState {
-    /// Adds the blocks that are due at the current rate, if there is one.
+    /// Advances `added_blocks` to the number that the running rate has reached by now, and ends the rate at its last
+    /// block. Does nothing if no rate is running.
     fn add_due_blocks(&mut self) {
         let Some(rate) = self.add_rate else { return };
         let due_blocks = (rate.started.elapsed().as_secs_f64() * rate.blocks_per_s) as u64;

@@ -37,7 +37,8 @@ struct FilledDirectory {
     snapshot_s: f64,
 }
 
-/// Fills the directory in two halves, and then kills and restarts the last node.
+/// Measures the memory and the snapshot time of a directory on three nodes, when it has half of the blocks and when it
+/// has all. Then kills the last node, and measures how long it needs to recover after its restart.
 pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<Verdict> {
     let dir = temporary_folder(args.dir.as_deref())?;
     let blocks = if args.report.quick { 500_000 } else { args.blocks };
@@ -97,7 +98,8 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<Verdict> {
     args.report.conclude(figures, 0, None)
 }
 
-/// Lets all nodes report the blocks with these numbers, and write snapshots.
+/// Lets every node report the blocks with the numbers `blocks`, and waits until the directories have them. Then lets all
+/// nodes write snapshots, and returns the time for those and the memory of the largest process.
 async fn fill(nodes: &mut [MetadataNode], blocks: Range<u64>) -> anyhow::Result<FilledDirectory> {
     let count = blocks.end - blocks.start;
     let total = blocks.end;

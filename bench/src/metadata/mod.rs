@@ -159,7 +159,8 @@ async fn start_nodes(dir: &Path, directory_groups: u32) -> anyhow::Result<Vec<Me
     Ok(nodes)
 }
 
-/// Lets every node report `count` new blocks, and measures the time until all nodes have `total` blocks.
+/// Runs one round: every node reports `count` new blocks, and waits until its copy of the directory has `total` blocks.
+/// Returns the changes of all nodes per second of the slowest node, and per processor second of all nodes.
 async fn report_new_blocks(nodes: &mut [MetadataNode], count: u64, total: u64) -> anyhow::Result<ChangeRate> {
     let results = run_on_all(nodes, |_| NodeCommand::AddBlocks { count, total }).await?;
     let changes = (count * NODES as u64) as f64;
@@ -191,8 +192,8 @@ async fn measure_change_latencies(
     })
 }
 
-/// Lets every node report `count` blocks, evenly distributed over `duration_ms`. Returns the microseconds of the `probes`
-/// changes that the first node measures meanwhile.
+/// Lets every node report `count` blocks as load, evenly distributed over `duration_ms`. Meanwhile, the first node
+/// reports `probes` single blocks. Returns for each of those the microseconds until a lookup found it.
 async fn probe(
     nodes: &mut [MetadataNode],
     count: u64,
@@ -208,7 +209,8 @@ async fn probe(
     Ok(results.remove(0).latencies_us)
 }
 
-/// Waits until the nodes are idle. After a load, RocksDB still deletes logs in the background.
+/// Waits until the nodes use almost no processor time, so that background work does not slow the lookups: after a load,
+/// RocksDB still deletes logs. After [`IDLE_POLLS_MAX`] intervals, prints a warning and returns anyway.
 async fn wait_until_idle(nodes: &[MetadataNode]) -> anyhow::Result<()> {
     for _ in 0..IDLE_POLLS_MAX {
         let ticks_before = sum_cpu_ticks(nodes)?;
@@ -225,7 +227,7 @@ fn sum_cpu_ticks(nodes: &[MetadataNode]) -> anyhow::Result<u64> {
     nodes.iter().map(MetadataNode::cpu_ticks).sum()
 }
 
-/// Describes how the blocks of a chain were reported.
+/// Returns the words for an entry of [`REPORT_SIZES`] in the name of a figure.
 fn describe_size(report_size: u64) -> String {
     match report_size {
         CHAIN_BLOCKS => "reported together".into(),
@@ -283,7 +285,7 @@ async fn run_on_all(
     futures::future::try_join_all(commands).await
 }
 
-/// Returns the median rates of all rounds.
+/// Returns two figures with the medians over all rounds: the changes per second, and the changes per processor second.
 fn rate_figures(round_rates: &[ChangeRate]) -> Vec<Figure> {
     let per_s: Vec<f64> = round_rates.iter().map(|rate| rate.per_s).collect();
     let per_cpu_s: Vec<f64> = round_rates.iter().map(|rate| rate.per_cpu_s).collect();
@@ -294,7 +296,8 @@ fn rate_figures(round_rates: &[ChangeRate]) -> Vec<Figure> {
     ]
 }
 
-/// Returns one percentile of all latencies of changes and lookups.
+/// Returns a figure with the percentile `rank` for each measured latency: changes under both loads, local lookups, and
+/// linearizable lookups. The goal applies only to the p99 of local lookups whose blocks were not reported one by one.
 fn latency_figures(changes: &ChangeLatencies, lookups: &LookupLatencies, rank: Percentile) -> Vec<Figure> {
     let light_name = "time until a change is committed and found, light load";
     let loaded_name =

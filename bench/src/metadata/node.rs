@@ -81,7 +81,7 @@ pub(crate) struct NodeStartOptions {
 pub(crate) enum NodeCommand {
     /// Waits until every group has `nodes` voters.
     WaitReady { nodes: usize },
-    /// Adds `count` blocks, and waits until `total` blocks are in its copy of the directory.
+    /// Adds `count` blocks, and waits until the node's copy of the directory has `total` blocks.
     AddBlocks { count: u64, total: u64 },
     /// Adds `count` blocks at a rate. Meanwhile, measures the latency of `probes` single blocks, evenly
     /// distributed over `duration_ms`.
@@ -135,7 +135,8 @@ pub(crate) struct MetadataNode {
 }
 
 impl MetadataNode {
-    /// Starts the process, and waits until it prints its address.
+    /// Starts this program again as a node, and waits until the node prints its address. The node may not be a voter yet:
+    /// [`NodeCommand::WaitReady`] waits for that.
     pub(crate) async fn start(options: &NodeStartOptions) -> anyhow::Result<Self> {
         let mut command = tokio::process::Command::new(std::env::current_exe()?);
         command.arg("metadata-node").arg("--dir").arg(&options.dir);
@@ -185,7 +186,8 @@ impl MetadataNode {
     }
 }
 
-/// Runs a member and executes the commands on standard input, until the input ends.
+/// Runs the process of a node: starts its member of the cluster, and prints its address. Then reads one [`NodeCommand`]
+/// from each line of standard input and prints its [`CommandResult`] as JSON, until the input ends.
 #[allow(clippy::print_stdout)]
 pub(crate) async fn run(args: MetadataNodeArgs) -> anyhow::Result<Verdict> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -194,6 +196,7 @@ pub(crate) async fn run(args: MetadataNodeArgs) -> anyhow::Result<Verdict> {
     println!("{address}");
     std::io::stdout().flush()?;
 
+    // Reading standard input blocks, so a thread of its own passes the lines to the runtime.
     let (sender, mut commands) = tokio::sync::mpsc::channel(1);
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -211,7 +214,11 @@ pub(crate) async fn run(args: MetadataNodeArgs) -> anyhow::Result<Verdict> {
     Ok(Verdict::Passed)
 }
 
-/// Starts this node's member of the cluster, serves its peers on `listener`, and reports the blocks of the returned source.
+/// Starts this node's member of the cluster, and returns it with its block source. At its first start, the node joins or
+/// creates a cluster. After a restart, it reads its identity from a file.
+///
+/// Two background tasks keep running: one serves the peers on `listener`, and the other reports the blocks of the source.
+/// The process exits if the second one fails.
 async fn start_member(
     args: &MetadataNodeArgs,
     listener: TcpListener,
@@ -279,7 +286,8 @@ async fn start_member(
     Ok((cluster, source))
 }
 
-/// Joins the cluster of `--join`. Without that option, returns the identity of the first node of a new cluster.
+/// Returns the cluster id and the node id for a node's first start. With `--join`, the member at that address grants
+/// them. Otherwise the node becomes node 1 of a cluster with a random id.
 async fn obtain_identity(
     args: &MetadataNodeArgs,
     addresses: &NodeAddresses,
@@ -300,7 +308,8 @@ async fn obtain_identity(
     Ok(MemberIdentity { cluster_id: grant.cluster_id, node_id: grant.node_id })
 }
 
-/// Executes a command, and measures its time and processor time.
+/// Executes a command of the benchmark in this node. The result has the command's duration, the processor time of this
+/// process during it, and the latencies that the command has measured.
 async fn execute_command(
     cluster: &Cluster,
     source: &Arc<NumberedBlockSource>,
@@ -382,8 +391,8 @@ fn all_have_replicas(cluster: &Cluster, keys: &[BlockKey], replica_count: usize)
     lookup.replicas.iter().all(|locations| locations.len() == replica_count)
 }
 
-/// Measures the microseconds from a change until a lookup finds it, for `probes` changes that are evenly distributed
-/// over `duration`.
+/// Adds `probes` single blocks to `source`, evenly distributed over `duration`. Returns for each block the microseconds
+/// until a local lookup found it. The function blocks its thread.
 fn probe(
     cluster: &Cluster,
     source: &NumberedBlockSource,
@@ -409,7 +418,8 @@ fn probe(
     Ok(latencies_us)
 }
 
-/// Returns the latency of each lookup of a plan, and the number of blocks with a wrong location.
+/// Runs the lookups of `plan`, and returns the latency of each and the number of blocks with a wrong location. A block's
+/// location is correct if its only replica is on the node that reported it. The function blocks its thread.
 fn measure_lookups(cluster: &Cluster, plan: LookupPlan) -> CommandResult {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut result = CommandResult::default();
@@ -441,7 +451,8 @@ fn measure_lookups(cluster: &Cluster, plan: LookupPlan) -> CommandResult {
     result
 }
 
-/// Returns keys of blocks of `node`, in random parts of consecutively reported blocks.
+/// Returns the keys for one lookup: `plan.chain_blocks` blocks of `node`. The chain consists of parts of
+/// `plan.report_size` consecutively reported blocks, and each part starts at a random block.
 fn random_chain(plan: &LookupPlan, node: u64, rng: &mut ChaCha8Rng) -> Vec<BlockKey> {
     let mut keys = Vec::new();
     while (keys.len() as u64) < plan.chain_blocks {
@@ -453,9 +464,11 @@ fn random_chain(plan: &LookupPlan, node: u64, rng: &mut ChaCha8Rng) -> Vec<Block
     keys
 }
 
-/// Measures the memory reads that a directory without knowledge of chains needs for each block: one in a hash
-/// table, and one of the entry that it refers to. Both are random. The reads of different blocks do not
-/// depend on each other. Returns the microseconds of each round.
+/// Measures the physical limit of a lookup of `chain_blocks` blocks in a directory of `blocks` blocks. Returns the
+/// microseconds of each of the `rounds`.
+///
+/// A directory that knows nothing of chains needs two random memory reads for each block: one in a hash table, and one of
+/// the entry that the table refers to. The reads of different blocks do not depend on each other.
 fn measure_memory_reads(rounds: u32, chain_blocks: usize, blocks: usize) -> Vec<f64> {
     /// Scatters the buckets of the hash table over the entries.
     const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -65,7 +65,7 @@ pub(crate) struct ProcessesArgs {
     report: ReportArgs,
 }
 
-/// What an idle cluster does, and the mean costs of its storage nodes.
+/// The number of elections in an idle cluster, and the mean costs of its storage nodes.
 struct IdleCosts {
     elections: u64,
     resident_mib: f64,
@@ -117,14 +117,16 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<Verdict> {
     args.report.conclude(figures, outage.lost_blocks as u64, None)
 }
 
-/// Returns a cost of a storage node in the large cluster, beside that in the small one.
+/// Returns a figure that compares one cost of an idle storage node in the large cluster with that in the small cluster.
 fn idle_cost_figure(name: &str, unit: &str, large_cost: f64, small_cost: f64) -> Figure {
     Figure::new(format!("{name} of an idle storage node"), unit, large_cost)
         .with_peer(format!("{SMALL_NODES} nodes"), small_cost)
         .with_goal(Goal::RatioAtMost(IDLE_COST_GOAL))
 }
 
-/// Kills every third node, among them one directory node, and restarts these nodes when they are declared down.
+/// Kills every third node, among them one directory node, and restarts these nodes once the cluster has declared them
+/// down. Returns the times of the detection and of the recovery, and how many blocks of a surviving node the restarted
+/// nodes cannot read.
 async fn measure_outage(cluster: &mut TestCluster) -> anyhow::Result<OutageResult> {
     let node_count = cluster.nodes.len();
     let killed_indexes: Vec<usize> = (0..node_count).filter(|index| index % 3 == 2).collect();
@@ -153,7 +155,8 @@ async fn measure_outage(cluster: &mut TestCluster) -> anyhow::Result<OutageResul
     Ok(OutageResult { detected_s, recovered_s, lost_blocks })
 }
 
-/// Forms a cluster of the directory nodes, and then starts all storage nodes at once.
+/// Starts a cluster of `nodes` processes, and waits until all of them are up. The directory nodes form the cluster first,
+/// and then all storage nodes start at once.
 async fn start(nodes: usize, args: &ProcessesArgs) -> anyhow::Result<TestCluster> {
     let mut node = NodeOptions::minimal(&[&format!("--election-timeout-ms={}", args.election_timeout_ms)]);
     let options =
@@ -254,7 +257,8 @@ async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {
     Ok(answer.nodes.iter().map(|node| node.incarnation).sum())
 }
 
-/// Measures a cluster without clients for `idle_time`.
+/// Leaves the cluster without load for `idle_time`. Returns the number of elections in that time, and the mean processor
+/// time, memory and sockets of a storage node.
 async fn measure_idle(cluster: &TestCluster, idle_time: Duration) -> anyhow::Result<IdleCosts> {
     // Each storage node puts one block, for which it connects to all directory nodes. Without that, the number of its
     // sockets would depend on chance.
@@ -294,7 +298,8 @@ fn resident_mib(process_id: u32) -> anyhow::Result<f64> {
     Ok(process_resident_bytes(process_id)? as f64 / f64::from(1 << 20))
 }
 
-/// Returns the sum of the highest terms of all groups. It grows with every election.
+/// Returns the sum over all Raft groups of the highest term that a directory node reports for the group. Callers subtract
+/// two such sums to count the elections between them.
 async fn sum_terms(cluster: &TestCluster) -> anyhow::Result<u64> {
     let mut terms = BTreeMap::new();
     for index in 0..DIRECTORY_NODES {

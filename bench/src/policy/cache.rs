@@ -9,13 +9,14 @@ pub(super) trait SimulatedCache {
     fn serve(&mut self, request: &CacheRequest, chain: &[u32]);
 }
 
-/// Returns the hit rate in percent. A block is a hit if it is cached together with all blocks before it in
-/// its chain.
+/// Replays `trace` through `cache`, and returns the hit rate in percent. A block is a hit if it is cached together with
+/// all blocks before it in its chain.
 pub(super) fn hit_percent(trace: &BlockTrace, cache: &mut dyn SimulatedCache) -> f64 {
     segment_hit_percent(trace, cache, 1)
 }
 
-/// Returns the hit rate in percent if only complete segments of `segment_blocks` blocks are stored and loaded.
+/// Replays `trace` through `cache` as an engine that stores and loads only complete segments of `segment_blocks` blocks.
+/// Returns the hit blocks in percent of all requested blocks, including those of incomplete segments.
 pub(super) fn segment_hit_percent(
     trace: &BlockTrace,
     cache: &mut dyn SimulatedCache,

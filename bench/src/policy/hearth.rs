@@ -9,6 +9,10 @@ use super::cache::SimulatedCache;
 use super::trace::{BlockTrace, CacheRequest};
 
 /// One tier of the store, with the hints that the gateway and the engines send to it.
+///
+/// The gateway retains blocks only within a *budget*, which is a share of the capacity. A *marker* is a `cache_control`
+/// field with which a request asks for a retention. The *setup* is the start of a prompt that sessions share: tool
+/// definitions and system prompt.
 pub(super) struct HearthPolicy<'a> {
     trace: &'a BlockTrace,
     tier: TierModel,
@@ -87,7 +91,8 @@ impl<'a> HearthPolicy<'a> {
         }
     }
 
-    /// Retains all `blocks` if they fit into the gateway's budget, and otherwise none of them.
+    /// Gives all `blocks` the priority of retained blocks for at least `duration_ms`, and counts them against the
+    /// gateway's budget. If they do not all fit into the budget, none of them is retained.
     fn retain(&mut self, blocks: &[u32], duration_ms: u64, cause: RetentionCause, now_us: u64) {
         if now_us >= self.next_sweep_us {
             self.release_expired(now_us);
@@ -115,7 +120,7 @@ impl<'a> HearthPolicy<'a> {
         }
     }
 
-    /// Removes the blocks whose retention has ended from the budget.
+    /// Frees the budget of the blocks whose retention has ended by `now_us`.
     fn release_expired(&mut self, now_us: u64) {
         for block in std::mem::take(&mut self.retained_blocks) {
             let entry = &mut self.budget_entries[block as usize];
@@ -130,7 +135,8 @@ impl<'a> HearthPolicy<'a> {
         }
     }
 
-    /// Returns whether the budget allows a retention of `blocks` until `end_us`. Only other markers compete with a marker.
+    /// Returns whether the budget has enough free blocks to retain `blocks` until `end_us`. For a retention that a marker
+    /// asks for, only the blocks of other markers count as used. For any other retention, all retained blocks do.
     fn fits_into_budget(&self, blocks: &[u32], cause: RetentionCause, end_us: u64) -> bool {
         let used_blocks = match cause {
             RetentionCause::Marked => self.marked_blocks,
@@ -144,7 +150,8 @@ impl<'a> HearthPolicy<'a> {
         needed_blocks <= free_blocks
     }
 
-    /// Demotes the blocks of a session's previous request that its new `chain` lacks.
+    /// Demotes the blocks of the session's previous request that are not in its new `chain`, so that they are evicted
+    /// early. Remembers the last [`REMEMBERED_BLOCKS`] blocks of `chain` for the next call.
     fn demote_replaced(&mut self, session: u32, chain: &[u32]) {
         let remembered = &chain[chain.len().saturating_sub(REMEMBERED_BLOCKS)..];
         let Some(previous_blocks) = self.latest_blocks.insert(session, remembered.to_vec()) else { return };
@@ -158,7 +165,8 @@ impl<'a> HearthPolicy<'a> {
 }
 
 impl BudgetEntry {
-    /// Returns whether a retention of this block until `end_us` takes one more block of the budget for `cause`.
+    /// Returns whether a retention of this block until `end_us` uses up one more block of the budget. That is so if the
+    /// block is not retained yet, or if a marker extends a retention that no marker has been counted for.
     fn needs_budget(self, cause: RetentionCause, end_us: u64) -> bool {
         if self.end_us == 0 {
             return true;

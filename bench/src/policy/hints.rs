@@ -8,10 +8,12 @@ use super::hearth::{AgentHints, HearthPolicy};
 use super::lru::Lru;
 use super::trace::BlockTrace;
 
-/// Sizes of the cache in percent of the different blocks of the trace, each with the points that a hint may cost.
+/// Pairs of a cache size, in percent of the different blocks of the trace, and the goal at that size: the most percentage
+/// points by which a hint may lower the hit rate.
 const SIZES_PERCENT: [(usize, f64); 3] = [(5, 1.0), (10, 0.3), (40, 0.3)];
 
-/// Returns the hit rates with each hint, compared with those without hints, with LRU and with an infinite cache.
+/// Simulates `trace` with each combination of hints and each cache size. Returns three figures for each hit rate, which
+/// compare it with the rate without hints, with LRU and with an infinite cache.
 pub(super) fn figures(name: &str, trace: &BlockTrace) -> Vec<Figure> {
     let none = AgentHints::default();
     let unmarked = AgentHints { retains_unmarked: true, ..none };

@@ -17,12 +17,14 @@ pub(super) struct Lru {
 }
 
 impl Lru {
-    /// Creates a cache with space for `capacity` blocks, at least one. The numbers of blocks are below `blocks`.
+    /// Creates an empty cache for `capacity` blocks, which must be at least one. All block numbers must be below
+    /// `blocks`.
     pub(super) fn new(blocks: usize, capacity: usize) -> Self {
         Self { capacity, len: 0, held: vec![false; blocks], newer: vec![0; blocks], older: vec![0; blocks] }
     }
 
-    /// Makes `block` the newest one, and evicts the oldest if there is no free space for it.
+    /// Makes `block` the most recently used block. If it is not cached and the cache is full, evicts the least recently
+    /// used block first.
     fn access(&mut self, block: u32) {
         if self.holds(block) {
             self.remove(block);

@@ -57,6 +57,7 @@ pub(crate) async fn run(args: PolicyArgs) -> anyhow::Result<Verdict> {
     tokio::task::spawn_blocking(move || simulate(&args)).await?
 }
 
+/// Computes the hit rates of every trace, or with `--hints` the effects of the hints, and reports them.
 fn simulate(args: &PolicyArgs) -> anyhow::Result<Verdict> {
     let mut figures = Vec::new();
     for (name, trace) in traces(args)? {
@@ -71,7 +72,10 @@ fn simulate(args: &PolicyArgs) -> anyhow::Result<Verdict> {
     args.report.conclude(figures, 0, None)
 }
 
-/// Returns the traces with their names. A workload without recorded starts has one for each interval between sessions.
+/// Returns the traces to simulate, each with its name for the report.
+///
+/// A workload that records when its sessions start becomes one trace. Any other workload becomes one trace for each
+/// `--session-interval-s` and, without `--hints`, another in which the sessions run one at a time.
 fn traces(args: &PolicyArgs) -> anyhow::Result<Vec<(String, BlockTrace)>> {
     let seed = 1;
     let workloads = if args.report.quick {
@@ -104,7 +108,9 @@ fn traces(args: &PolicyArgs) -> anyhow::Result<Vec<(String, BlockTrace)>> {
     Ok(traces)
 }
 
-/// Returns the hit rate without hints for each cache size, compared with LRU and with an infinite cache.
+/// Returns the figures of the store's policy without hints: for each cache size, its hit rate compared with LRU and with
+/// an infinite cache. If the blocks of the trace are shorter than a segment, a further figure shows how much storing only
+/// whole segments lowers the rate.
 fn hit_rates(name: &str, trace: &BlockTrace) -> Vec<Figure> {
     let infinite_rate = bound_percent(trace);
     let mut figures = Vec::new();

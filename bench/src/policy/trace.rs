@@ -40,8 +40,8 @@ const SESSION_GAP: Duration = Duration::from_secs(1);
 const PRIORITY_SETUP: u8 = 80;
 
 impl BlockTrace {
-    /// Converts `workload`. Sessions without a recorded start begin at intervals of `session_interval`; with `None`, each
-    /// begins when the one before it has ended.
+    /// Merges the sessions of `workload` into one list of requests in order of time. Sessions without a recorded start
+    /// begin at intervals of `session_interval`. If that is `None`, each session begins after the previous one has ended.
     pub(crate) fn new(workload: &Workload, session_interval: Option<Duration>) -> Self {
         let parents = vec![0; workload.tree.block_count() + 1];
         let mut trace = Self { block_tokens: workload.block_tokens, parents, ..Self::default() };
@@ -53,6 +53,7 @@ impl BlockTrace {
 
             for request in &session.requests {
                 trace.add_parents(workload, request.prompt);
+                // A workload marks the setup only by its priority: it is the first range, if that range has a high one.
                 let setup_blocks = match request.ranges.first() {
                     Some(range) if range.priority >= setup_priority() => range.end_block,
                     _ => 0,
@@ -88,7 +89,8 @@ impl BlockTrace {
         trace
     }
 
-    /// Records the parents along the chain that ends at `tip`, up to the first block that has one already.
+    /// Copies the parent of each block in the chain that ends at `tip` from the workload's tree into `parents`. The walk
+    /// goes backwards, and stops at a block whose parent an earlier request has recorded.
     fn add_parents(&mut self, workload: &Workload, mut tip: ChainTip) {
         while tip != ChainTip::ROOT && self.parents[tip.index()] == 0 {
             let parent = workload.tree.parent(tip);
@@ -108,7 +110,8 @@ impl BlockTrace {
         }
     }
 
-    /// Sorts the requests by time, moves them apart, and marks the last one of each session.
+    /// Sorts the requests by time, and delays them where necessary so that they are [`REQUEST_GAP_US_MIN`] apart. Then
+    /// sets `is_last` in the last request of each session.
     fn sort_requests(&mut self) {
         self.requests.sort_by_key(|request| request.at_us);
 
@@ -125,7 +128,8 @@ impl BlockTrace {
         }
     }
 
-    /// Returns the trace with one block for every `segment_blocks` blocks of a chain. Incomplete segments are left out.
+    /// Returns a coarser trace, in which one block stands for `segment_blocks` consecutive blocks of a chain. The
+    /// incomplete segment at the end of a chain is left out, and so is a request without any complete segment.
     pub(crate) fn in_segments(&self, segment_blocks: u32) -> Self {
         let mut trace =
             Self { block_tokens: self.block_tokens * segment_blocks, parents: vec![0], ..Self::default() };

@@ -26,7 +26,8 @@ pub(super) enum NodeKind {
 pub(super) struct PoolComparison {
     kind: NodeKind,
     reference_kind: NodeKind,
-    /// The outcomes of the single node, by its capacity and the indexes of its requests. Several scenarios share them.
+    /// The cached outcomes of the single node, by its capacity and the indexes of the requests that it served. Several
+    /// scenarios need the same run.
     references: HashMap<(usize, Vec<usize>), Vec<RequestOutcome>>,
 }
 
@@ -40,11 +41,13 @@ impl NodeKind {
 }
 
 impl PoolComparison {
+    /// Creates a comparison whose scenarios run on nodes of `kind`, and whose single node is of `reference_kind`.
     pub(super) fn new(kind: NodeKind, reference_kind: NodeKind) -> Self {
         Self { kind, reference_kind, references: HashMap::new() }
     }
 
-    /// Runs a scenario and returns its figures. Every run of a scenario has the same figures in the same order.
+    /// Runs the scenario of `plan` on simulated or real nodes, and returns its figures. Every run of a scenario has the
+    /// same figures in the same order, because [`summarize_runs`] matches them by position.
     pub(super) async fn measure(&mut self, plan: &ScenarioPlan) -> anyhow::Result<Vec<Figure>> {
         let mut figures = Vec::new();
         match self.kind {
@@ -69,7 +72,8 @@ impl PoolComparison {
         Ok(figures)
     }
 
-    /// Returns the hit rate of each window, beside that of a single node.
+    /// Returns a figure for each measured window of `plan`. It compares the cluster's hit rate in `outcomes` with that of
+    /// a single node, which has the capacity that is available to the cluster during the window.
     async fn compare_windows(
         &mut self,
         plan: &ScenarioPlan,
@@ -90,8 +94,10 @@ impl PoolComparison {
         Ok(figures)
     }
 
-    /// Runs the requests of a scenario on a single node of `capacity_blocks`, and returns their outcomes. Requests that
-    /// the cluster has skipped, because their node was down, are skipped too. The result is cached.
+    /// Runs the requests of `scenario` on a single node of `capacity_blocks`, and returns an outcome for each request.
+    ///
+    /// The node skips the requests that the cluster has skipped because their node was down, so that both hit rates are
+    /// about the same requests. The outcomes are cached for later scenarios.
     async fn single_node_outcomes(
         &mut self,
         scenario: &Scenario,
@@ -139,7 +145,8 @@ impl PoolComparison {
     }
 }
 
-/// Returns the mean of each figure over the runs. A figure with a goal is followed by its worst run.
+/// Combines the figures of several runs into those of the report: the mean of each figure and, if the figure has a goal,
+/// also its worst run. All runs must have the same figures in the same order.
 pub(super) fn summarize_runs(runs: &[Vec<Figure>]) -> Vec<Figure> {
     let mut summary = Vec::new();
     for (position, first) in runs[0].iter().enumerate() {
@@ -157,7 +164,7 @@ pub(super) fn summarize_runs(runs: &[Vec<Figure>]) -> Vec<Figure> {
     summary
 }
 
-/// Returns one figure with the mean values of its `samples` from all runs.
+/// Returns a figure with the mean value and the mean peer value of `samples`, which are the same figure from each run.
 fn mean_figure(samples: &[&Figure]) -> Figure {
     let first = samples[0];
     let ours = mean(samples.iter().map(|sample| sample.ours));
@@ -172,7 +179,7 @@ fn mean_figure(samples: &[&Figure]) -> Figure {
     figure
 }
 
-/// Returns a number that is larger for a worse run of a figure with a goal.
+/// Returns a score by which the runs of a figure with a goal are ordered: the higher the score, the worse the run.
 fn shortfall(figure: &Figure) -> f64 {
     let ours = figure.ours.unwrap_or(0.0);
     match figure.goal {
@@ -191,14 +198,20 @@ fn mean(values: impl Iterator<Item = Option<f64>>) -> Option<f64> {
     Some(present.iter().sum::<f64>() / present.len() as f64)
 }
 
+/// Runs `scenario` on simulated nodes, and returns their counts. Fails if the simulation violates an invariant.
 async fn simulate(scenario: Scenario) -> anyhow::Result<SimulationReport> {
     let seed = scenario.seed;
-    // The simulation has a runtime of its own.
+    // The simulation has a runtime of its own, which cannot be started on a thread of this runtime.
     let result = tokio::task::spawn_blocking(move || simulation::simulate(&scenario)).await?;
     result.map_err(|violation| anyhow!("the simulation with seed {seed} violated an invariant: {violation}"))
 }
 
-/// Returns the comparison with an ideal cache and the cost of puts. A scenario with events has none of these figures.
+/// Returns the figures that need a cluster without events: the hit rate compared with an ideal cache, the shares of
+/// orphans and of local hits, and the disk writes, moves and overflow per put. Returns no figures if the scenario has
+/// events.
+///
+/// An *orphan* is a stored block behind a missing one in its chain. *Overflow* is the new blocks that were put on another
+/// node than the engine's own.
 fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport) -> Vec<Figure> {
     let scenario = &plan.scenario;
     let window = &plan.steady;
@@ -231,7 +244,8 @@ fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport) -> Vec<Figure>
     ]
 }
 
-/// Returns the figures that only real nodes have.
+/// Returns the figures that only real nodes have: the hits that only memory could serve, the duration of the run, and
+/// with a write budget the share of it that the busiest node has used.
 fn real_figures(plan: &ScenarioPlan, report: &NodesReport) -> Vec<Figure> {
     let scenario = &plan.scenario;
     let name = &plan.steady.name;
@@ -257,7 +271,8 @@ fn real_figures(plan: &ScenarioPlan, report: &NodesReport) -> Vec<Figure> {
     figures
 }
 
-/// Simulates a scenario that has run on real nodes, and compares the hit rates.
+/// Checks how well the simulation predicts real nodes: simulates the scenario of `plan`, whose outcomes on real nodes are
+/// `real`. Returns a figure with both hit rates, and one with their difference.
 async fn prediction_figures(plan: &ScenarioPlan, real: &[RequestOutcome]) -> anyhow::Result<[Figure; 2]> {
     let window = &plan.steady;
     let simulated = simulate(plan.scenario.clone()).await?;
@@ -284,7 +299,7 @@ fn percent(part: u64, whole: u64) -> f64 {
     100.0 * part as f64 / whole.max(1) as f64
 }
 
-/// Returns the sums of the counts of the requests with these indexes.
+/// Returns the sum of `outcomes[requests]`, field by field.
 fn add_outcomes(outcomes: &[RequestOutcome], requests: Range<usize>) -> RequestOutcome {
     let mut total = RequestOutcome::default();
     for outcome in &outcomes[requests] {

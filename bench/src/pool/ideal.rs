@@ -20,7 +20,8 @@ impl IdealCache {
         Self { memory_blocks: 0, disk_blocks: capacity_blocks, written_share: 1.0 }
     }
 
-    /// Returns the outcome of each request.
+    /// Serves `requests` in order, starting with an empty cache, and returns the hits, orphans and puts of each. `seed`
+    /// decides which new blocks are written to the disk.
     pub(super) fn replay(&self, requests: &[SimulatedRequest], seed: u64) -> Vec<RequestOutcome> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut memory = IdealTier::default();
@@ -55,9 +56,11 @@ impl IdealCache {
     }
 }
 
-/// Returns how many of the first requests use `block_count` different blocks together; `None` if all of them use fewer.
+/// Returns how many requests, from the start of `requests`, are needed to use `block_count` different blocks. Returns
+/// `None` if all requests together use fewer.
 ///
-/// An LRU cache of `block_count` blocks evicts a block that these requests do not use.
+/// After that many requests, an LRU cache of `block_count` blocks is full, and has evicted every block that they did not
+/// use.
 pub(super) fn count_requests_using<'a>(
     requests: impl Iterator<Item = &'a SimulatedRequest>,
     block_count: usize,
@@ -85,6 +88,7 @@ impl IdealTier {
         self.last_uses.contains_key(&block)
     }
 
+    /// Makes `block` the most recently used block, and inserts it if it is missing. Nothing is evicted.
     fn record_use(&mut self, block: u32) {
         self.use_count += 1;
         if let Some(previous_use) = self.last_uses.insert(block, self.use_count) {

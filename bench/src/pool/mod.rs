@@ -100,6 +100,7 @@ pub(crate) async fn run(args: PoolArgs) -> anyhow::Result<Verdict> {
 }
 
 impl PoolArgs {
+    /// Returns whether `part` is to be measured. Without `--part`, all parts are, or with `--quick` only the simulation.
     fn is_selected(&self, part: Part) -> bool {
         if self.part.is_empty() {
             return !self.report.quick || part == Part::Simulation;
@@ -114,7 +115,8 @@ impl PoolArgs {
         if self.report.quick { PoolScenario::QUICK } else { PoolScenario::DEFAULT }
     }
 
-    /// Runs each scenario several times, and returns the summary of the runs.
+    /// Runs each selected scenario on nodes of `kind`, once for each run's seed, and compares it with a single node of
+    /// `reference_kind`. Returns the mean of each figure over the runs, and the worst run of those with a goal.
     async fn measure_hit_rates(
         &self,
         kind: NodeKind,
@@ -159,7 +161,7 @@ impl PoolArgs {
     }
 }
 
-/// Prints a figure of one run, because the report has only the mean and the worst run.
+/// Prints a figure of one run to standard error, because the report has only the mean and the worst run.
 fn print_progress(figure: &Figure) {
     let Some(ours) = figure.ours else { return };
     match (&figure.peer_name, figure.peer) {

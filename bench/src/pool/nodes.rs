@@ -68,7 +68,8 @@ struct ReplayState<'a> {
     is_up: Vec<AtomicBool>,
 }
 
-/// Starts the nodes of a scenario, and runs its requests and events. Each node may write `write_budget_bytes` per day.
+/// Starts a hearthd process for each node of `scenario`, sends its requests and applies its events, and returns the
+/// counts. If `write_budget_bytes` is set, each node may write that many bytes per day to its disk.
 pub(super) async fn replay(
     scenario: &Scenario,
     write_budget_bytes: Option<u64>,
@@ -128,12 +129,13 @@ pub(super) async fn replay(
     Ok(report)
 }
 
-/// Returns the extents of the smallest disk that holds `capacity_blocks` blocks of a scenario.
+/// Returns the number of extents that a disk needs to hold `capacity_blocks` blocks of the scenario's block size.
 pub(super) fn count_extents(scenario: &Scenario, capacity_blocks: usize) -> usize {
     let extent_blocks = EXTENT_BYTES / record_bytes(scenario) as usize;
     capacity_blocks.div_ceil(extent_blocks)
 }
 
+/// Returns the options of a node of `scenario` that has the smallest arena, and a disk for `capacity_blocks`.
 fn node_options(scenario: &Scenario, capacity_blocks: usize, write_budget_bytes: Option<u64>) -> NodeOptions {
     let mut extra = Vec::new();
     if !scenario.is_pooled {
@@ -150,7 +152,8 @@ fn node_options(scenario: &Scenario, capacity_blocks: usize, write_budget_bytes:
     }
 }
 
-/// Returns the bytes that a node with a budget of `budget_bytes` per day may write in `elapsed`, including its burst.
+/// Returns the bytes that a node may write in `elapsed` with a budget of `budget_bytes` per day. They include the
+/// *burst*, the amount by which a node may run ahead of its budget.
 fn allowed_write_bytes(budget_bytes: u64, disk_bytes: u64, elapsed: Duration) -> f64 {
     let bytes_per_second = budget_bytes as f64 / SECONDS_PER_DAY;
     let burst_bytes_max = (disk_bytes / BURST_DISK_DIVISOR) as f64;
@@ -159,7 +162,8 @@ fn allowed_write_bytes(budget_bytes: u64, disk_bytes: u64, elapsed: Duration) ->
 }
 
 impl ReplayState<'_> {
-    /// Sends the requests at their times. A request whose node is down at its start or at its end has a result of zeros.
+    /// Sends each request of the scenario through the client of its node at its planned time, and returns the results
+    /// when all have ended. A request whose node is down at its start or at its end has a result of zeros.
     async fn send_requests(&self, engines: &[EngineClient]) -> anyhow::Result<Vec<EngineOutcome>> {
         let scenario = self.scenario;
         let started = Instant::now();
@@ -190,7 +194,8 @@ impl ReplayState<'_> {
         Ok(results)
     }
 
-    /// Waits for the end of one request, and records its result.
+    /// Waits until any request in `in_flight` ends, and stores its result in `results`. The result is dropped if the
+    /// request's node is down by then. `in_flight` must not be empty.
     async fn finish_request(
         &self,
         in_flight: &mut JoinSet<(usize, anyhow::Result<EngineOutcome>)>,
@@ -205,7 +210,8 @@ impl ReplayState<'_> {
         Ok(())
     }
 
-    /// Applies the events one after the other, each when its request has started.
+    /// Applies the events of the scenario in order. Each event waits until the request for which it is planned has
+    /// started, and until the previous event is complete.
     async fn apply_events(&self, cluster: &mut TestCluster) -> anyhow::Result<()> {
         let mut started_request = self.started_request.subscribe();
         for &(index, event) in &self.scenario.events {
@@ -217,6 +223,8 @@ impl ReplayState<'_> {
         Ok(())
     }
 
+    /// Restarts, kills, drains or adds a node, and returns when that is complete. A node is marked as down before its
+    /// process stops, so that its requests are skipped.
     async fn apply_event(&self, cluster: &mut TestCluster, event: ClusterEvent) -> anyhow::Result<()> {
         match event {
             ClusterEvent::Restart(index) => {
@@ -304,7 +312,8 @@ impl EngineClient {
         Ok(served)
     }
 
-    /// Reads and verifies the stored prefix of a chain. Returns the node that served each block, up to the first miss.
+    /// Reads and verifies the blocks that `lookup` has found at the start of its chain. Returns the node that served each
+    /// block, up to the first miss. Fails if a block has wrong bytes.
     async fn read_prefix(&self, lookup: &LookupResult) -> anyhow::Result<Vec<NodeId>> {
         let held_blocks = lookup.held_prefix();
         if held_blocks == 0 {
@@ -329,7 +338,7 @@ impl EngineClient {
         Ok(sources.into_iter().map_while(|source| source).collect())
     }
 
-    /// Fails if a hit has a wrong length or wrong first bytes.
+    /// Fails if the block in `hit` has a wrong length, or if its first [`VERIFIED_BYTES`] do not belong to `key`.
     fn verify(&self, key: &BlockKey, hit: &Hit) -> anyhow::Result<()> {
         let bytes = hit.buffer.as_slice();
         let is_correct = bytes.len() == self.block_bytes

@@ -129,10 +129,12 @@ impl PoolScenario {
         matches!(self, Self::OneWriter | Self::SlowMoves | Self::EvenWriters)
     }
 
+    /// Returns the number of nodes over which the sessions are spread. Scenarios with events use all nodes.
     fn writer_count(self) -> usize {
         if self == Self::EvenWriters || !self.changes().is_empty() { NODE_COUNT } else { 1 }
     }
 
+    /// Returns the changes of the cluster in this scenario, in the order in which they happen.
     fn changes(self) -> &'static [PlannedChange] {
         match self {
             Self::Restart => &[PlannedChange::RollingRestart],
@@ -157,15 +159,17 @@ impl PlannedChange {
         }
     }
 
-    /// Returns the length of the measured window, in eviction ages. A rolling restart has two, and itself takes the
-    /// first.
+    /// Returns the length of the window that is measured from the start of this change, in eviction ages. A rolling
+    /// restart gets two, because the restarts themselves take the first.
     fn eviction_ages(self) -> usize {
         if self == Self::RollingRestart { 2 } else { 1 }
     }
 }
 
 impl NodeSize {
-    /// Chooses the largest blocks of which `block_count` fit into `extents`. A few more may fit.
+    /// Chooses the largest block size with which `block_count` blocks fit into a disk of `extents`. The resulting
+    /// capacity may be a few blocks higher, because records consist of whole sectors. Fails if that size is not a valid
+    /// one.
     pub(super) fn new(extents: usize, block_count: usize) -> anyhow::Result<Self> {
         let extent_sectors = EXTENT_BYTES / SECTOR_BYTES;
         let record_sectors = extent_sectors / block_count.div_ceil(extents);
@@ -181,7 +185,10 @@ impl NodeSize {
 }
 
 impl ScenarioPlan {
-    /// Plans a run in which an ideal cache evicts the blocks that were not used for `eviction_age`.
+    /// Plans one run of the scenario `kind`: its nodes, requests, rates, events and measured windows.
+    ///
+    /// The requests are paced so that an ideal LRU cache with the capacity of the cluster evicts a block after it has
+    /// been unused for `eviction_age`. Fails if `workload` has too few requests for the run.
     pub(super) fn new(
         kind: PoolScenario,
         workload: &PoolWorkload,
@@ -216,6 +223,7 @@ impl ScenarioPlan {
         ensure!(end <= requests.len(), WORKLOAD_TOO_SHORT);
         requests.truncate(end);
 
+        // Transfer rates and write budgets are shares of the rate at which the ideal cache receives new bytes.
         let request_interval = eviction_age.div_f64(age_requests as f64);
         let writing_s = request_interval.as_secs_f64() * written_at as f64;
         let put_bytes_per_second = (written_blocks * size.block_bytes) as f64 / writing_s;
@@ -256,7 +264,8 @@ impl ScenarioPlan {
         Ok(plan)
     }
 
-    /// Adds the events and their windows after the steady window. An eviction age has `age_requests` requests.
+    /// Adds the cluster events of the scenario's changes, one change after the other from the end of the steady window,
+    /// and a measured window for each change. `age_requests` is the number of requests in one eviction age.
     fn schedule_changes(&mut self, workload: &PoolWorkload, size: NodeSize, age_requests: usize) {
         let mut start = self.steady.requests.end;
         let mut node_count = NODE_COUNT;
@@ -296,22 +305,24 @@ impl ScenarioPlan {
         assert_eq!(start, self.scenario.requests.len());
     }
 
-    /// Sends the requests of the leaving node to the other nodes, from the request `start` on.
+    /// Spreads the sessions of [`LEAVING_NODE`] over the other nodes, for all requests from the index `start` on.
     fn move_sessions_of_leaving_node(&mut self, workload: &PoolWorkload, start: usize) {
         for (request, turn) in self.scenario.requests.iter_mut().zip(&workload.requests).skip(start) {
             if request.home == LEAVING_NODE {
+                // The leaving node is the last one, so its index is also the number of the other nodes.
                 request.home = turn.session % LEAVING_NODE;
             }
         }
     }
 }
 
-/// Returns the bytes that a block takes in memory and on a disk.
+/// Returns the bytes that a block of the scenario takes in memory and on a disk: its payload and a sector for the footer.
 pub(super) fn record_bytes(scenario: &Scenario) -> u64 {
     scenario.block_bytes + SECTOR_BYTES as u64
 }
 
-/// Returns how many of the first requests put `block_count` blocks together; `None` if all of them put fewer.
+/// Returns how many requests, from the start of `outcomes`, are needed to put `block_count` blocks. Returns `None` if all
+/// requests together put fewer.
 fn count_requests_putting(outcomes: &[RequestOutcome], block_count: u64) -> Option<usize> {
     let mut put_blocks = 0;
     for (index, outcome) in outcomes.iter().enumerate() {

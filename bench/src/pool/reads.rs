@@ -117,7 +117,8 @@ pub(super) async fn measure_popular_chain() -> anyhow::Result<Vec<Figure>> {
     ])
 }
 
-/// Stores a chain on the first of eight new nodes, and measures two readers on each node.
+/// Starts eight nodes, stores a chain on the first, and lets two clients of each node read that chain repeatedly. After
+/// the cluster has had time to copy the chain, measures the total rate and how evenly the nodes serve the reads.
 async fn read_popular_chain(mode: CacheMode) -> anyhow::Result<PopularReads> {
     let nodes = LimitedCluster::start(8, mode).await?;
     let chain = chain(1, READ_CHAIN_BLOCKS);
@@ -156,7 +157,8 @@ async fn read_concurrently(readers: &[Client], chain: &Chain, duration: Duration
     Ok(complete_reads)
 }
 
-/// Measures reads of a chain with three replicas, before, while and after one of them is limited to 1% of its rate.
+/// Measures the p99 of reads of a chain with three replicas: with equal links, while the link of one replica has 1% of
+/// its rate, and after that limit is removed. Also checks that the cluster reports the slow node.
 pub(super) async fn measure_slow_replica() -> anyhow::Result<Vec<Figure>> {
     let slow_node = 2;
     let mut nodes = LimitedCluster::start(3, CacheMode::Pooled).await?;
@@ -188,14 +190,16 @@ pub(super) async fn measure_slow_replica() -> anyhow::Result<Vec<Figure>> {
     ])
 }
 
-/// Reads a chain while the cluster adapts. Returns the 99th percentile of the reads afterwards, in milliseconds.
+/// Reads `chain` for [`ADAPTATION`], so that the cluster can adapt to its links, and then for [`MEASUREMENT`]. Returns
+/// the 99th percentile of the reads in the second period, in milliseconds.
 async fn p99_after_adaptation(client: &Client, chain: &Chain) -> anyhow::Result<f64> {
     read_for(client.clone(), chain.clone(), ADAPTATION).await?;
     let times_ms = read_for(client.clone(), chain.clone(), MEASUREMENT).await?;
     percentile(&times_ms, 0.99).context("no read has ended")
 }
 
-/// Reads and verifies a chain again and again. Returns the milliseconds of each read, or infinity for a read with a miss.
+/// Reads and verifies `chain` repeatedly for `duration`. Returns the milliseconds of each read, or infinity for a read
+/// with a miss.
 async fn read_for(client: Client, chain: Chain, duration: Duration) -> anyhow::Result<Vec<f64>> {
     let until = Instant::now() + duration;
     let mut times_ms = Vec::new();

@@ -47,7 +47,10 @@ pub(super) struct SessionTurn {
 }
 
 impl PoolWorkload {
-    /// Generates sessions for a cache that holds `cached_sessions` of them.
+    /// Generates interleaved sessions whose chains grow turn by turn. The gaps between turns are scaled for a cache that
+    /// holds `cached_sessions` sessions.
+    ///
+    /// The times only order the requests. Their unit is the time in which `cached_sessions` requests arrive.
     pub(super) fn generate(cached_sessions: usize, seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         // With this interval between the starts of sessions, a unit of time has `cached_sessions` requests.
@@ -79,7 +82,8 @@ impl PoolWorkload {
         Self { requests, session_blocks: GENERATED_SESSION_BLOCKS }
     }
 
-    /// Reads a trace. Sessions without a recorded start begin at intervals of `session_interval`.
+    /// Reads the trace `file`, and merges its blocks into blocks of about [`TRACE_BLOCK_TOKENS`]. Sessions without a
+    /// recorded start begin at intervals of `session_interval`, which decides how their requests interleave.
     pub(super) fn read(file: &Path, session_interval: Duration) -> anyhow::Result<Self> {
         let (_, workload) = read_trace(file, WorkloadSlice::default())?;
         ensure!(!workload.sessions.is_empty(), "{} has no sessions", file.display());

@@ -74,7 +74,8 @@ fn last_word(bytes: &[u8]) -> u64 {
     bytes.last_chunk().map_or(0, |word| u64::from_le_bytes(*word))
 }
 
-/// Opens a store with an arena and an NVMe tier. This takes time and therefore runs on a blocking thread.
+/// Opens a store with the NVMe tier `nvme` and an arena of at least `arena_bytes`. Opening takes long, so it runs on a
+/// blocking thread.
 pub(crate) async fn open(arena_bytes: u64, nvme: NvmeConfig) -> anyhow::Result<Store> {
     let config = StoreConfig { nvme: Some(nvme), ..StoreConfig::in_memory(whole_extents(arena_bytes)) };
     let opened = tokio::task::spawn_blocking(move || Store::open(config)).await?;
@@ -87,7 +88,8 @@ fn whole_extents(bytes: u64) -> u64 {
     bytes.next_multiple_of(EXTENT_BYTES as u64)
 }
 
-/// Reserves a slot and fills it with block `number`.
+/// Reserves a slot of `len` bytes in the store's arena, and fills it with block `number`. Returns the block and the slot,
+/// which the caller then puts.
 pub(crate) async fn prepare(
     store: &Store,
     number: u64,
@@ -128,7 +130,7 @@ pub(crate) async fn put_all(
     Ok(())
 }
 
-/// Blocks in a random order, which is independent of their location, and which repeats.
+/// Blocks in a random order that repeats endlessly, so that gets read the slab at random positions.
 pub(crate) struct ShuffledBlocks {
     blocks: Vec<NumberedBlock>,
     next: AtomicUsize,
@@ -140,8 +142,8 @@ impl ShuffledBlocks {
         Self { blocks, next: AtomicUsize::new(0) }
     }
 
-    /// Returns the next block that is not in the arena, so that a get must read it from the device. If all
-    /// blocks are in the arena, returns any.
+    /// Returns the next block that is not in the arena of `store`, so that a get must read it from the device. If all
+    /// blocks are in the arena, returns one of them anyway.
     pub(crate) fn next_on_nvme(&self, store: &Store) -> &NumberedBlock {
         let mut block = self.next_block();
         for _ in 0..self.blocks.len() {
@@ -167,7 +169,8 @@ pub(crate) struct ReadBackCounts {
     pub(crate) wrong: u64,
 }
 
-/// Gets every block of `ids` and verifies every byte.
+/// Gets the blocks `ids` concurrently, and verifies that each has `len` correct bytes. Returns how many blocks were
+/// correct, missing and wrong.
 pub(crate) async fn read_back(
     store: &Store,
     ids: Vec<BlockId>,
@@ -205,7 +208,7 @@ pub(crate) async fn read_back(
     Ok(all)
 }
 
-/// Returns the slab in the folder of a store, which is the largest file, and its size.
+/// Returns the path and the size of the slab in `dir`, the folder of a store. The slab is the largest file there.
 pub(crate) fn find_slab(dir: &Path) -> anyhow::Result<(PathBuf, u64)> {
     let mut largest = None;
     for entry in std::fs::read_dir(dir)? {

@@ -65,10 +65,13 @@ pub(crate) async fn run(args: StoreArgs) -> anyhow::Result<Verdict> {
 }
 
 impl StoreArgs {
+    /// Returns the disk space that the benchmark may use: `--size`, which `--quick` limits to [`SIZE_MIN`].
     fn size(&self) -> u64 {
         if self.report.quick { self.size.min(SIZE_MIN) } else { self.size }
     }
 
+    /// Returns the plan that the options select, with its files in `dir`. With `--quick`, the plan has fewer and shorter
+    /// rounds, and only the first and the last block size.
     fn device_plan(&self, dir: &Path) -> anyhow::Result<device::DevicePlan> {
         let quick = self.report.quick;
         let default_depths = if quick { vec![16] } else { vec![1, 2, 4, 8, 16, 32] };
@@ -130,7 +133,7 @@ fn compare_with_fio(
     }
 }
 
-/// Returns the results of all rounds, from which their variance can be derived.
+/// Returns the details of the report: the samples of every round, from which a reader can derive their variance.
 fn detail(cases: &[DeviceCase]) -> serde_json::Value {
     let mut case_details = Vec::new();
     for case in cases {

@@ -56,7 +56,8 @@ impl RecoveredBlocks {
     }
 }
 
-/// Fills one node with durable blocks, kills it during further writes, and reads everything back.
+/// Fills one node with durable blocks, kills it during further puts, restarts it, and reads all blocks back. Returns
+/// `Failed` if a block has wrong bytes, or if a block that was acknowledged as durable is missing.
 pub(crate) async fn run(args: RecoveryArgs) -> anyhow::Result<Verdict> {
     let block_count = if args.report.quick { args.blocks.min(10_000) } else { args.blocks };
     let block_bytes = usize::try_from(args.block_bytes)?;
@@ -114,7 +115,8 @@ pub(crate) async fn run(args: RecoveryArgs) -> anyhow::Result<Verdict> {
     Ok(Verdict::Passed)
 }
 
-/// Starts one node whose disk has space for twice the blocks, because an evicted block would count as lost.
+/// Starts a cluster of one node. Its disk has space for twice `block_count` blocks, because an evicted block would count
+/// as lost.
 async fn start_node(block_count: u64, block_bytes: u64) -> anyhow::Result<TestCluster> {
     // A record is rounded up to whole sectors, and has a footer.
     let record_bytes_max = block_bytes + 8_192;
@@ -124,7 +126,8 @@ async fn start_node(block_count: u64, block_bytes: u64) -> anyhow::Result<TestCl
     TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await
 }
 
-/// Puts the blocks of one batch, and returns how many were stored. Fails if none was.
+/// Puts the [`BATCH_BLOCKS`] blocks of the chain with the number `batch`, and returns how many of them the node has
+/// stored. Fails if it has stored none.
 async fn put_batch(client: &Client, batch: u64, block_bytes: usize, ack: AckLevel) -> anyhow::Result<usize> {
     let chain = chain(batch, BATCH_BLOCKS);
     let options = PutOptions { ack, timeout: Some(TIMEOUT) };
@@ -134,7 +137,8 @@ async fn put_batch(client: &Client, batch: u64, block_bytes: usize, ack: AckLeve
     Ok(stored)
 }
 
-/// Puts batches until the node is killed. They are not acknowledged as durable, so they may be lost.
+/// Puts `batches` one after the other, and stops at the first failure, which the kill of the node causes. The puts are
+/// acknowledged from memory, so their blocks may be lost.
 async fn put_until_failure(client: Client, batches: Range<u64>, block_bytes: usize) {
     for batch in batches {
         if put_batch(&client, batch, block_bytes, AckLevel::Host).await.is_err() {

@@ -47,7 +47,9 @@ pub(in crate::fabric) struct HearthTransport {
 }
 
 impl HearthTransport {
-    /// Puts the blocks `stored` on the node. Other transports may share its connection.
+    /// Puts the blocks `stored` on the node, and returns a transport whose gets read them and whose puts add the blocks
+    /// `new`. `create_buffer` makes the buffers for gets, and thereby decides whether a block is copied out or read in
+    /// place.
     pub(in crate::fabric) async fn fill(
         name: &str,
         node: NodeConnection,
@@ -80,7 +82,8 @@ impl HearthTransport {
         })
     }
 
-    /// Measures one get of the blocks `numbers`, and verifies them afterwards.
+    /// Gets the blocks `numbers` of `set` in one request, and returns the client's times for it. Afterwards verifies the
+    /// blocks, and counts the wrong ones in `wrong_blocks`. Fails if a block is missing.
     async fn receive(&mut self, numbers: Range<usize>, set: BlockSet) -> anyhow::Result<TransferSample> {
         let blocks = match set {
             BlockSet::Stored => &self.stored,
@@ -124,7 +127,8 @@ impl HearthTransport {
         Ok(client_time)
     }
 
-    /// Measures the puts of the new blocks `numbers`. All requests are sent before the first answer is awaited.
+    /// Puts the new blocks `numbers`, and returns the client's times until the node has stored all of them. All requests
+    /// are sent before the first answer is awaited. The numbers are remembered for the next `verify_puts`.
     async fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads: Vec<Bytes> = self.new.payloads(numbers.clone()).into_iter().map(Bytes::from).collect();
         let request_blocks = (PUT_BYTES / self.new.block_bytes).max(1);
@@ -146,6 +150,8 @@ impl HearthTransport {
         Ok(clock.stop(0))
     }
 
+    /// Reads back and verifies the blocks that were put since the last call. Then removes them from the node, so that
+    /// they are new again for the next put.
     async fn verify_and_remove_new_blocks(&mut self) -> anyhow::Result<()> {
         for numbers in std::mem::take(&mut self.unverified_puts) {
             self.receive(numbers.clone(), BlockSet::New).await?;
@@ -167,7 +173,8 @@ async fn wait_until_stored(mut answers: PutStream) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads every byte, eight at a time, and returns the exclusive or of all that it has read.
+/// Returns the exclusive or of all bytes, taken eight at a time. Callers use it to make the processor read a whole block,
+/// as an engine would.
 pub(in crate::fabric) fn xor_bytes(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let words_xor = words.iter().fold(0, |xor, word| xor ^ u64::from_le_bytes(*word));

@@ -31,7 +31,8 @@ impl BareTcpStream {
         })
     }
 
-    /// Measures the receipt of `numbers.len()` blocks. The peer sends arbitrary bytes, which are not verified.
+    /// Receives as many bytes from the peer as the blocks `numbers` have, and returns the client's times for that. The
+    /// peer sends arbitrary bytes, so they are not verified.
     fn receive(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         while self.buffers.len() < numbers.len() {
             self.buffers.push(vec![0; self.blocks.block_bytes]);
@@ -42,14 +43,16 @@ impl BareTcpStream {
         self.connection.get(buffers)?;
         let client_time = clock.stop(0);
 
-        // The other systems read the received bytes to verify them. That affects the processor's caches, so this one reads
-        // them too.
+        // The other systems read the received bytes to verify them, which affects the processor's caches. The bare stream
+        // reads them too, so that the comparison is fair.
         for buffer in buffers {
             self.xor ^= xor_bytes(buffer);
         }
         Ok(client_time)
     }
 
+    /// Sends the payloads of the blocks `numbers` to the peer, and returns the client's times until the peer has received
+    /// them.
     fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads = self.blocks.payloads(numbers);
         let clock = Stopwatch::start();
@@ -97,7 +100,8 @@ impl Memcpy {
         Self { memory: blocks.payloads(0..blocks.count()), blocks, buffers: Vec::new(), wrong_blocks: 0 }
     }
 
-    /// Measures the copies of the blocks `numbers`, and verifies them afterwards.
+    /// Copies the blocks `numbers` into reused buffers, and returns the times for that. Afterwards verifies the copies,
+    /// and counts the wrong ones in `wrong_blocks`.
     fn copy(&mut self, numbers: Range<usize>) -> TransferSample {
         while self.buffers.len() < numbers.len() {
             self.buffers.push(vec![0; self.blocks.block_bytes]);

@@ -70,13 +70,16 @@ pub(super) trait BlockTransport {
     /// Returns the processes whose processor time counts in addition to that of the client.
     fn server_process_ids(&self) -> Vec<u32>;
 
-    /// Gets stored blocks, all at the same time.
+    /// Gets the stored blocks `numbers`, all at the same time, and returns the times for that. The sample has no bytes,
+    /// because the caller counts them.
     fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>>;
 
-    /// Stores new blocks, all at the same time. Returns `None` if the system does not support puts.
+    /// Puts the new blocks `numbers`, all at the same time, and returns the times for that in a sample without bytes.
+    /// Returns `None` if the system does not support puts.
     fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>>;
 
-    /// Reads all blocks that were put, verifies and removes them.
+    /// Reads back and verifies the blocks that were put since the last call, and removes them so that they can be put
+    /// again. Wrong blocks are no error: `take_wrong_blocks` returns their number.
     fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>>;
 
     /// Returns the number of blocks with wrong bytes since the last call.

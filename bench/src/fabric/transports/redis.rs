@@ -30,6 +30,7 @@ pub(in crate::fabric) struct RedisServer {
 }
 
 impl RedisServer {
+    /// Starts `redis-server` on a free port of this host, and waits until it accepts connections.
     pub(in crate::fabric) fn start() -> anyhow::Result<Self> {
         let port = free_port();
         let mut command = Command::new("redis-server");
@@ -81,7 +82,8 @@ pub(in crate::fabric) struct RedisTransport {
 }
 
 impl RedisTransport {
-    /// Replaces all values of the server with the blocks of `stored`.
+    /// Connects to the server, and replaces all its values with the blocks `stored`. Returns a transport whose gets read
+    /// those blocks and whose puts add the blocks `new`.
     pub(in crate::fabric) fn fill(
         server: &RedisServer,
         stored: TestBlocks,
@@ -108,7 +110,8 @@ impl RedisTransport {
         Ok(side)
     }
 
-    /// Measures pipelined gets of the blocks `numbers`, and verifies them afterwards.
+    /// Gets the blocks `numbers` of `set` with pipelined commands, and returns the client's times for that. Afterwards
+    /// verifies the blocks, and counts the wrong ones in `wrong_blocks`.
     fn receive(&mut self, numbers: Range<usize>, set: BlockSet) -> anyhow::Result<TransferSample> {
         let blocks = match set {
             BlockSet::Stored => &self.stored,
@@ -141,7 +144,8 @@ impl RedisTransport {
         Ok(client_time)
     }
 
-    /// Measures pipelined puts of the new blocks `numbers`.
+    /// Puts the new blocks `numbers` with pipelined commands, and returns the client's times until the last answer. The
+    /// numbers are remembered for the next `verify_puts`.
     fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads = self.new.payloads(numbers.clone());
         self.unverified_puts.push(numbers.clone());
@@ -156,6 +160,8 @@ impl RedisTransport {
         Ok(clock.stop(0))
     }
 
+    /// Reads back and verifies the blocks that were put since the last call. Then deletes them from the server, so that
+    /// they are new again for the next put.
     fn verify_and_remove_new_blocks(&mut self) -> anyhow::Result<()> {
         for numbers in std::mem::take(&mut self.unverified_puts) {
             self.receive(numbers.clone(), BlockSet::New)?;
@@ -212,7 +218,8 @@ impl RedisConnection {
         Ok(Self { stream, read_ahead: vec![0; HEAD_BYTES], start: 0, end: 0 })
     }
 
-    /// Sends a command without copying its last argument.
+    /// Sends the command `words` as an array of bulk strings, and does not wait for the answer. The last word is written
+    /// directly from the caller's memory, because it may be a whole block.
     fn send_command(&mut self, words: &[&[u8]]) -> anyhow::Result<()> {
         let (last_word, first_words) = words.split_last().context("a command needs at least one argument")?;
         let mut head = format!("*{}\r\n", words.len()).into_bytes();
@@ -231,7 +238,7 @@ impl RedisConnection {
         Ok(())
     }
 
-    /// Reads a line and checks that it is equal to `expected`, which lacks the end of the line.
+    /// Consumes the next line from the server, and fails unless the line is `expected` followed by CR LF.
     fn expect_line(&mut self, expected: &[u8]) -> anyhow::Result<()> {
         let line_bytes = expected.len() + b"\r\n".len();
         while self.end - self.start < line_bytes {
@@ -254,7 +261,8 @@ impl RedisConnection {
         Ok(())
     }
 
-    /// Fills `buffer`, first with the bytes that were read ahead, and then directly from the socket.
+    /// Fills `buffer` with the next bytes from the server: first with those in `read_ahead`, and then directly from the
+    /// socket.
     fn read_payload(&mut self, buffer: &mut [u8]) -> anyhow::Result<()> {
         let mut filled_bytes = buffer.len().min(self.end - self.start);
         buffer[..filled_bytes].copy_from_slice(&self.read_ahead[self.start..self.start + filled_bytes]);

@@ -20,8 +20,10 @@ pub(crate) struct TcpPeerArgs {
     working_set_bytes: usize,
 }
 
-/// Serves connections. A request has 8 little-endian bytes with a number of bytes, which the server sends.
-/// With [`RECEIVE_FLAG`], it receives them instead and answers with one byte.
+/// Runs the peer process: prints its port, and then serves one connection after the other until it is killed.
+///
+/// A request is a byte count, encoded as a little-endian `u64`. The peer answers by sending that many bytes. If the count
+/// has [`RECEIVE_FLAG`] set, the peer receives that many bytes instead, and acknowledges them with one byte.
 pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
     let mut memory: Vec<u8> = (0..args.working_set_bytes).map(|i| i as u8).collect();
     let listener = TcpListener::bind("127.0.0.1:0")?;
@@ -74,6 +76,7 @@ pub(crate) struct TcpPeerConnection {
 }
 
 impl TcpPeer {
+    /// Starts this program again as the peer, and waits until the peer has printed its port.
     pub(crate) fn start(working_set_bytes: usize) -> anyhow::Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .args(["tcp-peer", "--working-set-bytes", &working_set_bytes.to_string()])

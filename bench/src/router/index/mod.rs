@@ -35,6 +35,8 @@ pub(crate) async fn run(args: IndexArgs) -> anyhow::Result<Verdict> {
     tokio::task::spawn_blocking(move || measure_fleets(&args)).await?
 }
 
+/// Measures the updates and lookups of an index for a small and for a large fleet, verifies its answers, and reports the
+/// figures.
 fn measure_fleets(args: &IndexArgs) -> anyhow::Result<Verdict> {
     let queries = if args.report.quick { 2_000 } else { 20_000 };
     // Numbers of workers, each with the number of sessions per worker.
@@ -57,7 +59,8 @@ fn measure_fleets(args: &IndexArgs) -> anyhow::Result<Verdict> {
     args.report.conclude(figures, wrong_answers, None)
 }
 
-/// Returns the rate of updates, and the rates and latencies of lookups.
+/// Returns the figures of one fleet: the blocks added per processor second, and the rates and latencies of lookups.
+/// `fill_cpu_s` is the processor time for all events of `workload`, and `latencies_us` has an entry for each query.
 fn fleet_figures(workload: &IndexWorkload, fill_cpu_s: f64, latencies_us: &[f64]) -> [Figure; 5] {
     let added_blocks: usize = workload.events.iter().map(|event| event.hashes.len()).sum();
     let queried_blocks: usize = workload.queries.iter().map(Vec::len).sum();
@@ -85,7 +88,8 @@ fn fill_index(workload: &IndexWorkload) -> PrefixIndex {
     index
 }
 
-/// Returns the microseconds of each query. They include reading the result for every worker, as a placement does.
+/// Looks up each query of `workload`, and returns the microseconds of each lookup. The time includes reading the result
+/// for every worker, as a placement does.
 fn time_lookups(index: &PrefixIndex, workload: &IndexWorkload) -> Vec<f64> {
     let mut matches = PrefixMatches::new(usize::from(workload.workers));
     let mut chain = Vec::new();
@@ -102,7 +106,8 @@ fn time_lookups(index: &PrefixIndex, workload: &IndexWorkload) -> Vec<f64> {
     latencies_us
 }
 
-/// Returns how many of a sample of queries have a wrong answer for any worker.
+/// Compares the index's answers to the first [`CHECKED_QUERIES`] queries with a plain set of blocks for each worker.
+/// Returns the number of queries whose prefix length is wrong for any worker.
 fn count_wrong(index: &PrefixIndex, workload: &IndexWorkload) -> u64 {
     let mut blocks_by_worker = vec![HashSet::<u64>::new(); usize::from(workload.workers)];
     for event in &workload.events {

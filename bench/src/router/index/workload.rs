@@ -39,8 +39,9 @@ struct AgentSession {
 }
 
 impl IndexWorkload {
-    /// Generates concurrent sessions of agents that grow turn by turn, each on one worker. The queries are prompts
-    /// of these sessions, of which about a tenth is new.
+    /// Generates `sessions_each` agent sessions for each worker, which grow concurrently turn by turn, and the events
+    /// that report their blocks. Each query is a prefix of a random session, followed by new blocks that are about a
+    /// tenth of the query.
     pub(super) fn generate(workers: u16, sessions_each: usize, query_count: usize) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let mut sessions = start_sessions(workers, sessions_each, &mut rng);
@@ -78,19 +79,21 @@ impl AgentSession {
     fn random_query(&self, rng: &mut ChaCha8Rng) -> Vec<u64> {
         let new_percent = rng.random_range(3..=13);
         let held_blocks = rng.random_range(self.chain.len() / 2..=self.chain.len());
+        // The new blocks are `new_percent` of the whole query.
         let new_count = (held_blocks * new_percent / (100 - new_percent)).max(1);
         let new = new_blocks(rng, new_count);
         [&self.chain[..held_blocks], &new[..]].concat()
     }
 
-    /// Returns the event of a worker that had the first `held_blocks` blocks of this session and has stored the others.
+    /// Returns the event with which the session's worker reports the blocks of the chain after the first `held_blocks`.
     fn stored_event(&self, held_blocks: usize) -> StoredEvent {
         let (held, stored) = self.chain.split_at(held_blocks);
         StoredEvent { worker: self.worker, parent: held.last().copied(), hashes: stored.to_vec() }
     }
 }
 
-/// Returns `sessions_each` sessions for each worker. Each consists of one of the shared prompts.
+/// Returns `sessions_each` new sessions for each worker. The chain of each starts as one of the [`PROMPTS`] shared
+/// prompts.
 fn start_sessions(workers: u16, sessions_each: usize, rng: &mut ChaCha8Rng) -> Vec<AgentSession> {
     let mut prompts = Vec::new();
     for _ in 0..PROMPTS {

@@ -21,7 +21,8 @@ pub(super) struct Job {
     tip: BlockNumber,
     pub(super) input_tokens: u32,
     pub(super) output_tokens: u32,
-    /// Time at which it is sent, relative to the start of the workload or to the previous answer.
+    /// With open arrivals, the time from the start of the workload until the request is sent. With closed arrivals, the
+    /// time from the previous answer of its session.
     pub(super) after_ns: u64,
 }
 
@@ -69,7 +70,11 @@ pub(super) struct ArrivalOptions {
 }
 
 impl Arrivals {
-    /// Converts a workload. Fails if none of its requests fits into the memory of a worker.
+    /// Converts the sessions of `workload` into the jobs of a simulation, and tags a random share of the sessions as
+    /// urgent. If all sessions have recorded starts, the jobs arrive at their recorded times. Otherwise, each job follows
+    /// the previous answer of its session.
+    ///
+    /// Fails if none of the requests fits into the memory of a worker.
     pub(super) fn new(workload: &Workload, options: ArrivalOptions) -> anyhow::Result<Self> {
         let is_open = workload.sessions.iter().all(|session| session.start.is_some());
         let arrival_model = if is_open {
@@ -92,7 +97,8 @@ impl Arrivals {
         let mut order: Vec<&Session> = workload.sessions.iter().collect();
         let mut rng = ChaCha12Rng::seed_from_u64(options.seed);
         if !is_open {
-            // Traces are sorted by the user who recorded them.
+            // Traces are sorted by the user who recorded them. Without shuffling, the concurrent sessions would be those
+            // of a few users.
             order.shuffle(&mut rng);
         }
         for session in order {
@@ -107,7 +113,8 @@ impl Arrivals {
         Ok(arrivals)
     }
 
-    /// Appends the requests of a session that fit into the memory of a worker.
+    /// Appends a job for each request of `session`, and the range of these jobs to `sessions`. A request that does not
+    /// fit into the memory of a worker is left out and counted in `skipped_requests`.
     fn add_session(
         &mut self,
         workload: &Workload,
@@ -152,7 +159,8 @@ impl Arrivals {
         }
     }
 
-    /// Records the parents and hashes along the chain that ends at `tip`, up to the first block that has them already.
+    /// Copies the parent and the hash of each block in the chain that ends at `tip` from the workload's tree. The walk
+    /// goes backwards, and stops at a block that an earlier request has recorded.
     fn add_blocks(&mut self, workload: &Workload, mut tip: ChainTip) {
         while tip != ChainTip::ROOT && self.hashes[tip.index()] == 0 {
             let parent = workload.tree.parent(tip);
@@ -165,8 +173,9 @@ impl Arrivals {
         }
     }
 
-    /// Returns a workload whose load stays constant for `answers` answers. The sessions are repeated with new blocks, so
-    /// that one can always replace another that has ended.
+    /// Extends the workload so that its load stays constant for `answers` answers, and limits the measurement to those.
+    /// The sessions are repeated with new blocks, so that a session that ends can always be replaced. A workload with
+    /// recorded times is returned unchanged.
     pub(super) fn sustained(mut self, answers: usize) -> Self {
         let ArrivalModel::Closed { sessions: concurrent_sessions } = self.arrival_model else { return self };
         let original = self.clone();
@@ -179,7 +188,8 @@ impl Arrivals {
         Self { answers_max: answers, ..self }
     }
 
-    /// Appends all sessions of `original`, with block numbers and hashes of their own.
+    /// Appends a copy of all sessions of `original`. The copy has its own block numbers and hashes, so that it shares no
+    /// cached block with other copies. `copy_number` counts the copies from 1.
     fn append_copy(&mut self, original: &Self, copy_number: u64) {
         let block_offset = self.parents.len() as u32;
         let job_offset = self.jobs.len() as u32;
@@ -198,7 +208,7 @@ impl Arrivals {
         }
     }
 
-    /// Returns the number of blocks plus one, above all block numbers.
+    /// Returns the length that a table needs to be indexed by any block number.
     pub(super) fn blocks_end(&self) -> usize {
         self.parents.len()
     }
@@ -238,7 +248,8 @@ impl Arrivals {
     }
 }
 
-/// Adds `offset` to the number of a block. Zero is not a block and stays zero.
+/// Returns the number of `block` in a copy of the workload whose numbers start at `offset`. Zero is not a block and stays
+/// zero.
 fn renumber(block: BlockNumber, offset: u32) -> BlockNumber {
     if block == 0 { 0 } else { block + offset }
 }

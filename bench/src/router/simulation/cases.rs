@@ -52,7 +52,8 @@ pub(super) struct SimulationCase {
 }
 
 impl CaseOptions {
-    /// Runs every router with the same requests, with `sessions` concurrent sessions for each worker.
+    /// Simulates one case: runs each compared router with the same requests of `workload`, on a fleet with `storage` and
+    /// with `sessions` concurrent sessions for each worker. Prints each router's result when it is complete.
     pub(super) fn compare(
         &self,
         workload: &Workload,
@@ -92,7 +93,8 @@ impl CaseOptions {
         Fleet { workers: self.workers, router, priorities: false, seed: self.seed }
     }
 
-    /// Returns the fleets that a case with `storage` compares.
+    /// Returns the fleets that a case with `storage` compares: one for each router. Under memory pressure, the case is
+    /// about priorities, so it compares Hearth with and without them, and only two other routers.
     fn compared_fleets(&self, storage: StorageSetup) -> Vec<Fleet> {
         match storage {
             StorageSetup::MemoryPressure => vec![
@@ -118,8 +120,8 @@ impl CaseOptions {
         )
     }
 
-    /// Returns the storage with which all memories together hold [`LIMITED_CACHE_PERCENT`] of the blocks of
-    /// `workload`, or `None` if the GPUs alone hold more.
+    /// Returns a setup whose store is sized so that it and the GPUs together hold [`LIMITED_CACHE_PERCENT`] of the blocks
+    /// of `workload`. Returns `None` if the GPUs alone hold more.
     pub(super) fn limited_cache(&self, workload: &Workload) -> Option<StorageSetup> {
         let worker_blocks = workload.tree.block_count() * LIMITED_CACHE_PERCENT / 100 / self.workers;
         let worker_tokens = worker_blocks as u64 * u64::from(workload.block_tokens);

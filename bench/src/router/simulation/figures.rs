@@ -102,7 +102,7 @@ const PRESSURE_VALUES: [ComparedValue; 4] = [
 ];
 
 impl ComparedValue {
-    /// Returns this value of `ours` as a figure of `case`, beside that of `peer`.
+    /// Returns a figure of `case` that compares this value in the result `ours` with the same value in the result `peer`.
     fn figure(
         &self,
         case: &SimulationCase,
@@ -115,8 +115,8 @@ impl ComparedValue {
     }
 }
 
-/// Returns the figures of the cases of one workload. Goals apply to the first load of agent sessions on eight
-/// workers.
+/// Returns the figures for the cases of one workload, which must be in the order that `compare` gives them. Of the cases
+/// with and without a store, only those of the first load have figures. The others appear only in the report's details.
 pub(super) fn case_figures(cases: &[SimulationCase], workers: usize) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (index, case) in cases.iter().enumerate() {
@@ -138,12 +138,14 @@ pub(super) fn case_figures(cases: &[SimulationCase], workers: usize) -> Vec<Figu
     figures
 }
 
-/// Returns whether the goals for latencies apply. They are defined for sessions that wait for their answers.
+/// Returns whether the goals for latencies apply to `case`. They are defined for [`GOAL_WORKERS`] workers, and for
+/// sessions that wait for each answer instead of following recorded times.
 fn has_goals(case: &SimulationCase, workers: usize) -> bool {
     case.load.ends_with("concurrent sessions") && workers == GOAL_WORKERS
 }
 
-/// Returns the figures of Hearth, compared with each of the other routers.
+/// Returns the figures that compare Hearth with each other router in all [`ROUTER_VALUES`], and one that compares its
+/// median time to the first token with the ideal.
 fn comparison_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
     let Some(ours) = case.result_of(RouterKind::Hearth) else { return Vec::new() };
     let mut figures = Vec::new();
@@ -173,7 +175,8 @@ fn hit_figure(case: &SimulationCase) -> Option<Figure> {
     Some(figure.with_peer("infinite cache", case.infinite_hit_percent))
 }
 
-/// Returns the figures of tagged requests, with and without priorities.
+/// Returns the figures of a case under memory pressure. They compare Hearth with priorities to three routers without
+/// them, in all [`PRESSURE_VALUES`].
 fn pressure_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
     let Some(ours) = case.prioritized_result_of(RouterKind::Hearth) else { return Vec::new() };
     let peers = [

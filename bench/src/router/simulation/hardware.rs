@@ -10,11 +10,13 @@ use hearth_router::placement::{DecodeSpeed, PrefillCurve, PrefillWork, RangeErro
 /// a tenth.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Hardware {
-    /// Seconds for a prefill, for each new token, and for each pair of tokens in attention.
+    /// The terms of a prefill's time, in seconds: a fixed part, a part for each new token, and a part for each pair of
+    /// tokens in attention.
     pub(super) prefill_s: [f64; 3],
     /// Standard deviation of the logarithm of a step's time. The noise is limited to two standard deviations.
     pub(super) noise: f64,
-    /// Seconds for a decoding step, for each sequence, and for each cached token that is read.
+    /// The terms of a decoding step's time, in seconds: a fixed part, a part for each sequence, and a part for each
+    /// cached token that is read.
     pub(super) decode_s: [f64; 3],
     /// Maximum number of prompt tokens in one step.
     pub(super) chunk_tokens: u32,
@@ -69,13 +71,13 @@ impl Default for Hardware {
 }
 
 impl Hardware {
-    /// Returns the average time of prefills.
+    /// Returns the model that gives the time of a prefill on this hardware, without noise.
     pub(super) fn prefill(&self) -> Result<PrefillCurve, RangeError> {
         let [base_s, token_s, pair_s] = self.prefill_s;
         PrefillCurve::new(base_s, token_s, pair_s)
     }
 
-    /// Returns the time of decoding, for blocks of `block_tokens`.
+    /// Returns the model that gives the time of a decoding step on this hardware, for blocks of `block_tokens`.
     pub(super) fn decode(&self, block_tokens: u32) -> Result<DecodeSpeed, RangeError> {
         let [fixed_s, sequence_s, token_s] = self.decode_s;
         DecodeSpeed::new(fixed_s, sequence_s, token_s * f64::from(block_tokens))

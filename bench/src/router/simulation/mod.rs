@@ -81,6 +81,7 @@ pub(crate) async fn run(args: SimulationArgs) -> anyhow::Result<Verdict> {
     tokio::task::spawn_blocking(move || simulate(&args)).await?
 }
 
+/// Checks the ranges of the options, and runs either the sweep of loads or the comparison of routers.
 fn simulate(args: &SimulationArgs) -> anyhow::Result<Verdict> {
     ensure!((0.01..=1_000.0).contains(&args.speed), "--speed must be a factor from 0.01 to 1000");
     ensure!((0.0..=86_400.0).contains(&args.think_time_max_s), "--think-time-max-s must be from 0 to 86400");
@@ -136,7 +137,8 @@ fn run_cases(args: &SimulationArgs, options: &CaseOptions) -> anyhow::Result<Ver
     args.report.conclude(figures, wrong, Some(detail))
 }
 
-/// Runs all cases of one workload. The first three and the one with a limited cache have figures.
+/// Runs all cases of one workload, and returns them in the order that the figures expect: the first load without and with
+/// a store, memory pressure, the other loads, and the limited cache. With `--pressed-tokens`, runs only memory pressure.
 fn compare(
     args: &SimulationArgs,
     options: &CaseOptions,
@@ -165,7 +167,7 @@ fn compare(
     // This case follows the two of the first load.
     cases.insert(2, pressed_case);
 
-    // With few sessions, the running ones alone exceed the limited cache.
+    // `--quick` omits the limited cache: with so few sessions, the running ones alone would exceed it.
     if !has_start_times
         && !args.report.quick
         && let Some(storage) = options.limited_cache(workload)
@@ -175,7 +177,8 @@ fn compare(
     Ok(cases)
 }
 
-/// Returns the number of sessions whose average prompts have `tokens` together.
+/// Returns how many concurrent sessions of `workload` have `tokens` in their prompts together, if each prompt has the
+/// average length.
 fn count_sessions(workload: &Workload, tokens: u64) -> usize {
     let requests = workload.sessions.iter().flat_map(|session| &session.requests);
     let prompt_tokens: u64 = requests.map(|request| request.input_tokens).sum();

@@ -40,7 +40,7 @@ pub(super) struct TimeQuantiles {
     pub(super) p50: f64,
     pub(super) p90: f64,
     pub(super) p99: f64,
-    /// The mean includes the few long waits of held sessions, which the p90 omits.
+    /// The mean includes the few longest times, which the quantiles do not show.
     mean: f64,
 }
 
@@ -135,8 +135,8 @@ impl RouterResult {
     }
 }
 
-/// Returns the times to the first token on an idle fleet where all previously requested blocks are in GPU
-/// memory.
+/// Returns the lower bound for the times to the first token: each request runs on an idle worker whose GPU memory has all
+/// blocks of the earlier requests.
 pub(super) fn ideal_ttft_s(arrivals: &Arrivals, hardware: &Hardware) -> anyhow::Result<TimeQuantiles> {
     let curve = hardware.prefill()?;
     let mut times_ns = Vec::with_capacity(arrivals.jobs.len());
@@ -147,14 +147,14 @@ pub(super) fn ideal_ttft_s(arrivals: &Arrivals, hardware: &Hardware) -> anyhow::
     Ok(TimeQuantiles::of(times_ns.into_iter()))
 }
 
-/// Returns the prompt tokens that are in an infinite cache, in percent.
+/// Returns the upper bound for the hit rate: the share of prompt tokens that an infinite cache would have, in percent.
 pub(super) fn infinite_hit_percent(arrivals: &Arrivals) -> f64 {
     let cached_tokens: u64 = tokens_in_infinite_cache(arrivals).into_iter().map(u64::from).sum();
     let prompt_tokens: u64 = arrivals.jobs.iter().map(|job| u64::from(job.input_tokens)).sum();
     100.0 * cached_tokens as f64 / prompt_tokens as f64
 }
 
-/// Returns for each request the number of its tokens that are in an infinite cache.
+/// Returns for each job how many tokens of its prompt need no computation, if the blocks of all earlier jobs are cached.
 fn tokens_in_infinite_cache(arrivals: &Arrivals) -> Vec<u32> {
     let mut is_cached = vec![false; arrivals.blocks_end()];
     let mut cached_tokens = Vec::with_capacity(arrivals.jobs.len());

@@ -39,7 +39,11 @@ pub(super) struct LoadSweep {
 }
 
 impl LoadSweep {
-    /// Measures a workload with a store in memory, and with one on NVMe that keeps all sessions.
+    /// Measures `workload` at all [`LOADS`] with round robin, sticky sessions and Hearth, and adds the figures and the
+    /// panels of the chart. The last two routers run both with a small store in memory, and with a store on NVMe that
+    /// keeps all sessions.
+    ///
+    /// Fails if the workload has recorded times, because its load cannot be varied.
     pub(super) fn add(&mut self, options: &CaseOptions, workload: &Workload) -> anyhow::Result<()> {
         let has_own_times = workload.sessions.iter().all(|session| session.start.is_some());
         ensure!(
@@ -84,7 +88,8 @@ impl LoadSweep {
         plot::render_page("Simulated fleet: throughput against the first token", &lines, &self.panels)
     }
 
-    /// Runs one fleet at all loads, and returns a result for each of [`LOADS`].
+    /// Runs `fleet` at each of the [`LOADS`], and returns the results in that order. Also adds each run to `runs`, and
+    /// its violated invariants to `wrong`.
     fn measure(
         &mut self,
         options: &CaseOptions,
@@ -114,7 +119,9 @@ impl LoadSweep {
         Ok(results)
     }
 
-    /// Adds Hearth's throughput beside that of a peer, at each limit of the p90 that the peer meets at some load.
+    /// Adds a figure for each of the [`P90_LIMITS_S`]: the highest throughput of Hearth and of `peer` at which the p90 of
+    /// the first token stays within the limit. The goal is a ratio of at least `ratio_min`. A limit that the peer misses
+    /// at every load gets no figure.
     fn compare_at_p90_limits(
         &mut self,
         title: &str,
@@ -131,7 +138,8 @@ impl LoadSweep {
         }
     }
 
-    /// Adds the throughput at one load and, if requests queue, the long waits and the effect of priorities.
+    /// Adds a figure that compares Hearth's throughput at one load with that of sticky sessions. If requests queue at
+    /// that load, also compares the p99 of the first token, and the times of urgent requests with and without priorities.
     fn compare_at_load(
         &mut self,
         name: &str,
@@ -182,7 +190,9 @@ impl LoadSweep {
     }
 }
 
-/// Returns the highest throughput with a p90 of at most `limit_s`, interpolated between loads as in the chart.
+/// Returns the highest throughput at which the p90 of the first token is at most `limit_s`, or `None` if every run
+/// exceeds the limit. `runs` are in order of load, and the throughput between two of them is interpolated as in the
+/// chart.
 fn throughput_at(runs: &[RouterResult], limit_s: f64) -> Option<f64> {
     let within_limit = runs.iter().filter(|run| run.ttft_s.p90 <= limit_s);
     let mut throughputs: Vec<f64> = within_limit.map(|run| run.throughput).collect();

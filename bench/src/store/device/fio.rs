@@ -59,7 +59,8 @@ impl Fio {
         }
     }
 
-    /// Runs a job.
+    /// Runs `job` to its end, and returns the bytes, the time and the processor time that fio reports. Fails if fio fails
+    /// or transfers nothing.
     pub(crate) async fn run(&self, job: FioJob<'_>) -> anyhow::Result<TransferSample> {
         let output = Command::new("fio")
             .args(arguments(&job))
@@ -136,7 +137,7 @@ struct FioTransfer {
     runtime: u64,
 }
 
-/// Returns the transfer in the direction of `work` from the output of fio.
+/// Parses the JSON report of fio, and returns the sample of its reads or of its writes, whichever `work` does.
 fn parse(json: &str, work: FioWork) -> anyhow::Result<TransferSample> {
     // Messages of fio precede the report in the same stream.
     let report = json.find('{').map_or("", |start| &json[start..]);

@@ -96,7 +96,8 @@ pub(crate) struct DeviceResults {
     pub(crate) wrong: u64,
 }
 
-/// Measures all cases of a plan.
+/// Measures gets and durable puts for each block size and depth of `plan`, in turns with `fio` if it is installed. Each
+/// block size has its own store, which is deleted afterwards.
 pub(crate) async fn measure(plan: &DevicePlan, fio: Option<&Fio>) -> anyhow::Result<DeviceResults> {
     let mut results = DeviceResults::default();
     let fio_file = plan.dir.join("fio.data");
@@ -166,7 +167,8 @@ struct GetCounts {
 }
 
 impl DeviceBench<'_> {
-    /// Fills the slab, verifies all blocks on the device, and returns them.
+    /// Puts new blocks until the slab is full, and sets `record_bytes`. Then verifies every block on the device and
+    /// counts it in `results`. Returns the blocks that the slab holds, which the gets then read.
     async fn fill(&mut self, results: &mut DeviceResults) -> anyhow::Result<Vec<NumberedBlock>> {
         eprintln!(
             "device: filling {} MiB with blocks of {} KiB",
@@ -213,7 +215,8 @@ impl DeviceBench<'_> {
         blocks::open(arena_bytes, NvmeConfig::one_file(self.dir, self.plan.file_bytes)).await
     }
 
-    /// Verifies every byte of all blocks that the store has on NVMe.
+    /// Reads and verifies every block that `store` has on NVMe, and adds the correct and the wrong ones to `results`.
+    /// Fails if a block cannot be read, or if the slab is not nearly full.
     async fn compare_all(&self, store: &Store, results: &mut DeviceResults) -> anyhow::Result<()> {
         let ids: Vec<_> =
             (0..self.next_number).map(blocks::block_id).filter(|id| store.contains(id).nvme).collect();
@@ -268,8 +271,9 @@ impl DeviceBench<'_> {
         Ok(())
     }
 
-    /// Runs random gets, `depth` in flight, and drops each lease immediately. Each task does at least one
-    /// get. Fails if a get did not read from NVMe.
+    /// Runs one round of gets of random blocks for `time`, with `depth` gets in flight, and returns its sample. Wrong
+    /// blocks are counted in `results`. Fails if a get did not read from NVMe, because the rate would then not be that of
+    /// the device.
     async fn get_round(
         &self,
         store: &Store,
@@ -324,7 +328,8 @@ impl DeviceBench<'_> {
         Ok(())
     }
 
-    /// Measures all rounds of puts with `depth` in flight, in turns with `fio_job`.
+    /// Runs all rounds of durable puts with `depth` puts in flight, in turns with `fio_job`. Returns the case with the
+    /// samples of both systems.
     async fn measure_put_case(
         &mut self,
         store: &Store,
@@ -343,9 +348,11 @@ impl DeviceBench<'_> {
         Ok(case)
     }
 
-    /// Runs durable puts of new blocks, `depth` in flight, until the time is up or no prepared block is left.
-    /// The slots are filled before the measurement, like fio's buffers. The measurement ends when the last
-    /// block is durable.
+    /// Runs one round of durable puts of new blocks with `depth` puts in flight, and returns its sample.
+    ///
+    /// The blocks are written into slots of the arena before the measurement, as fio fills its buffers beforehand. No put
+    /// starts after the round's time is up or the prepared blocks are used up, and the measurement ends when the last put
+    /// is durable.
     async fn put_round(&mut self, store: &Store, depth: usize) -> anyhow::Result<TransferSample> {
         let count = self.round_put_blocks();
         let mut prepared = Vec::new();
@@ -368,7 +375,8 @@ impl DeviceBench<'_> {
         Ok(clock.stop(stored_blocks.load(Ordering::Relaxed) * self.block_bytes as u64))
     }
 
-    /// Returns a job in which fio transfers complete records.
+    /// Returns a job for fio whose transfers are as long as the store's records, so that the device does the same work
+    /// for both.
     fn fio_job<'a>(&self, file: &'a Path, depth: usize, work: FioWork) -> FioJob<'a> {
         FioJob { file, file_bytes: self.plan.file_bytes, block_bytes: self.record_bytes, depth, work }
     }
@@ -392,8 +400,8 @@ impl DeviceBench<'_> {
     }
 }
 
-/// Returns the order in which the systems run, each once per round. The first one alternates, so that a change of the
-/// disk's speed favours neither system.
+/// Returns the order in which Hearth and fio run, each once per round. The system that begins a round alternates, so that
+/// a change of the disk's speed favours neither.
 fn turns(rounds: usize) -> Vec<DeviceSide> {
     let mut turns = Vec::new();
     for round in 0..rounds {
@@ -406,7 +414,8 @@ fn turns(rounds: usize) -> Vec<DeviceSide> {
     turns
 }
 
-/// Gets one block after the other from NVMe until `ends_at`, and at least one.
+/// Gets one block after the other from NVMe until `ends_at`, and at least one block. Returns the numbers of gets and of
+/// wrong blocks. Fails if a block is missing or was not read from NVMe.
 async fn get_until(
     store: Store,
     shuffled_blocks: Arc<ShuffledBlocks>,
@@ -430,7 +439,8 @@ async fn get_until(
     }
 }
 
-/// Puts one prepared block after the other durably and counts it in `stored_blocks`, until `ends_at` or until none is left.
+/// Takes blocks from `prepared` and puts them durably, one at a time, until `ends_at` or until none is left. Counts each
+/// stored block in `stored_blocks`. All tasks of a round share both.
 async fn put_until(
     store: Store,
     prepared: Arc<Mutex<Vec<(NumberedBlock, SlotMut)>>>,
@@ -451,7 +461,7 @@ async fn put_until(
 }
 
 impl DeviceCase {
-    /// Returns the measurements of Hearth and fio in pairs.
+    /// Returns the samples of Hearth and of fio as one pair for each round. There are no pairs if fio is not installed.
     pub(crate) fn pairs(&self) -> Vec<(TransferSample, TransferSample)> {
         self.ours.iter().copied().zip(self.fio.iter().copied()).collect()
     }

@@ -41,6 +41,9 @@ struct SlotQueue {
 /// The cache of one memory.
 ///
 /// *Invariants*: cached blocks and reservations never exceed the capacity. A block in use is never evicted.
+///
+/// A *user* is a request that has acquired a block and has not released it yet. A *reservation* is capacity that a
+/// request holds for blocks without numbers.
 #[derive(Clone, Debug)]
 pub(super) struct BlockCache {
     capacity: usize,
@@ -110,8 +113,8 @@ impl BlockCache {
         chain.iter().take_while(|block| self.contains(**block)).count()
     }
 
-    /// Adds a user to a block. A missing block is inserted without contents. The caller must have checked
-    /// [`free_blocks`](Self::free_blocks).
+    /// Adds a user to `block`, which prevents its eviction. A missing block is inserted without contents, and no block is
+    /// evicted for it: the caller must have made space with [`evict_for`](Self::evict_for).
     pub(super) fn acquire(&mut self, block: BlockNumber) {
         let index = match self.slot_index(block) {
             Some(index) => index,
@@ -124,7 +127,8 @@ impl BlockCache {
         self.slots[index as usize].users += 1;
     }
 
-    /// Marks the contents of a used block as complete. Returns false if they already were.
+    /// Marks the contents of an acquired block as complete, so that [`contains`](Self::contains) finds it. Returns
+    /// whether this call has completed the block.
     pub(super) fn mark_ready(&mut self, block: BlockNumber) -> bool {
         let Some(index) = self.slot_index(block) else { return false };
         let slot = &mut self.slots[index as usize];
@@ -133,7 +137,8 @@ impl BlockCache {
         !was_ready
     }
 
-    /// Removes a user from a block. Without other users, a block with incomplete contents is removed.
+    /// Removes a user from `block`, and extends the block's retention to `retention`. After its last user, a complete
+    /// block can be evicted, and an incomplete one is removed at once.
     pub(super) fn release(&mut self, block: BlockNumber, retention: BlockRetention) {
         let Some(index) = self.slot_index(block) else { return };
         let slot = &mut self.slots[index as usize];
@@ -150,8 +155,10 @@ impl BlockCache {
         }
     }
 
-    /// Inserts a block without users, or records a use. Returns true if it was not cached. The caller must
-    /// process the blocks of a chain from the deepest to the first.
+    /// Makes `block` a complete and most recently used block, and evicts another one if it needs the space. Returns
+    /// whether the block was inserted, which a cache without capacity never does. The block must have no users.
+    ///
+    /// The caller must put the blocks of a chain from the deepest to the first, so that the deepest is evicted first.
     pub(super) fn put(&mut self, block: BlockNumber, retention: BlockRetention, now_ns: u64) -> bool {
         if self.capacity == 0 {
             return false;
@@ -174,7 +181,8 @@ impl BlockCache {
         cached_slot.is_none()
     }
 
-    /// Records a use of a block if it is cached.
+    /// Makes `block` the most recently used block, and extends its retention to `retention`. Does nothing if the block is
+    /// not cached.
     pub(super) fn touch(&mut self, block: BlockNumber, retention: BlockRetention) {
         if let Some(index) = self.slot_index(block) {
             self.unlink(index);
@@ -213,7 +221,8 @@ impl BlockCache {
         std::mem::take(&mut self.evicted)
     }
 
-    /// Returns the slot to evict next, or [`NONE`] if all blocks have users.
+    /// Returns the slot to evict next, or [`NONE`] if all blocks have users. That is the oldest retained block if its
+    /// retention has ended or no other block is left, and otherwise the oldest block without a retention.
     fn next_victim(&self, now_ns: u64) -> u32 {
         let oldest_default = self.default_queue.first;
         let oldest_retained = self.retained_queue.first;
@@ -233,7 +242,7 @@ impl BlockCache {
         self.slot_indexes.get(block as usize).copied().filter(|index| *index != NONE)
     }
 
-    /// Gives a block a slot without contents and users, which is in no queue yet.
+    /// Creates a slot for `block`, and returns its index. The slot has no contents and no users, and is in no queue yet.
     fn add_slot(&mut self, block: BlockNumber) -> u32 {
         let slot = CacheSlot {
             block,
@@ -272,7 +281,7 @@ impl BlockCache {
         }
     }
 
-    /// Appends a slot to its queue.
+    /// Appends the slot `index` to the queue for its retention, as the block of that queue that is evicted last.
     fn link(&mut self, index: u32) {
         let queue = self.queue_of(index);
         let last = std::mem::replace(&mut queue.last, index);
@@ -290,6 +299,7 @@ impl BlockCache {
     fn unlink(&mut self, index: u32) {
         let CacheSlot { previous, next, .. } = self.slots[index as usize];
         let queue = self.queue_of(index);
+        // The only slot of a queue has no neighbours either, but it is the queue's first.
         let is_unlinked = previous == NONE && next == NONE && queue.first != index;
         if is_unlinked {
             return;

@@ -51,9 +51,9 @@ pub(super) struct ServedRequest {
     pub(super) resident_tokens: u32,
     /// Tokens of the prompt that were loaded from host memory or from the store.
     pub(super) loaded_tokens: u32,
-    /// How many times it ended. Must be 1.
+    /// How many times the request has ended. Anything but 1 is a violated invariant.
     end_count: u32,
-    /// Whether it arrived before [`Arrivals::answers_max`] answers.
+    /// Whether the request arrived before the fleet had given [`Arrivals::answers_max`] answers.
     is_measured: bool,
 }
 
@@ -102,7 +102,8 @@ struct FleetRun<'a> {
 }
 
 impl ServedRequest {
-    /// Returns whether the tokens of a prefill add up to the prompt, and the hardware can compute them within `ttft_ns`.
+    /// Checks an invariant of the simulation. Returns whether the resident, loaded and computed tokens add up to the
+    /// prompt, and whether `hardware` can compute `prefill` within the request's time to the first token.
     fn is_possible(&self, prefill: &PrefillReport, hardware: &Hardware) -> bool {
         if self.resident_tokens + self.loaded_tokens + prefill.new_tokens != self.prompt_tokens {
             return false;
@@ -155,7 +156,8 @@ impl FleetRun<'_> {
         self.events.push(Reverse(QueuedEvent { at_ns, number: self.scheduled_count, event }));
     }
 
-    /// Schedules all requests if they have recorded times, and otherwise the first one of each concurrent session.
+    /// Schedules the arrivals with which the simulation begins. If requests have recorded times, these are all arrivals.
+    /// Otherwise they are the first request of each concurrent session, [`SESSION_INTERVAL_S`] apart.
     fn schedule_first_requests(&mut self) {
         match self.state.arrivals.arrival_model {
             ArrivalModel::Open { .. } => {
@@ -192,7 +194,9 @@ impl FleetRun<'_> {
         self.handle_effects(now_ns);
     }
 
-    /// Processes the events and notifications that workers have created.
+    /// Finishes the handling of an event: moves the events that workers have scheduled into the queue, and passes their
+    /// notifications to the router and to the results. Also counts each worker whose memory exceeds its capacity as a
+    /// violation.
     fn handle_effects(&mut self, now_ns: u64) {
         self.wrong += self.workers.iter().filter(|worker| worker.exceeds_capacity()).count() as u64;
         for (at_ns, event) in std::mem::take(&mut self.state.scheduled) {
@@ -204,6 +208,8 @@ impl FleetRun<'_> {
         }
     }
 
+    /// Starts the request `number`: records its arrival, and places it on a worker. A request after the end of the
+    /// measurement only keeps up the load, and is dropped once all measured requests have ended.
     fn handle_arrival(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
         let is_measured = self.answers < arrivals.answers_max;
@@ -225,7 +231,7 @@ impl FleetRun<'_> {
         self.place(number, now_ns);
     }
 
-    /// Asks the router for a worker, and adds the request to it.
+    /// Lets the router choose a worker for the request `number`, and queues the request on that worker.
     fn place(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
         let job = &arrivals.jobs[number as usize];
@@ -240,7 +246,8 @@ impl FleetRun<'_> {
         self.workers[worker].add_request(number, urgency, now_ns, &mut self.state);
     }
 
-    /// Updates the results with a notification.
+    /// Records the first token or the end of a request in its result, and ignores other notifications. The end of a
+    /// request also schedules the request that follows it.
     fn record(&mut self, notification: &FleetNotification, now_ns: u64) {
         match notification {
             FleetNotification::Prefilled { job, report, resident_tokens, loaded_tokens, .. } => {
@@ -277,7 +284,9 @@ impl FleetRun<'_> {
         }
     }
 
-    /// Schedules the next request after an answer, unless requests have recorded times.
+    /// Schedules the request that follows the answer to `ended`: the next one of its session after the think time, or
+    /// else the first one of a new session. Does nothing if requests have recorded times, because all of those are
+    /// scheduled at the start.
     fn schedule_next_request(&mut self, ended: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
         if matches!(arrivals.arrival_model, ArrivalModel::Open { .. }) {
@@ -293,7 +302,8 @@ impl FleetRun<'_> {
         }
     }
 
-    /// Returns the results of the measured requests, after the last event.
+    /// Returns the results of the measured requests, and counts the requests that did not end exactly once as violations.
+    /// The caller must have handled all events.
     fn outcome(mut self, elapsed_ns: u64) -> FleetOutcome {
         if self.answers == self.state.arrivals.answers_max {
             self.served.retain(|served| served.is_measured);

@@ -34,12 +34,13 @@ impl SimulatedLink {
         Self { latency_s, bytes_per_second, free_ns: 0 }
     }
 
-    /// Returns how long the next transfer has to wait.
+    /// Returns the seconds for which a transfer that starts at `now_ns` waits for the earlier transfers of this link.
     pub(super) fn wait_s(&self, now_ns: u64) -> f64 {
         seconds(self.free_ns.saturating_sub(now_ns))
     }
 
-    /// Returns the speed that an engine expects of its next transfer, which waits at least `wait_s_min` for other links.
+    /// Returns the delay and the bandwidth that an engine expects of its next transfer on this link. `wait_s_min` is the
+    /// wait for another link that the transfer also passes.
     pub(super) fn expected_speed(&self, wait_s_min: f64, now_ns: u64) -> LinkSpeed {
         let wait_s = self.wait_s(now_ns).max(wait_s_min);
         let start_s = (self.latency_s + wait_s).min(START_S_MAX);
@@ -51,7 +52,8 @@ impl SimulatedLink {
         (self.wait_s(now_ns) * self.bytes_per_second) as u64
     }
 
-    /// Starts a transfer and returns its end.
+    /// Queues a transfer of `bytes` behind the earlier ones. Returns the time at which its last byte arrives, in
+    /// nanoseconds.
     pub(super) fn transfer(&mut self, bytes: u64, now_ns: u64) -> u64 {
         let start_ns = self.free_ns.max(now_ns);
         self.free_ns = start_ns + ns(bytes as f64 / self.bytes_per_second);
@@ -87,7 +89,8 @@ impl SimulatedStore {
         &mut self.shared_link
     }
 
-    /// Stores the blocks of a chain from index `from` on, and records a use of the others.
+    /// Stores the blocks `chain[from..]`, and records a use of the earlier blocks that the store has. Returns the
+    /// inserted and the evicted blocks.
     pub(super) fn put(
         &mut self,
         chain: &[BlockNumber],
@@ -99,7 +102,8 @@ impl SimulatedStore {
     }
 }
 
-/// Inserts the blocks of a chain from index `from` on into a cache, and records a use of the others.
+/// Inserts the blocks `chain[from..]` into `cache`, and records a use of the earlier blocks that it has. Returns the
+/// inserted and the evicted blocks, of which the caller notifies the routers.
 pub(super) fn put(
     cache: &mut BlockCache,
     chain: &[BlockNumber],
@@ -107,11 +111,11 @@ pub(super) fn put(
     retention: BlockRetention,
     now_ns: u64,
 ) -> CacheChanges {
-    // Only the part that fits, because a longer chain would evict its own start.
+    // The chain is cut to the capacity, because a longer chain would evict its own blocks.
     let chain = &chain[..chain.len().min(cache.capacity())];
     let from = from.min(chain.len());
 
-    // From the deepest to the first, so that the deepest is evicted first.
+    // The blocks are used from the deepest to the first, so that the deepest is evicted first.
     let mut new = Vec::new();
     for block in chain[from..].iter().rev() {
         if cache.put(*block, retention, now_ns) {

@@ -80,11 +80,12 @@ pub(super) struct SimulatedWorker {
     decode: DecodeSpeed,
     rng: ChaCha12Rng,
     sequences: BTreeMap<u32, Sequence>,
-    /// Requests that wait for memory, each after its [`Sequence::order`].
+    /// The requests that wait for memory, as pairs of their [`Sequence::order`] and their job.
     waiting: BTreeSet<(u64, u32)>,
     /// The waiting request that did not fit into memory. It is not checked again until a request ends.
     blocked_request: Option<u32>,
-    /// Requests whose blocks are loaded, and whose prefill is not complete, each after its [`Sequence::order`].
+    /// The requests whose blocks are loaded and whose prefill is not complete, as pairs of their [`Sequence::order`] and
+    /// their job.
     ready: BTreeSet<(u64, u32)>,
     decoding: Vec<u32>,
     /// Number of blocks of the decoding requests, which each decoding step reads.
@@ -126,8 +127,8 @@ impl SimulatedWorker {
         })
     }
 
-    /// Returns how many tokens are computed before those of a new request, without considering what can be
-    /// loaded.
+    /// Returns the number of prompt tokens that the worker still has to compute for its requests. For a request that
+    /// waits for memory, this includes the tokens that it may load instead.
     pub(super) fn queued_tokens(&self) -> u64 {
         self.queued_tokens
     }
@@ -147,7 +148,8 @@ impl SimulatedWorker {
         [&self.gpu, &self.host].into_iter().any(|cache| cache.used_blocks() > cache.capacity())
     }
 
-    /// Queues a request, and admits it at once if it is the first in the queue and fits into memory.
+    /// Queues the request `job`, and admits it at once if it is the first in the queue and fits into memory. An urgent
+    /// request is queued ahead of recent other ones, and its blocks are retained.
     pub(super) fn add_request(
         &mut self,
         job: u32,
@@ -166,7 +168,7 @@ impl SimulatedWorker {
         let queued_tokens = request.input_tokens - resident_blocks as u32 * block_tokens;
 
         let is_urgent = urgency == Urgency::Urgent;
-        // Other requests count as later instead of urgent ones as earlier, so that no order is negative.
+        // An urgent request gets its lead by a delay of all other requests, so that no order is negative.
         let order = if is_urgent { now_ns } else { now_ns + ns(hardware.urgent_ahead_s) };
         let retention = if is_urgent {
             BlockRetention::Until(now_ns + ns(hardware.retained_s))
@@ -194,7 +196,9 @@ impl SimulatedWorker {
         self.admit(now_ns, state);
     }
 
-    /// Processes the end of the transfers for a request.
+    /// Handles the end of all loads for `job`: the loaded blocks become usable in GPU memory, are copied to host memory,
+    /// and are reported to the routers. The request is then ready for its prefill, which starts at once if the worker is
+    /// idle.
     pub(super) fn finish_load(&mut self, job: u32, now_ns: u64, state: &mut FleetState<'_>) {
         let sequence =
             self.sequences.get_mut(&job).expect("a request cannot end before its blocks are loaded");
@@ -217,7 +221,10 @@ impl SimulatedWorker {
         self.start_step(now_ns, state);
     }
 
-    /// Processes the end of step `number`, unless another one has replaced it.
+    /// Handles the end of step `number`: credits its decoded and prefilled tokens to the requests, and completes the
+    /// prefills and answers that are done. Then admits waiting requests, and starts the next step.
+    ///
+    /// Does nothing if the step was shortened after this event was scheduled, because the step then has a new number.
     pub(super) fn finish_step(&mut self, number: u64, now_ns: u64, state: &mut FleetState<'_>) {
         let Some(step) = self.step.take_if(|step| step.number == number) else { return };
         self.busy_ns += now_ns - step.started_ns;
@@ -250,7 +257,8 @@ impl SimulatedWorker {
         self.start_step(now_ns, state);
     }
 
-    /// Admits waiting requests in order, until one does not fit into memory.
+    /// Starts the loads of the waiting requests, in their order. Stops at the first request that does not fit into GPU
+    /// memory, or when the worker has its maximum number of active sequences.
     fn admit(&mut self, now_ns: u64, state: &mut FleetState<'_>) {
         while let Some(&(order, job)) = self.waiting.first() {
             let active_count = self.sequences.len() - self.waiting.len();
@@ -269,8 +277,8 @@ impl SimulatedWorker {
         }
     }
 
-    /// Allocates memory for a request, and starts to load the stored blocks for which this is faster than
-    /// computing them.
+    /// Allocates GPU memory for the admitted request `job`, and starts to load the stored blocks for which loading is
+    /// faster than computing. Schedules a `Loaded` event for the end of the loads, even if there are none.
     fn start_load(&mut self, job: u32, now_ns: u64, state: &mut FleetState<'_>) {
         let plan = self.plan_load(&self.sequences[&job], now_ns, state);
         self.allocate_memory(job, now_ns);
@@ -289,7 +297,8 @@ impl SimulatedWorker {
         state.scheduled.push((loaded_ns, ScheduledEvent::Loaded { worker: self.number, job }));
     }
 
-    /// Chooses the fastest combination of blocks in GPU memory, loads from host memory and the store, and computation.
+    /// Returns the fastest plan for the prompt of `sequence`: which blocks are already in GPU memory, which are loaded
+    /// from host memory or from the store, and which are computed. No transfer is started.
     fn plan_load(&self, sequence: &Sequence, now_ns: u64, state: &mut FleetState<'_>) -> LoadPlan {
         let chain = &sequence.chain;
         let from_host = LoadSource {
@@ -333,7 +342,8 @@ impl SimulatedWorker {
         self.gpu.reserve(sequence.answer_blocks);
     }
 
-    /// Starts the loads of a plan. Returns the time at which the last one ends, or `now_ns` without loads.
+    /// Queues the loads of `plan` on their links, and stores a report of each in the request's sequence. Returns the time
+    /// at which the last load ends, or `now_ns` if the plan has none.
     fn start_transfers(&mut self, job: u32, plan: &LoadPlan, now_ns: u64, state: &mut FleetState<'_>) -> u64 {
         let sequence = self.sequences.get_mut(&job).expect("a waiting request exists");
         let mut loaded_ns = now_ns;
@@ -359,7 +369,8 @@ impl SimulatedWorker {
         loaded_ns
     }
 
-    /// Starts the next step if the worker is idle and has work.
+    /// Starts the next step and schedules its end, if the worker is idle and has work. A step with prefill work computes
+    /// one chunk, and decodes one token of each decoding request. A step without prefill work decodes many tokens.
     fn start_step(&mut self, now_ns: u64, state: &mut FleetState<'_>) {
         if self.step.is_some() {
             return;
@@ -393,8 +404,11 @@ impl SimulatedWorker {
         self.step = Some(step);
     }
 
-    /// Returns the prefill work of the next step: the first tokens of the ready requests, up to the size of a chunk.
-    /// The step also decodes a token, which takes `decode_s`.
+    /// Returns the prefill work of the next step: the next tokens of the ready requests in their order, up to one chunk
+    /// in total.
+    ///
+    /// The times of the parts add up to the time of the step. They include its noise and `decode_s`, the time of the
+    /// token that the step also decodes.
     fn plan_chunk(&mut self, hardware: &Hardware, decode_s: f64) -> Vec<PrefillPart> {
         let mut planned_tokens = 0;
         let mut parts = Vec::new();
@@ -431,7 +445,8 @@ impl SimulatedWorker {
         fixed_s + token_s * new_tokens + pair_s * new_tokens * attended_tokens
     }
 
-    /// Returns a random factor for the time of a step.
+    /// Draws the factor by which the time of a step deviates from the model. The factor is log-normal, and limited to two
+    /// standard deviations.
     fn step_noise(&mut self, hardware: &Hardware) -> f64 {
         // The sum of twelve uniform values minus six approximates a normal distribution.
         let sum: f64 = (0..12).map(|_| self.rng.random::<f64>()).sum();
@@ -439,7 +454,8 @@ impl SimulatedWorker {
         (deviations * hardware.noise).exp()
     }
 
-    /// Shortens a step without prefill to its current token, because there is a prompt to compute.
+    /// Ends a running step that only decodes after its current token, so that a prompt that has become ready need not
+    /// wait for the whole step. Does nothing if the worker is idle, or if its step has prefill work.
     fn interrupt_decoding(&mut self, now_ns: u64, state: &mut FleetState<'_>) {
         let Some(step) = &mut self.step else { return };
         if !step.parts.is_empty() {
@@ -460,7 +476,9 @@ impl SimulatedWorker {
             .push((step.end_ns(), ScheduledEvent::StepDone { worker: self.number, step: step.number }));
     }
 
-    /// Completes a prefill: the first token is available, and others can use the blocks of the prompt.
+    /// Handles the end of the prefill of `job`, which produces its first token. The computed blocks become usable in GPU
+    /// memory, and are written to host memory and to the store. The request starts decoding if its answer has further
+    /// tokens.
     fn finish_prefill(&mut self, job: u32, now_ns: u64, state: &mut FleetState<'_>) {
         let sequence = self.sequences.get_mut(&job).expect("a request ends after its prefill");
         self.ready.remove(&(sequence.order, job));
@@ -501,11 +519,12 @@ impl SimulatedWorker {
             self.decoding.remove(position);
             self.decoding_blocks -= (sequence.chain.len() + sequence.answer_blocks) as u64;
         }
-        // From the deepest to the first, so that the deepest is evicted first.
+        // The blocks are released from the deepest to the first, so that the deepest is evicted first.
         for block in sequence.chain.iter().rev() {
             self.gpu.release(*block, sequence.retention);
         }
         self.gpu.unreserve(sequence.answer_blocks);
+        // Memory has become free, so the first waiting request may fit now.
         self.blocked_request = None;
         state.notifications.push(FleetNotification::Ended { job });
     }

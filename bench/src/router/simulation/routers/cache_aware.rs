@@ -34,7 +34,9 @@ impl DynamoCost {
         Self { blocks: FleetIndex::new(workers), running: BTreeMap::new() }
     }
 
-    /// Returns the cost of placing a request on `worker`, in blocks. The request's chain must have been looked up last.
+    /// Returns Dynamo's cost of placing a request on `worker`: the blocks that the worker would have to compute, plus the
+    /// different blocks of its running requests and this one. The last lookup in `self.blocks` must have been for the
+    /// request's chain.
     fn cost(&self, worker: usize, incoming: &IncomingRequest<'_>, block_tokens: u32) -> f64 {
         let gpu_blocks = self.blocks.held_prefix(BlockLocation::Gpu(worker));
         let host_only_blocks =
@@ -87,7 +89,9 @@ impl SmgCacheAware {
         Self { spill_requests, received: vec![Vec::new(); workers], running: BTreeMap::new() }
     }
 
-    /// Returns the worker that has received the longest prefix, unless that prefix is short or the worker is overloaded.
+    /// Returns the worker that has received the longest prefix of the request's chain, and of several such workers the
+    /// least loaded. Returns `None` if that prefix is at most [`MATCH_SHARE_MIN`] of the chain, or if that worker is
+    /// overloaded.
     fn worker_with_prefix(&self, incoming: &IncomingRequest<'_>) -> Option<usize> {
         let chain = incoming.chain;
         let worker = in_turn(incoming)
@@ -96,6 +100,7 @@ impl SmgCacheAware {
             return None;
         }
 
+        // A worker is overloaded if its running requests exceed the mean both by an absolute margin and by `SPILL_RATIO`.
         let mean_load = self.running.len() as f64 / self.received.len() as f64;
         let margin = (2.0 * mean_load.sqrt()).max(4.0).min(self.spill_requests);
         let load_max = (mean_load + margin).max(mean_load * SPILL_RATIO);
@@ -140,14 +145,15 @@ impl RequestRouter for SmgCacheAware {
     }
 }
 
-/// Returns all workers. The first one changes with every request, so that ties do not favour one worker.
+/// Returns the numbers of all workers, starting at a worker that changes with every request. Callers take the first of
+/// several equal workers, so ties then favour no worker.
 fn in_turn(incoming: &IncomingRequest<'_>) -> impl Iterator<Item = usize> + use<> {
     let count = incoming.queued_tokens.len();
     let first = incoming.number as usize;
     (0..count).map(move |offset| (first + offset) % count)
 }
 
-/// Returns the number of different blocks in `chains`.
+/// Returns the number of different blocks in `chains`, so that a prefix that several chains share counts once.
 fn different_blocks(mut chains: Vec<&[BlockNumber]>) -> usize {
     // After sorting, no earlier chain shares a longer prefix with a chain than its predecessor does.
     chains.sort_unstable();

@@ -52,7 +52,8 @@ impl HearthRouter {
         }
     }
 
-    /// Delivers the reports if they are due.
+    /// Passes the collected report of each worker to the router and starts a new one, if the reports are due. They are
+    /// due once in each [`REPORT_INTERVAL_MS`].
     fn receive_reports(&mut self, now_ms: u64) {
         if now_ms < self.next_reports_ms {
             return;
@@ -64,7 +65,9 @@ impl HearthRouter {
         }
     }
 
-    /// Returns what a worker has of the chain that was looked up last. The simulated store is the disks of other hosts.
+    /// Describes worker `number` as a candidate for a placement: how much of the chain that was looked up last is in its
+    /// GPU memory, in its host memory and in the store. The store counts as the disks of other hosts, and only with
+    /// complete segments.
     fn candidate(&self, number: usize, block_tokens: u32) -> WorkerCandidate {
         let gpu_blocks = self.blocks.held_prefix(BlockLocation::Gpu(number));
         let host_blocks = self.blocks.held_prefix(BlockLocation::Host(number)).max(gpu_blocks);

@@ -62,7 +62,8 @@ impl RequestRouter for Overlap {
     }
 }
 
-/// Returns the worker with the fewest tokens to compute. The order of equal ones changes with every request.
+/// Returns the worker among `workers` that has the fewest tokens to compute. Ties are broken in an order that changes
+/// with every request, so that they favour no worker.
 fn least_loaded(incoming: &IncomingRequest<'_>, workers: impl Iterator<Item = usize>) -> usize {
     let count = incoming.queued_tokens.len();
     let least_loaded = workers.min_by_key(|&worker| {

@@ -20,7 +20,7 @@ impl FleetIndex {
         Self { workers, index: PrefixIndex::new(SEED), matches: PrefixMatches::new(members) }
     }
 
-    /// Applies a notification about blocks.
+    /// Adds or removes the blocks of a `Stored` or `Removed` notification, and ignores other notifications.
     pub(super) fn observe(&mut self, notification: &FleetNotification, arrivals: &Arrivals) {
         match notification {
             FleetNotification::Stored { location, blocks } => {
@@ -39,7 +39,7 @@ impl FleetIndex {
         }
     }
 
-    /// Looks up a chain. [`Self::held_prefix`] reads the result.
+    /// Looks up the block hashes `chain` in all locations, and keeps the result for [`Self::held_prefix`].
     pub(super) fn find(&mut self, chain: &[u64]) {
         self.index.find(chain, &mut self.matches);
     }
