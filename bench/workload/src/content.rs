@@ -116,6 +116,7 @@ struct ContentStream {
 }
 
 impl ContentStream {
+    /// Seeds the generators from `key`, so that equal keys give equal bytes.
     fn new(key: &BlockKey) -> Self {
         let (key_words, _) = key.0.as_chunks::<8>();
         let mut lanes = [0; LANES];

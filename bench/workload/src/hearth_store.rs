@@ -22,8 +22,8 @@ pub struct HearthStore {
     spare_buffers: Mutex<Vec<BlockBuf>>,
 }
 
-/// Creates a client for each node that is up. Each client has a different node as its own; otherwise they are
-/// configured like `client`.
+/// Creates a client for each node of the cluster that is up, so that a replay has one worker on each node. Each client
+/// uses a different node as its own, and has the other settings of `client`.
 ///
 /// # Errors
 /// [`DiscoveryError`] if no member answers.
@@ -59,6 +59,7 @@ impl HearthStore {
         }
     }
 
+    /// Keeps `buffer` for a later get, or drops it if [`SPARE_BUFFERS_MAX`] buffers are kept already.
     fn recycle_buffer(&self, buffer: BlockBuf) {
         let mut spare_buffers = self.spare_buffers.lock();
         if spare_buffers.len() < SPARE_BUFFERS_MAX {
@@ -100,6 +101,7 @@ impl BlockStore for HearthStore {
     ) -> Result<HeldPrefix<LookupResult>, StoreErrorKind> {
         let chain = Chain::from_keys(chain.to_vec()).map_err(|_| StoreErrorKind::BadRequest)?;
         let lookup = self.client.lookup(&chain, Some(deadline)).await;
+        // A lookup of the client does not fail. It has no source if no node has answered.
         if lookup.source().is_none() {
             return Err(StoreErrorKind::Unreachable);
         }
@@ -155,7 +157,8 @@ impl BlockStore for HearthStore {
     }
 }
 
-/// Maps the reason of a miss to a failure. A block that is not stored is not a failure.
+/// Returns the kind of failure under which a report counts a miss. Returns `None` for a block that is not stored, because
+/// that is no failure.
 fn failure_of(reason: MissReason) -> Option<StoreErrorKind> {
     match reason {
         MissReason::NotStored => None,

@@ -26,8 +26,8 @@ impl InfiniteCache {
         cache
     }
 
-    /// Returns how many blocks of the prompt are cached, contiguous from its start. Then adds all blocks up
-    /// to `output`, which must be `prompt` or a descendant of it.
+    /// Serves a request: returns how many blocks of `prompt` are cached, contiguous from its start, and then caches the
+    /// whole chain `output`. That chain is the prompt with its answer, so it must be `prompt` or a descendant of it.
     pub fn observe(&mut self, tree: &BlockTree, prompt: ChainTip, output: ChainTip) -> usize {
         let hit_blocks = self.held_prefix(tree, prompt);
         let mut block = output;

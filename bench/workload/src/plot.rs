@@ -93,6 +93,7 @@ pub fn render_page(title: &str, lines: &[String], panels: &[Panel]) -> String {
     svg
 }
 
+/// Draws the page into `root`: a header with the title and the lines, and below it the panels with equal heights.
 fn draw_page(root: &Area<'_>, title: &str, lines: &[String], panels: &[Panel]) -> Result<(), DrawError> {
     root.fill(&WHITE)?;
     let (header, charts) = root.split_vertically(HEADER_HEIGHT_PX);
@@ -188,7 +189,8 @@ fn axis_end(values: impl Iterator<Item = f64>) -> f64 {
     if highest > 0.0 { highest } else { 1.0 }
 }
 
-/// Returns the range between the powers of `base` that enclose the positive values.
+/// Returns the range of a logarithmic axis: from the power of `base` at or below the lowest positive value to the power
+/// at or above the highest one. The range spans at least one power, also if no value is positive.
 fn powers_around(values: impl Iterator<Item = f64>, base: f64) -> Range<f64> {
     let mut lowest_exponent = f64::INFINITY;
     let mut highest_exponent = f64::NEG_INFINITY;

@@ -143,7 +143,8 @@ impl ProgressSnapshot {
         text
     }
 
-    /// Extrapolates from the rate so far. Returns `None` before the first request is done, and after the last.
+    /// Returns the seconds until all `total_requests` are done, if the rate so far continues. Returns `None` before the
+    /// first request is done, and after the last.
     fn estimate_remaining_s(&self, total_requests: u64) -> Option<u64> {
         if self.requests == 0 || self.requests >= total_requests {
             return None;

@@ -103,6 +103,8 @@ async fn load_workload(args: &ReplayArgs, progress: &mut Progress) -> Result<Wor
     }
 }
 
+/// Returns the part of the workload that `args` select: from the trace if they name one, and otherwise from generated
+/// sessions.
 fn read_or_generate(args: &ReplayArgs) -> Result<Workload, RunError> {
     if let Some(trace) = &args.trace {
         let (_format, workload) = read_trace(trace, args.slice())?;

@@ -48,6 +48,7 @@ impl LatencyHistogram {
         Self(histogram.expect("the constant bounds are valid"))
     }
 
+    /// Adds a sample. A latency outside the range of the histogram is recorded as the nearest value in it.
     pub(crate) fn record(&mut self, latency: Duration) {
         let units = latency.as_nanos() / u128::from(LATENCY_UNIT_NS);
         let units = u64::try_from(units).unwrap_or(u64::MAX);
@@ -134,6 +135,8 @@ impl WorkerMetrics {
         self.errors[kind as usize] += 1;
     }
 
+    /// Counts a block with wrong bytes, and keeps its description `example` unless [`WRONG_EXAMPLES_MAX`] are kept
+    /// already.
     pub(crate) fn record_wrong_block(&mut self, example: String) {
         self.wrong_blocks += 1;
         if self.wrong_examples.len() < WRONG_EXAMPLES_MAX {
@@ -141,6 +144,7 @@ impl WorkerMetrics {
         }
     }
 
+    /// Counts a block of `bytes` that has arrived from `tier`. The tier is `None` if the store does not report it.
     pub(crate) fn record_read(&mut self, bytes: u64, tier: Option<Tier>) {
         self.blocks_read += 1;
         self.bytes_read += bytes;
@@ -153,6 +157,7 @@ impl WorkerMetrics {
         self.bytes_by_tier[tier_index] += bytes;
     }
 
+    /// Counts the `outcome` of a put for one block of `bytes`. The bytes count only if the block was newly stored.
     pub(crate) fn record_write(&mut self, bytes: u64, outcome: PutOutcome) {
         match outcome {
             PutOutcome::Stored => {
@@ -165,7 +170,8 @@ impl WorkerMetrics {
         }
     }
 
-    /// Returns the counts of the second that contains `elapsed`. Extends the series up to that second.
+    /// Returns the counts of the second that is `elapsed` after the start of the replay, so that the caller can add to
+    /// them. Extends the series up to that second if necessary.
     pub(crate) fn counts_at(&mut self, elapsed: Duration) -> &mut SecondCounts {
         let index = (elapsed.as_secs() as usize).min(SERIES_SECONDS_MAX - 1);
         if self.series.len() <= index {
@@ -249,6 +255,7 @@ impl BusyClock {
         }
     }
 
+    /// Returns the total time in which a call was in flight. A busy period that has not ended yet is not included.
     pub(crate) fn busy(&self) -> Duration {
         self.busy
     }

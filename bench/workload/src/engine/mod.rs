@@ -48,7 +48,8 @@ pub struct ReplaySettings {
 }
 
 impl ReplaySettings {
-    /// Maximum number of blocks in one call.
+    /// Returns the maximum number of blocks in one get or put, which keeps its payload within [`REPLAY_BATCH_BYTES_MAX`]
+    /// unless a single block is larger.
     fn batch_blocks(&self) -> usize {
         let fitting_blocks = REPLAY_BATCH_BYTES_MAX / self.block_bytes.max(1);
         fitting_blocks.clamp(1, CHAIN_BLOCKS_MAX)
@@ -158,7 +159,8 @@ pub(crate) async fn replay<S: BlockStore>(
     }
 }
 
-/// Runs sessions, one after another, until none is left.
+/// Runs one task of the replay: takes the next session that no task has taken, serves its requests in order, and repeats
+/// that. Returns when no session is left, or when the time limit is reached.
 async fn run_sessions<S: BlockStore>(shared: Arc<ReplayState<S>>) {
     let mut handler = RequestHandler::new(shared.clone());
     loop {
@@ -184,7 +186,8 @@ impl<S> ReplayState<S> {
         }
     }
 
-    /// Waits until `request` is due and returns that time, or `None` after the time limit.
+    /// Sleeps until `request` is due in a session that began at `session_start`, and returns the time at which it was
+    /// due. If the replay's time limit is reached first, marks the replay as truncated and returns `None`.
     async fn wait_until_due(&self, session_start: Instant, request: &Request) -> Option<Instant> {
         let due = match self.settings.speed {
             Some(speed) => session_start + request.at.div_f64(speed),

@@ -71,7 +71,8 @@ struct PromptReuse {
 }
 
 impl CallRecords {
-    /// Moves the results into the metrics of the worker. `elapsed` is the time since the start of the replay.
+    /// Adds the recorded results to a worker's `metrics`, and leaves the records empty for the next call. The transferred
+    /// bytes also count for the current second of the time series, which `elapsed` since the start of the replay selects.
     fn move_into(&mut self, metrics: &mut WorkerMetrics, elapsed: Duration, block_bytes: u64) {
         let bytes_read_before = metrics.bytes_read;
         let bytes_written_before = metrics.bytes_written;
@@ -152,8 +153,8 @@ impl<S: BlockStore> RequestHandler<S> {
         self.put(worker, &keys, hit_blocks, request).await;
         shared.completed_cache.lock().observe(tree, request.prompt, request.output);
 
-        // The rest of the bound has lost a race: another request was still computing it. Hits are not counted as such,
-        // although a block can be a hit before the request that puts it is done.
+        // Blocks of the bound that no finished request had put were still being computed by another request, and count as
+        // raced. Hits are excluded from them, because a block can be a hit before the request that puts it is done.
         let available_blocks = completed_blocks.max(hit_blocks);
         let reuse = PromptReuse {
             blocks: prompt_blocks as u64,
@@ -164,8 +165,9 @@ impl<S: BlockStore> RequestHandler<S> {
         self.record_request(worker, request, due, &reuse);
     }
 
-    /// Looks up `keys` in parts of [`CHAIN_BLOCKS_MAX`] blocks, until a call fails or a block is missing. Returns
-    /// the result of each successful call. Latency is measured from `due`.
+    /// Looks up the chain `keys` in parts of [`CHAIN_BLOCKS_MAX`] blocks, and returns the cached prefix of each part.
+    /// Stops after a part with a missing block, and at a failed call, which is counted as an error. The recorded latency
+    /// is measured from `due`.
     async fn lookup(
         &mut self,
         worker: usize,
@@ -201,8 +203,8 @@ impl<S: BlockStore> RequestHandler<S> {
         lookups
     }
 
-    /// Reads and verifies the blocks that `lookups` found. Returns how many arrived intact, from the start of the
-    /// chain.
+    /// Reads and verifies the blocks of the chain `keys` that `lookups` have found, in batches. Returns the number of
+    /// hits: the blocks that arrived intact, from the start of the chain up to the first gap.
     async fn get(&mut self, worker: usize, keys: &[BlockKey], lookups: &[HeldPrefix<S::Locations>]) -> usize {
         let batch_blocks = self.shared.settings.batch_blocks();
         let began = Instant::now();
@@ -227,8 +229,9 @@ impl<S: BlockStore> RequestHandler<S> {
         hit_blocks
     }
 
-    /// Reads the blocks `keys`, which are at `range` of their lookup, in one call. Returns how many arrived intact
-    /// before the first gap.
+    /// Reads and verifies the blocks `keys` in one call, and records the results in the metrics of `worker`. `range` has
+    /// their positions in the lookup that returned `locations`. Returns how many of the blocks arrived intact before the
+    /// first gap.
     async fn get_batch(
         &mut self,
         worker: usize,
@@ -257,7 +260,8 @@ impl<S: BlockStore> RequestHandler<S> {
         self.read_statuses.iter().take_while(|status| **status == ReadStatus::Intact).count()
     }
 
-    /// Verifies and records one block of a get for `keys`.
+    /// Handles one block that the store delivers during the get of `keys`: verifies its bytes, sets its entry in
+    /// `read_statuses`, and records its latency and any error.
     fn receive_read(&mut self, block: ReadBlock<'_>, keys: &[BlockKey]) {
         // A store may report only requested blocks, and each of them once.
         let Some(status @ ReadStatus::Pending) = self.read_statuses.get_mut(block.index) else {
@@ -288,7 +292,8 @@ impl<S: BlockStore> RequestHandler<S> {
         });
     }
 
-    /// Computes the blocks of the chain after the first `hit_blocks`, as prefill and decode would, and puts them.
+    /// Generates the blocks of the chain `keys` after the first `hit_blocks`, which an engine would have to compute, and
+    /// puts them in batches. The recorded latency covers only the calls to the store.
     async fn put(&mut self, worker: usize, keys: &[BlockKey], hit_blocks: usize, request: &Request) {
         let shared = self.shared.clone();
         let batch_blocks = shared.settings.batch_blocks();
@@ -312,7 +317,8 @@ impl<S: BlockStore> RequestHandler<S> {
         }
     }
 
-    /// Returns a buffer that starts with the contents of the blocks `keys`, one after another.
+    /// Writes the contents of the blocks `keys` one after another into `put_buffer`, and returns that buffer. It may be
+    /// longer than the contents, because it is reused.
     fn compute_payloads(&mut self, keys: &[BlockKey]) -> Bytes {
         let block_bytes = self.shared.settings.block_bytes;
         let total_bytes = keys.len() * block_bytes;
@@ -326,7 +332,8 @@ impl<S: BlockStore> RequestHandler<S> {
         buffer.freeze()
     }
 
-    /// Returns the blocks at `depths` of the chain `keys`. Their bytes are consecutive slices of `payloads`.
+    /// Returns a [`PutBlock`] for each of the blocks `keys[depths]`, with the priority that `request` gives it. The bytes
+    /// of these blocks are consecutive slices of `payloads`, from its start.
     fn split_into_blocks(
         &self,
         payloads: &Bytes,
@@ -349,7 +356,8 @@ impl<S: BlockStore> RequestHandler<S> {
         blocks
     }
 
-    /// Writes `blocks` in one call and records their outcomes. Returns the duration of the call.
+    /// Puts `blocks` in one call, and collects their outcomes and any error in `records`, which the caller must flush.
+    /// Returns the duration of the call.
     async fn put_batch(&mut self, worker: usize, blocks: &[PutBlock]) -> Duration {
         let shared = self.shared.clone();
         let deadline = shared.settings.deadline;
@@ -425,7 +433,8 @@ impl<S: BlockStore> RequestHandler<S> {
     }
 }
 
-/// Waits for `call` until its deadline and the grace period of INV-DEADLINE have passed, then drops it.
+/// Awaits `call`. If it has not returned within `deadline` plus the grace period of INV-DEADLINE, drops it and returns
+/// [`StoreErrorKind::Overdue`].
 async fn with_timeout<T>(
     deadline: Duration,
     call: impl Future<Output = Result<T, StoreErrorKind>>,

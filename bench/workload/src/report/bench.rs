@@ -117,7 +117,8 @@ impl Figure {
         }
     }
 
-    /// Adds the value of a peer.
+    /// Adds the value of the peer with which Hearth is compared, and updates `ratio` and `met`. A value that is not
+    /// finite counts as missing.
     #[must_use]
     pub fn with_peer(mut self, name: impl Into<String>, value: f64) -> Self {
         self.peer = finite(value);
@@ -130,14 +131,14 @@ impl Figure {
         self
     }
 
-    /// Adds a peer that could not be measured, with the reason.
+    /// Records that the peer `name` could not be measured. The report shows the reason `why` after the name of the peer.
     #[must_use]
     pub fn with_absent_peer(mut self, name: &str, why: &str) -> Self {
         self.peer_name = Some(format!("{name} (absent: {why})"));
         self
     }
 
-    /// Sets the goal.
+    /// Sets the goal, and evaluates it into `met`. The peer may be added before or after the goal.
     #[must_use]
     pub fn with_goal(mut self, goal: Goal) -> Self {
         self.goal = Some(goal);

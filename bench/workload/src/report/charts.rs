@@ -22,6 +22,7 @@ impl ReplayReport {
         render_page(&format!("Replay: {name}"), &self.subtitle(), &panels)
     }
 
+    /// Returns the two lines below the title of the page: the settings of the replay, and its main results.
     fn subtitle(&self) -> [String; 2] {
         let wrong = match self.total.wrong_blocks {
             0 => "no wrong bytes".to_owned(),
@@ -45,6 +46,7 @@ impl ReplayReport {
         [settings, results]
     }
 
+    /// Returns the chart of the hit rate in each second, beside that of an infinite cache.
     fn hit_rate_panel(&self) -> Panel {
         let bound = self.step_curve(|point| point.bound_percent);
         let hit = self.step_curve(|point| point.hit_rate_percent);
@@ -85,6 +87,7 @@ impl ReplayReport {
         }
     }
 
+    /// Returns the chart with the cumulative latency distribution of each operation that has samples. Puts are dashed.
     fn latency_panel(&self) -> Panel {
         let colours = [GREEN, BLUE, PURPLE, ORANGE, VERMILION];
         let mut curves = Vec::new();

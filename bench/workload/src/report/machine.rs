@@ -37,6 +37,7 @@ fn read_or_empty(file: &str) -> String {
     fs::read_to_string(file).unwrap_or_default()
 }
 
+/// Returns the name and the release of the kernel, or `unknown` if the release cannot be read.
 fn describe_kernel() -> String {
     let release = read_or_empty("/proc/sys/kernel/osrelease");
     if release.is_empty() {

@@ -131,7 +131,7 @@ impl ReplayCounts {
         kinds.join(", ")
     }
 
-    /// Lists all counts that can explain a low hit rate.
+    /// Returns the part of an error message that lists the counts which can explain a low hit rate.
     fn describe_shortfall(&self) -> String {
         format!(
             "{} blocks still being computed, {} found but not returned, {} refused by a full store, {} written; {}",
@@ -290,6 +290,7 @@ fn quotient(dividend: u64, divisor: u64) -> Option<f64> {
 }
 
 impl ReplayReport {
+    /// Builds the report from the measurements of a replay, for each worker and for all workers together.
     pub(crate) fn new(workload: &Workload, settings: &ReplaySettings, outcome: &ReplayOutcome) -> Self {
         let mut whole = WorkerMetrics::new();
         let mut workers = Vec::new();
@@ -494,7 +495,8 @@ fn percentiles(latencies: &LatencyHistogram) -> LatencyPercentiles {
     }
 }
 
-/// Samples the distribution, with a finer resolution in the tail.
+/// Returns the points with which a chart draws the cumulative distribution of `latencies`: one for each percent, and
+/// closer ones in the tail. The curve has no points if there are no samples.
 fn cdf_curve(name: &'static str, latencies: &LatencyHistogram) -> CdfCurve {
     let histogram = &latencies.0;
     if histogram.is_empty() {
@@ -511,7 +513,8 @@ fn cdf_curve(name: &'static str, latencies: &LatencyHistogram) -> CdfCurve {
     CdfCurve { name, points }
 }
 
-/// Converts the counts of each second to rates. `elapsed_s` is the duration of the replay.
+/// Converts the counts of each second of a replay into hit rates and transfer rates. `elapsed_s` is the duration of the
+/// replay, from which the length of the last, incomplete second follows.
 fn time_series(seconds: &[SecondCounts], elapsed_s: f64) -> Vec<SeriesPoint> {
     let mut points = Vec::new();
     for (index, second) in seconds.iter().enumerate() {

@@ -25,7 +25,7 @@ impl Quantiles {
         Self { values: values.to_vec() }
     }
 
-    /// Returns the quantile for `probability`.
+    /// Returns the value below which the share `probability` of all values lies. `probability` is between 0 and 1.
     pub fn value_at(&self, probability: f64) -> f64 {
         let Some(upper) = (1..PROBABILITIES.len()).find(|&index| probability <= PROBABILITIES[index]) else {
             return self.values[self.values.len() - 1];

@@ -87,7 +87,8 @@ pub struct WorkloadSlice {
 }
 
 impl Request {
-    /// Returns the time from the answer to `previous` until this request: the recorded one, or an estimate.
+    /// Returns the time from the answer to `previous` until this request is sent. If the source has not recorded that
+    /// time, it is estimated as the gap between the two requests minus an assumed duration of the answer.
     pub fn think_time_after(&self, previous: &Self) -> Duration {
         if let Some(recorded) = self.think_time {
             return recorded;

@@ -13,6 +13,9 @@ use super::AgentParams;
 use crate::sessions::{BlockTree, ChainTip, IdScope, PriorityRange, Request, Session, TreeFull};
 
 /// Generates sessions, and keeps the state that they share: the block tree and the setup of each version.
+///
+/// The *setup* is the start of a prompt that all sessions of one version of the agent harness share: its tool definitions
+/// and its system prompt.
 pub(super) struct SessionGenerator<'a> {
     params: &'a AgentParams,
     seed: u64,
@@ -81,12 +84,14 @@ impl ConversationContext {
         (tokens / self.block_tokens) as usize
     }
 
-    /// Returns a priority range that ends with the last complete block of the first `end_tokens`.
+    /// Returns a range with `priority` that ends after the last complete block within the first `end_tokens` tokens of
+    /// the context.
     fn priority_range(&self, end_tokens: u64, priority: Priority) -> PriorityRange {
         PriorityRange { end_block: self.complete_blocks(end_tokens) as u32, priority }
     }
 
-    /// Appends `tokens` that are different from those of all other contexts.
+    /// Appends `tokens` new tokens to the context, and adds each block that they complete to `tree`. No other context has
+    /// these blocks.
     fn grow(&mut self, tree: &mut BlockTree, tokens: u64) -> Result<(), TreeFull> {
         self.tokens += tokens;
         for _ in tree.depth(self.tip)..self.complete_blocks(self.tokens) {
@@ -96,13 +101,14 @@ impl ConversationContext {
         Ok(())
     }
 
-    /// Removes everything after the first `tokens`.
+    /// Shortens the context to its first `tokens` tokens. The removed blocks stay in `tree`, because earlier requests
+    /// refer to them.
     fn truncate(&mut self, tree: &BlockTree, tokens: u64) {
         self.tokens = self.tokens.min(tokens);
         self.tip = tree.truncated(self.tip, self.complete_blocks(self.tokens));
     }
 
-    /// Replaces everything after the setup with `tokens` new ones.
+    /// Replaces everything after the setup with `tokens` new tokens, whose blocks no earlier prompt has.
     fn restart(&mut self, tree: &mut BlockTree, tokens: u64) -> Result<(), TreeFull> {
         self.tokens = self.setup_tokens;
         self.tip = self.setup_tip;
@@ -111,6 +117,7 @@ impl ConversationContext {
 }
 
 impl<'a> SessionGenerator<'a> {
+    /// Creates a generator with an empty tree, and draws the length of the setup for each version of the agent harness.
     pub(super) fn new(params: &'a AgentParams, seed: u64) -> Self {
         // Random stream 0 is for the state that sessions share.
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
@@ -127,7 +134,8 @@ impl<'a> SessionGenerator<'a> {
         self.tree
     }
 
-    /// Appends session `number` and its sub-agents to `sessions`.
+    /// Generates session `number` with a random version of the agent harness, and appends it to `sessions`. If it has
+    /// sub-agents, each of them follows as a session of its own.
     pub(super) fn generate_session(
         &mut self,
         number: u64,
@@ -147,6 +155,10 @@ impl<'a> SessionGenerator<'a> {
     }
 
     /// Generates the conversation of the agent that the user talks to.
+    ///
+    /// After each request, the context grows by the answer and by the results of tools. Instead of growing, it is
+    /// compacted if it would exceed its limit, and occasionally it is rebuilt. In some sessions, a new turn also drops
+    /// the reasoning of the previous turn.
     fn generate_main_agent(
         &mut self,
         version: u32,
@@ -262,7 +274,8 @@ impl<'a> SessionGenerator<'a> {
         })
     }
 
-    /// Returns the chain of a setup. Only the first call for a version and a role adds its blocks to the tree.
+    /// Returns the chain of the setup that agents with `version` and `role` share, which has `blocks` blocks. Only the
+    /// first call for a version and a role adds these blocks to the tree.
     fn setup_chain(&mut self, version: u32, role: AgentRole, blocks: u64) -> Result<ChainTip, TreeFull> {
         if let Some(&tip) = self.setups.get(&(version, role)) {
             return Ok(tip);
@@ -281,6 +294,7 @@ impl<'a> SessionGenerator<'a> {
         Ok(tip)
     }
 
+    /// Draws whether a session is new or resumed. Short and long sessions have different shares of resumed ones.
     fn draw_origin(&self, request_count: u64, rng: &mut ChaCha12Rng) -> SessionOrigin {
         let resumed_share = if request_count > self.params.long_session_requests {
             self.params.resumed_share_long
@@ -300,8 +314,8 @@ impl<'a> SessionGenerator<'a> {
         opening_tokens.max(u64::from(self.params.block_tokens))
     }
 
-    /// Draws the context size at which a session is compacted. A session whose first prompt exceeds a small
-    /// context window has a large one.
+    /// Draws the number of tokens at which the context of a session is compacted. The limit is that of a large context
+    /// window for a random share of the sessions, and for every session whose first prompt exceeds the small limit.
     fn draw_compaction_limit(&self, first_prompt_tokens: u64, rng: &mut ChaCha12Rng) -> u64 {
         let small_limit = self.params.compact_at_tokens.draw_count(rng);
         let large_limit = self.params.compact_at_tokens_large.draw_count(rng);
@@ -314,6 +328,7 @@ impl<'a> SessionGenerator<'a> {
         }
     }
 
+    /// Draws the length of an answer, and how much of it is reasoning.
     fn draw_answer(&self, rng: &mut ChaCha12Rng) -> AnswerTokens {
         let tokens = self.params.output_tokens.draw_count(rng);
         let reasoning_token_share = self.params.reasoning_token_share.draw(rng);
@@ -322,7 +337,8 @@ impl<'a> SessionGenerator<'a> {
         AnswerTokens { tokens, reasoning }
     }
 
-    /// Draws the tokens that tools or the user add after request `step` of a main agent.
+    /// Draws the number of tokens that tools or the user add to the context of a main agent after its request with the
+    /// index `step`.
     fn draw_result_tokens(&self, origin: SessionOrigin, step: u64, rng: &mut ChaCha12Rng) -> u64 {
         // An agent reads much at the start of a new session.
         let factor = match (origin, step) {
@@ -340,7 +356,9 @@ impl<'a> SessionGenerator<'a> {
         Duration::from_secs_f64(table.draw(rng))
     }
 
-    /// Creates the request for the current context, then appends the answer to the context.
+    /// Returns the request that is sent at `at` with the whole context as its prompt, and appends the answer to the
+    /// context. The request has a retention priority for each part of its chain: the setup, the conversation, and
+    /// reasoning that later prompts omit.
     fn build_request(
         &mut self,
         context: &mut ConversationContext,
@@ -376,8 +394,8 @@ impl<'a> SessionGenerator<'a> {
         })
     }
 
-    /// Removes the reasoning of a finished turn from the context. The tokens after it move, so their blocks
-    /// are new.
+    /// Removes the reasoning of the finished `turn` from the context. The tokens after the start of the reasoning move
+    /// forward, so all their blocks are replaced by new ones.
     fn drop_reasoning(
         &mut self,
         context: &mut ConversationContext,

@@ -78,8 +78,9 @@ impl SetupKey {
         (tokens / block_tokens) as usize
     }
 
-    /// Returns the scope of the setup's block at `depth`. The scope of tool definitions omits the system prompt,
-    /// so that setups with different system prompts share them.
+    /// Returns the scope in which the setup's block at `depth` is identified. The scope of a block of the tool
+    /// definitions does not depend on the system prompt, so that setups that differ only in their system prompts share
+    /// those blocks.
     fn scope_at(&self, depth: usize, block_tokens: u64) -> IdScope {
         let model = self.model.as_bytes();
         let tool_tokens = self.tool_tokens.to_le_bytes();
@@ -110,6 +111,7 @@ struct TracedBlock {
 }
 
 impl BlockIds {
+    /// Creates an empty table for the ids of one line, which mean nothing in other lines.
     fn local(scope: IdScope) -> Self {
         Self {
             scope,
@@ -119,6 +121,7 @@ impl BlockIds {
         }
     }
 
+    /// Creates an empty table for ids that are unique in the whole trace.
     fn global() -> Self {
         Self {
             scope: IdScope::new(&[b"global"]),
@@ -132,8 +135,11 @@ impl BlockIds {
         self.known_setups.is_none()
     }
 
-    /// Records the setup of the prompt `hash_ids`. Returns true if this prompt defines the blocks of the setup,
-    /// which other sessions then share.
+    /// Returns whether the prompt `hash_ids` is the first one of this session with `setup`, and remembers the setup if
+    /// so. The caller then gives the prompt the setup's blocks, which all sessions share.
+    ///
+    /// The result is false for global ids, for a setup without tool definitions, and for a prompt whose first block has
+    /// occurred before.
     fn register_setup(&mut self, setup: &SetupKey, hash_ids: &[u64]) -> bool {
         let Some(known_setups) = &mut self.known_setups else { return false };
         let Some(&first_id) = hash_ids.first() else { return false };
@@ -208,7 +214,7 @@ impl TraceParser for ClaudeCodeParser {
     }
 }
 
-/// Appends a request, whose time must not be before that of the previous one.
+/// Appends `request` to `session`. Fails if the request is earlier than the previous one of the session.
 fn push_in_order(session: &mut Session, request: Request) -> Result<(), LineError> {
     if session.requests.last().is_some_and(|previous| previous.at > request.at) {
         return Err(invalid(
@@ -231,7 +237,8 @@ impl ClaudeCodeParser {
         }
     }
 
-    /// Checks that the block size of a line is positive and equal to that of the first line.
+    /// Checks that the block size of a line is positive and equal to that of the first line. The first call stores the
+    /// size for the later ones.
     fn check_block_size(&mut self, block_size: u32) -> Result<(), LineError> {
         let first_size = *self.block_tokens.get_or_insert(block_size);
         if block_size == 0 {
@@ -278,7 +285,8 @@ impl ClaudeCodeParser {
         Ok(())
     }
 
-    /// Checks the fields of a request, and adds the new blocks of its prompt to the tree.
+    /// Converts `entry` into a request, and adds the new blocks of its prompt to the tree. The blocks of `setup` get a
+    /// higher retention priority than the conversation. Fails if a field is missing or implausible.
     fn parse_request(
         &mut self,
         entry: &RequestEntry<'_>,
@@ -309,7 +317,9 @@ impl ClaudeCodeParser {
         })
     }
 
-    /// Returns the chain of `hash_ids`. Adds its new blocks to the tree.
+    /// Translates the trace's block ids `hash_ids` into a chain of the tree, and returns its last block. Blocks that
+    /// `ids` does not know yet are added to the tree. If this is the session's first prompt with `setup`, its first
+    /// blocks are those that all sessions with this setup share.
     fn add_chain(
         &mut self,
         hash_ids: &[u64],
@@ -343,7 +353,8 @@ impl ClaudeCodeParser {
         Ok(tip)
     }
 
-    /// Returns a block of a setup. Adds it to the tree unless an earlier session did.
+    /// Returns the block of a setup that follows `parent` at `depth` in `scope`. Adds the block to the tree unless an
+    /// earlier session has added it.
     fn setup_block(&mut self, parent: ChainTip, scope: IdScope, depth: u64) -> Result<ChainTip, TreeFull> {
         if let Some(&tip) = self.setup_blocks.get(&(parent, scope, depth)) {
             return Ok(tip);

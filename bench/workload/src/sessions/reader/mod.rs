@@ -112,7 +112,7 @@ const PROMPT_TOKENS_MAX: u64 = u32::MAX as u64;
 /// Maximum duration of a trace, ten years. A longer one is an error in the trace.
 const TRACE_SECONDS_MAX: f64 = 10.0 * 366.0 * 86_400.0;
 
-/// Converts a time of a trace, in seconds since its start.
+/// Converts a time in a trace from seconds to a duration. Fails if the time is negative or above [`TRACE_SECONDS_MAX`].
 fn trace_time(seconds: f64) -> Result<Duration, LineError> {
     if !(0.0..=TRACE_SECONDS_MAX).contains(&seconds) {
         return Err(LineError::Invalid {
@@ -123,7 +123,8 @@ fn trace_time(seconds: f64) -> Result<Duration, LineError> {
     Ok(Duration::from_secs_f64(seconds))
 }
 
-/// Checks that a prompt has a plausible length, and not more blocks than its tokens can fill.
+/// Checks that a prompt has at most [`PROMPT_TOKENS_MAX`] tokens, and that its `tokens` are enough for its `blocks`, of
+/// which the last may be incomplete.
 fn check_prompt(blocks: usize, block_tokens: u64, tokens: u64) -> Result<(), LineError> {
     if tokens > PROMPT_TOKENS_MAX || blocks as u64 > tokens.div_ceil(block_tokens) {
         let problem = format!("{blocks} blocks of {block_tokens} tokens for {tokens} tokens");
@@ -136,7 +137,7 @@ fn check_prompt(blocks: usize, block_tokens: u64, tokens: u64) -> Result<(), Lin
 trait TraceParser {
     /// Parses one line and adds its requests. `number` counts the lines of the file from 1.
     fn add_line(&mut self, line: &[u8], number: u64) -> Result<(), LineError>;
-    /// Returns the number of sessions that later lines cannot change.
+    /// Returns the number of sessions that later lines cannot change. The reader stops early once it has enough of them.
     fn finished_sessions(&self) -> usize;
     /// Returns the workload.
     fn finish(self: Box<Self>, name: String) -> Workload;
@@ -223,7 +224,8 @@ impl TraceLines {
         Ok(Self { file: file.to_owned(), input, line: Vec::new(), number: 0 })
     }
 
-    /// Reads the next line that is not blank. Returns false at the end of the file.
+    /// Reads the next line that is not blank into `line`. Returns false at the end of the file, and fails if the line is
+    /// longer than [`TRACE_LINE_BYTES_MAX`].
     fn advance(&mut self) -> Result<bool, ReadTraceError> {
         loop {
             self.line.clear();

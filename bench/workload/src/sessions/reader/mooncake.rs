@@ -39,7 +39,7 @@ pub(super) struct MooncakeParser {
 /// The chain of a prompt, and the session of its request.
 struct PlacedPrompt {
     tip: ChainTip,
-    /// The number of existing sessions if the request starts a new one.
+    /// The index of the request's session. It equals the number of sessions so far if the request starts a new one.
     session_index: usize,
 }
 
@@ -55,7 +55,9 @@ impl MooncakeParser {
         }
     }
 
-    /// Adds the new blocks of a prompt to the tree, and derives its session from the known ones.
+    /// Adds the new blocks of the prompt `hash_ids` to the tree, and returns its chain and its session. The request
+    /// belongs to the session that introduced its deepest known block. It starts a new session if at most its first block
+    /// is known.
     fn add_prompt(&mut self, hash_ids: &[u64]) -> Result<PlacedPrompt, TreeFull> {
         let mut tip = ChainTip::ROOT;
         // The request starts a new session unless a known block belongs to an earlier one.
@@ -107,7 +109,7 @@ impl TraceParser for MooncakeParser {
         Ok(())
     }
 
-    /// Any later line can continue any session.
+    /// Always returns 0, because any later line can continue any session.
     fn finished_sessions(&self) -> usize {
         0
     }
