@@ -44,7 +44,8 @@ static CPU_NANOSECONDS: AtomicU64 = AtomicU64::new(0);
 /// The described host of this process. Without one, the devices are on no bus.
 static HOST: LazyLock<Option<FakeHost>> = LazyLock::new(FakeHost::of_process);
 
-/// Executes a command or a query of a test, or starts the [`DriverFault`] with this name.
+/// The entry point through which tests control the fake driver. `name` is a command, a query, or the name of a
+/// [`DriverFault`], which is then started. Returns the result of a query, and otherwise 0.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument: u64) -> u64 {
     let mut driver = Driver::lock();
@@ -88,13 +89,15 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
     0
 }
 
-/// Declares memory of the host, such as that of a tensor, to be on a device.
+/// Declares `len` bytes of host memory at `address` to be memory of `device`, so that a test can pass a tensor on the CPU
+/// as one on a GPU.
 #[unsafe(no_mangle)]
 pub extern "C" fn hearth_fake_cuda_adopt(device: usize, address: u64, len: usize) {
     Driver::lock().memories.insert(address, Memory { device, len, kind: MemoryKind::Adopted });
 }
 
-/// Queues a write in the default stream of the first device.
+/// Queues a write of `len` bytes from `from` to the device address `to`, in the default stream of the first device. The
+/// bytes are copied at once, but the write runs only when a thread waits for the device.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: usize) {
     let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
@@ -103,7 +106,8 @@ pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: u
     Driver::lock().push(device, default_stream, OperationKind::Write { to, bytes });
 }
 
-/// Writes to the memory of a device as an RDMA device does.
+/// Writes `len` bytes from `from` to the device address `to`, as an RDMA device does. With
+/// [`DriverFault::UnorderedPeerWrites`], the bytes arrive only at the next flush.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hearth_fake_cuda_peer_write(to: u64, from: *const u8, len: usize) {
     let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
@@ -114,7 +118,8 @@ pub unsafe extern "C" fn hearth_fake_cuda_peer_write(to: u64, from: *const u8, l
     }
 }
 
-/// Pins memory for the first device and unpins it again. Returns the result of `cuMemHostRegister`.
+/// Tests whether the driver would pin a range of host memory: pins it for the first device, and unpins it again. Returns
+/// the result code that `cuMemHostRegister` would return.
 #[unsafe(no_mangle)]
 pub extern "C" fn hearth_fake_cuda_try_pinning(address: u64, len: usize, is_writable: bool) -> u32 {
     let mut driver = Driver::lock();
@@ -163,7 +168,8 @@ enum MemoryLocation {
     Host,
 }
 
-/// Maps new shared memory, and returns its address.
+/// Allocates `len` bytes in the context of `device`, and returns their address or the driver's error code. Memory of a
+/// device and of the host are both mappings of a new memory file, which the driver can export as a dma-buf for a device.
 fn allocate(driver: &mut Driver, device: usize, len: usize, location: MemoryLocation) -> Result<u64, u32> {
     if len == 0 {
         return Err(INVALID_VALUE);
@@ -200,7 +206,8 @@ fn free(address: u64, location: MemoryLocation) -> u32 {
     })
 }
 
-/// Destroys a stream, an event or a module of the current context.
+/// Destroys the stream, event or module `handle` of the current context, and returns the result code. A stream first
+/// executes its pending operations.
 fn destroy(handle: usize) -> u32 {
     in_context(|driver, device| {
         if matches!(driver.object(device, handle), Object::Stream) {
@@ -219,6 +226,7 @@ fn event_clock(driver: &mut Driver, device: usize, event: usize) -> &mut Clock {
     clock
 }
 
+/// Panics unless `module` is the handle of a module in the context of `device`.
 fn check_module(driver: &mut Driver, device: usize, module: usize) {
     assert!(matches!(driver.object(device, module), Object::Module), "the handle is no module");
 }
@@ -547,6 +555,7 @@ pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(to: u64, from: *const u8, len: usi
         let kind = if driver.memories.is_pinned(address) {
             OperationKind::Copy { to, from: address, len }
         } else {
+            // A copy from memory that is not pinned takes the bytes at once, so the caller may reuse that memory.
             driver.pay_for_pageable_copy(len);
             let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
             OperationKind::Write { to, bytes }

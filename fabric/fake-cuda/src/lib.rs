@@ -71,7 +71,8 @@ pub struct BlockedTime {
 pub struct FakeCuda(Library);
 
 impl FakeCuda {
-    /// Installs the fake driver: code that loads the CUDA driver afterwards gets this library. It has no faults.
+    /// Loads the fake driver, so that code that loads the CUDA driver afterwards gets this library. Faults and pauses of
+    /// earlier tests in this process are ended.
     ///
     /// # Panics
     /// If the library is not in the folder of this program.
@@ -81,7 +82,7 @@ impl FakeCuda {
         Self::install_from(&library).expect("it is built with the tests")
     }
 
-    /// Installs the library of this crate from a path.
+    /// Installs the fake driver as [`FakeCuda::install`] does, from the library file at `path`.
     ///
     /// # Errors
     /// The error of the dynamic linker.
@@ -92,12 +93,12 @@ impl FakeCuda {
         Ok(fake_cuda)
     }
 
-    /// Selects another order among the streams.
+    /// Sets the seed of the random order in which the operations of different streams are executed.
     pub fn set_seed(&self, seed: u64) {
         self.control("Seed", seed);
     }
 
-    /// Starts a fault, which lasts until the next installation.
+    /// Starts a fault, which lasts until the driver is installed again. Only [`DriverFault::FlippedBit`] ends by itself.
     pub fn inject(&self, fault: DriverFault) {
         self.control(&format!("{fault:?}"), 0);
     }
@@ -107,7 +108,8 @@ impl FakeCuda {
         self.control(NATIVE_KERNEL, 0);
     }
 
-    /// Returns how often the contexts are retained. A context must be empty at its last release.
+    /// Returns the number of references to the contexts of all devices that have not been released yet. The last release
+    /// of a context ends the process if the context still has objects or memory.
     pub fn context_references(&self) -> u64 {
         self.control("ContextReferences", 0)
     }
@@ -127,7 +129,8 @@ impl FakeCuda {
         Duration::from_nanos(self.control("CpuNanoseconds", 0))
     }
 
-    /// Returns for how long the driver has blocked an engine's calls since the installation, or since the last call of this.
+    /// Returns how long the driver has blocked the calls of other threads, and resets that time to zero. Installing the
+    /// driver also resets it.
     pub fn take_blocked_time(&self) -> BlockedTime {
         BlockedTime {
             total: Duration::from_nanos(self.control("TakeBlockedNanoseconds", 0)),
@@ -135,15 +138,16 @@ impl FakeCuda {
         }
     }
 
-    /// Takes all memory of the first device except for `free_bytes`, as an engine's cache does, until the next installation.
+    /// Shrinks the memory of the devices so that the first one has only `free_bytes` left, as if an engine's cache had
+    /// taken the rest. This lasts until the driver is installed again.
     pub fn leave_free_bytes(&self, free_bytes: u64) {
         self.control("LeaveFreeBytes", free_bytes);
     }
 
-    /// Pins `len` bytes from an address, and unpins them again.
+    /// Tests whether the driver would pin `len` bytes at `address`: pins them, and unpins them again.
     ///
     /// # Errors
-    /// The result of `cuMemHostRegister`.
+    /// The result code of `cuMemHostRegister`.
     pub fn try_pinning(&self, address: usize, len: usize, is_writable: bool) -> Result<(), u32> {
         type TryPinning = extern "C" fn(u64, usize, bool) -> u32;
         // SAFETY: `get` needs the type of the function, which `api` declares in this way.
@@ -155,17 +159,17 @@ impl FakeCuda {
         }
     }
 
-    /// Returns the number of threads that wait for a device.
+    /// Returns the number of threads that wait for an event while the devices are paused.
     pub fn waiting_threads(&self) -> u64 {
         self.control("WaitingThreads", 0)
     }
 
-    /// Pauses the devices until [`FakeCuda::resume`].
+    /// Pauses the devices: a thread that waits for an event blocks until [`FakeCuda::resume`] is called.
     pub fn pause(&self) {
         self.control("Pause", 0);
     }
 
-    /// Lets the devices execute what was submitted.
+    /// Ends the pause, so that the threads that wait for events continue.
     pub fn resume(&self) {
         self.control("Resume", 0);
     }
@@ -175,12 +179,14 @@ impl FakeCuda {
         self.control("DestroyContexts", 0);
     }
 
-    /// Queues a write in the default stream of the first device, as a step of an engine does.
+    /// Queues a write of `bytes` to the device address `address` in the default stream of the first device, as a step of
+    /// an engine does. The write runs only when a thread waits for the device.
     pub fn queue_engine_write(&self, address: u64, bytes: &[u8]) {
         self.write("hearth_fake_cuda_write", address, bytes);
     }
 
-    /// Writes to the memory of a device as an RDMA device does, which has reported the completion.
+    /// Writes `bytes` to the device address `address`, as an RDMA device has done when it reports a completion. With
+    /// [`DriverFault::UnorderedPeerWrites`], the bytes become visible only at the next flush.
     pub fn write_as_peer(&self, address: u64, bytes: &[u8]) {
         self.write("hearth_fake_cuda_peer_write", address, bytes);
     }

@@ -56,7 +56,9 @@ struct AccessObserver<'a> {
 }
 
 impl AccessObserver<'_> {
-    /// Checks and records an access of a thread. Returns whether it is a store that is to be damaged.
+    /// Records an access of `len` bytes by a thread of the kernel, and panics if it is unaligned or outside the memory
+    /// that the device may access. Returns whether the kernel must damage the stored bytes, which simulates
+    /// `DriverFault::KernelMisplaces`.
     fn observe(&mut self, thread: u32, address: u64, len: u32, access: Access) -> bool {
         assert!(address.is_multiple_of(len.into()), "a kernel accesses the unaligned address {address:#x}");
         let accessed = address..address + u64::from(len);
@@ -83,7 +85,8 @@ impl AccessObserver<'_> {
     }
 }
 
-/// Passes an access of the kernel to the [`AccessObserver`] at `state`.
+/// The callback that the C++ code calls before each access of the kernel to global memory. Passes the access to the
+/// [`AccessObserver`] at `state`, and returns whether a store is to be damaged.
 unsafe extern "C" fn on_access(
     state: *mut c_void,
     thread: u32,
@@ -97,8 +100,11 @@ unsafe extern "C" fn on_access(
     observer.observe(thread, address, len, access)
 }
 
-/// Runs the kernel with `groups` groups of threads. The process ends if a thread accesses memory that is not allocated, or
-/// at an unaligned address. `memories` belongs to the locked driver, so no other kernel runs meanwhile.
+/// Runs the kernel on the CPU, one of its `groups` groups of threads after the other. Returns the work of the launch, and
+/// the addresses that it has read and written, which the caller checks for data races.
+///
+/// The process ends if a thread accesses memory that is not allocated, or an unaligned address. With `is_misplacing`,
+/// each store of 16 bytes has a wrong byte. `memories` belongs to the locked driver, so no other kernel runs meanwhile.
 pub(crate) fn run(
     parameters: &Parameters,
     groups: u32,

@@ -163,7 +163,8 @@ impl Driver {
         DRIVER.lock()
     }
 
-    /// Waits while the devices are paused.
+    /// Blocks the calling thread while a test has paused the devices. The thread counts in `waiting_threads` meanwhile,
+    /// and does not hold the driver's lock.
     pub(crate) fn wait_while_paused() {
         let mut driver = Self::lock();
         driver.waiting_threads += 1;
@@ -171,24 +172,27 @@ impl Driver {
         driver.waiting_threads -= 1;
     }
 
+    /// Ends a pause of the devices, and wakes the threads that wait for them.
     pub(crate) fn resume(&mut self) {
         self.is_paused = false;
         RESUMED.notify_all();
     }
 
+    /// Returns whether a test has started `fault`.
     pub(crate) fn has(&self, fault: DriverFault) -> bool {
         !self.faults.is_empty() && self.faults.contains(&format!("{fault:?}"))
     }
 
-    /// Makes the writes of RDMA devices visible.
+    /// Copies the delayed writes of RDMA devices to their addresses, so that kernels and copies see them.
     pub(crate) fn flush_peer_writes(&mut self) {
         for PeerWrite { to, bytes } in std::mem::take(&mut self.unflushed_writes) {
             copy(to, bytes.as_ptr().expose_provenance() as u64, bytes.len());
         }
     }
 
-    /// Makes all later calls in a context fail, and removes everything in it. Its memory stays mapped, because the owners
-    /// do not know of the failure yet.
+    /// Makes all later calls in the context of `device` return the error code `result`, and removes the context's
+    /// objects, pending operations and memory from the driver. The memory stays mapped, because its owners do not know of
+    /// the failure yet.
     pub(crate) fn fail_context(&mut self, device: usize, result: u32) {
         self.failures[device] = Some(result);
         for handle in self.handles_of(device) {
@@ -230,14 +234,16 @@ impl Driver {
         self.next_handle
     }
 
-    /// Returns an object of a device.
+    /// Returns the object that `handle` refers to. Panics if the handle does not exist, or belongs to another device than
+    /// `device`.
     pub(crate) fn object(&mut self, device: usize, handle: usize) -> &mut Object {
         let entry = self.objects.get_mut(&handle).expect("a handle is used that does not exist");
         assert_eq!(entry.device, device, "a handle is used in the context of another device");
         &mut entry.object
     }
 
-    /// Returns the number of the stream that a handle names in the context of a device.
+    /// Returns the number under which `streams` knows the stream `handle` of `device`, and creates the stream there at
+    /// its first use. The handles up to [`DEFAULT_STREAM_MAX`] all name the device's default stream.
     pub(crate) fn stream(&mut self, device: usize, handle: usize) -> usize {
         let stream = if handle <= DEFAULT_STREAM_MAX {
             FIRST_STREAM + device
@@ -250,7 +256,8 @@ impl Driver {
         stream
     }
 
-    /// Queues an operation in the stream that a handle names.
+    /// Queues an operation in the stream `handle` of `device`. The operation does not run before a thread waits for a
+    /// stream or an event.
     pub(crate) fn push(&mut self, device: usize, handle: usize, kind: OperationKind) {
         let stream = self.stream(device, handle);
         self.streams.push(stream, Operation { device, kind });
@@ -263,8 +270,9 @@ impl Driver {
         self.run_until(device, &target_clock)
     }
 
-    /// Executes pending operations until all that `target_clock` counts are complete. Fails if the context of
-    /// `device` has failed by then.
+    /// Executes pending operations until all operations that the vector clock `target_clock` counts are complete. A
+    /// kernel that faults meanwhile ruins its context. Returns the error code of the context of `device` if that context
+    /// has failed.
     pub(crate) fn run_until(&mut self, device: usize, target_clock: &Clock) -> Result<(), u32> {
         let mut executor = Executor {
             are_kernels_faulting: self.has(DriverFault::KernelFaults),
@@ -298,7 +306,8 @@ struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Executes an operation, and returns its accesses to memory that the driver knows.
+    /// Executes a copy or a kernel, and returns the addresses that it has read and written, which the streams check for
+    /// data races. Host memory that is not pinned is left out of them.
     fn execute(&mut self, operation: Operation) -> Accesses {
         let device = operation.device;
         match operation.kind {
@@ -323,6 +332,8 @@ impl Executor<'_> {
         }
     }
 
+    /// Runs a launch of the kernel, and returns the addresses that it has accessed. No accesses are returned if an
+    /// injected fault ruins the context instead, or if plain copies replace the kernel.
     fn run_kernel(&mut self, device: usize, groups: u32, parameters: &Parameters) -> Accesses {
         if self.are_kernels_faulting {
             self.faulted_device = Some(device);
@@ -340,7 +351,9 @@ impl Executor<'_> {
         accesses
     }
 
-    /// Damages the checked target of a copy and ends [`DriverFault::FlippedBit`], if that fault applies to the copy.
+    /// Flips one bit in `target`, which a copy has just written, if [`DriverFault::FlippedBit`] is active and the copy is
+    /// long enough. The fault then ends, so it damages only one copy. The caller must have checked that `target` is
+    /// accessible.
     fn apply_flipped_bit(&mut self, target: &Range<u64>) {
         let len = (target.end - target.start) as usize;
         if len < FLIPPED_COPY_BYTES_MIN {
@@ -365,14 +378,15 @@ fn copy(to: u64, from: u64, len: usize) {
 }
 
 impl Memories {
-    /// Returns the memory that contains an address, and its addresses.
+    /// Returns the allocation or pinned range that contains `address`, with the range of all its addresses.
     pub(crate) fn find(&self, address: u64) -> Option<(Range<u64>, &Memory)> {
         let (&start, memory) = self.by_address.range(..=address).next_back()?;
         let addresses = start..start + memory.len as u64;
         if addresses.contains(&address) { Some((addresses, memory)) } else { None }
     }
 
-    /// Adds memory. Adopted memory at the same addresses was freed without notice, and is removed.
+    /// Records `memory` at `address`, and panics if it overlaps allocated or pinned memory. Adopted memory that it
+    /// overlaps is removed, because its owner must have freed it without notifying the driver.
     pub(crate) fn insert(&mut self, address: u64, memory: Memory) {
         let addresses = address..address + memory.len as u64;
         assert!(!self.overlaps(&addresses), "memory is pinned twice");
@@ -385,7 +399,8 @@ impl Memories {
         self.by_address.remove(&address)
     }
 
-    /// Whether allocated or pinned memory has any of the addresses. Adopted memory may have been freed without notice.
+    /// Returns whether allocated or pinned memory overlaps `addresses`. Adopted memory does not count, because its owner
+    /// may have freed it without notifying the driver.
     fn overlaps(&self, addresses: &Range<u64>) -> bool {
         self.by_address
             .iter()
@@ -412,7 +427,8 @@ impl Memories {
         addresses
     }
 
-    /// Verifies that a device may access a range, and returns it.
+    /// Returns the addresses of the `len` bytes at `address`. Panics unless they lie in one allocation or pinned range
+    /// that `device` may access in this way.
     fn check(&self, device: usize, address: u64, len: usize, access: Access) -> Range<u64> {
         let end = address + len as u64;
         let accessible = self.accessible(device, address, access);

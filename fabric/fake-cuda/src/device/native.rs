@@ -20,7 +20,8 @@ struct Piece {
     end: u32,
 }
 
-/// Moves a block, of which no piece may have the address 0.
+/// Does the work of the kernel with plain copies: gathers the pieces of a launch into the block, or scatters the block
+/// into them. Then writes the block's CRC-32 to the address of the result. No piece may have the address 0.
 ///
 /// # Safety
 /// The parameters refer to valid memory without other users.

@@ -17,7 +17,9 @@ const PAGEABLE_BYTES_PER_SECOND: f64 = 10e9;
 const PAGE_TABLE_DIVISOR: usize = 4_096 / 8;
 
 impl Driver {
-    /// Pins memory of the host as `cuMemHostRegister` does.
+    /// Pins `len` bytes of host memory at `address` for `device`, as `cuMemHostRegister` does. The error is that
+    /// function's result code: pinning is refused by an injected fault, the memory is not mapped or already pinned, or
+    /// the device has no memory for the page tables.
     pub(crate) fn register(
         &mut self,
         device: usize,
@@ -44,8 +46,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Verifies that a device has memory for the page tables of `len` pinned bytes, and takes the time to pin them. The
-    /// thread holds the driver's lock meanwhile, so the calls of all other threads wait.
+    /// Simulates the cost of pinning `len` bytes: sleeps for the time that a real driver needs, and adds it to the
+    /// blocked time. The thread holds the driver's lock meanwhile, so the calls of all other threads wait. Fails if
+    /// `device` has too little free memory for the page tables.
     pub(crate) fn pay_for_pinning(&mut self, device: usize, len: usize) -> Result<(), u32> {
         if len / PAGE_TABLE_DIVISOR > self.free_bytes(device) {
             return Err(OUT_OF_MEMORY);
@@ -60,12 +63,13 @@ impl Driver {
         Ok(())
     }
 
-    /// Records a copy between a device and memory that is not pinned, during which the calls of other threads wait.
+    /// Adds the time that a real driver needs to copy `len` bytes of memory that is not pinned to the blocked time,
+    /// because the calls of other threads would wait for that copy. The fake does not sleep for it.
     pub(crate) fn pay_for_pageable_copy(&mut self, len: usize) {
         self.blocked.add(Duration::from_secs_f64(len as f64 / PAGEABLE_BYTES_PER_SECOND));
     }
 
-    /// Returns the memory of a device that neither allocations nor page tables use.
+    /// Returns the number of bytes of `device` that neither its allocations nor the page tables of pinned memory use.
     pub(crate) fn free_bytes(&self, device: usize) -> usize {
         let mut used_bytes = 0;
         for memory in self.memories.by_address.values().filter(|memory| memory.device == device) {

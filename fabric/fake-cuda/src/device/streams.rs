@@ -61,7 +61,7 @@ impl<O> Streams<O> {
         self.streams.entry(stream).or_insert(empty);
     }
 
-    /// Removes a stream with its pending operations.
+    /// Removes a stream and drops its pending operations. Operations of other streams that waited for them can then run.
     pub(crate) fn destroy(&mut self, stream: usize) {
         self.streams.remove(&stream);
         self.executed.retain(|executed| executed.stream != stream);
@@ -71,7 +71,8 @@ impl<O> Streams<O> {
         }
     }
 
-    /// Queues an operation behind the work of a stream so far.
+    /// Queues an operation in `stream`. It follows the stream's earlier operations, and all operations that the host has
+    /// waited for.
     pub(crate) fn push(&mut self, stream: usize, operation: O) {
         let mut clock = self.clock(stream);
         *clock.entry(stream).or_default() += 1;
@@ -80,8 +81,8 @@ impl<O> Streams<O> {
         stream.pending.push_back(PendingOperation { clock, operation });
     }
 
-    /// Returns the clock that an event records in a stream now: all work of the stream so far, and all that the host
-    /// has waited for.
+    /// Returns the vector clock that an event would record in `stream` now. It counts the operations that the stream has
+    /// queued or waited for so far, and those that the host has waited for.
     pub(crate) fn clock(&self, stream: usize) -> Clock {
         let mut clock = self.streams[&stream].clock.clone();
         join(&mut clock, &self.host);
@@ -117,8 +118,9 @@ impl<O> Streams<O> {
         self.forget_ordered_operations();
     }
 
-    /// Draws the stream that executes its next operation. Half of the draws consider only the streams that `target`
-    /// still needs.
+    /// Draws the stream whose next operation is executed, among the streams that are ready. Half of the draws consider
+    /// only the streams that `target` still needs. The others also allow unrelated work to run early, as a real device
+    /// may.
     fn choose_stream(&mut self, target: &Clock) -> usize {
         // A linear congruential generator, of which only the high bits are used.
         self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
@@ -135,7 +137,8 @@ impl<O> Streams<O> {
         candidates[choice % candidates.len()]
     }
 
-    /// Whether a stream has a pending operation, and all that it follows in other streams was executed.
+    /// Returns whether `stream` has a pending operation that can run now, because all operations of other streams that it
+    /// follows have been executed.
     fn is_ready(&self, stream: usize) -> bool {
         let Some(next) = self.streams[&stream].pending.front() else { return false };
         next.clock.iter().all(|(other, count)| *other == stream || self.has_executed(*other, *count))
@@ -151,7 +154,8 @@ impl<O> Streams<O> {
         self.streams.get(&stream).is_none_or(|stream| stream.executed_count >= count)
     }
 
-    /// Panics if the accesses of an operation conflict with those of an executed one that it does not follow.
+    /// Panics on a data race between a new operation of `stream`, which has `clock` and `accesses`, and an executed
+    /// operation that it does not follow.
     fn check_order(&self, stream: usize, clock: &Clock, accesses: &Accesses) {
         for earlier in &self.executed {
             if earlier.precedes(clock) {
@@ -192,7 +196,8 @@ impl Accesses {
         self.writes = merge_ranges(std::mem::take(&mut self.writes));
     }
 
-    /// Returns an address that both access, and that at least one of them writes.
+    /// Returns an address that the operations with the accesses `self` and `later` both access, and that at least one of
+    /// them writes.
     fn first_conflict(&self, later: &Self) -> Option<u64> {
         let pairs =
             [(&self.writes, &later.writes), (&self.writes, &later.reads), (&self.reads, &later.writes)];
@@ -221,6 +226,7 @@ fn first_overlap(ranges: &[Range<u64>], others: &[Range<u64>]) -> Option<u64> {
     None
 }
 
+/// Returns `ranges` sorted by their start, with overlapping and adjacent ranges merged into one.
 fn merge_ranges(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_by_key(|range| range.start);
     let mut merged: Vec<Range<u64>> = Vec::new();
