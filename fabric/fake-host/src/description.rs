@@ -88,7 +88,7 @@ impl HostDescription {
     /// Pinning takes 0.2 s for each GB, the upper end of what users report.
     pub const PINNED_BYTES_PER_SECOND: f64 = 5e9;
 
-    /// Returns the GPU with this number of the CUDA driver.
+    /// Returns the GPU that has the number `ordinal` in the CUDA driver, or `None` if the driver offers fewer GPUs.
     pub fn gpu(&self, ordinal: usize) -> Option<&PciDevice> {
         self.visible_gpus.get(ordinal).map(|position| &self.gpus[*position])
     }
@@ -111,7 +111,7 @@ impl Nic {
     /// ports are limited members.
     pub const PARTITION_KEY: u16 = 0x8011;
 
-    /// Returns the IP address or the GID.
+    /// Returns the IP address of a RoCE NIC, or the GID of an InfiniBand NIC as an IPv6 address. An EFA has neither.
     pub fn address(&self) -> Option<IpAddr> {
         match self.link {
             Link::Roce { address, .. } => Some(address.into()),
@@ -125,7 +125,8 @@ impl Nic {
         format!("eth_{}", self.name)
     }
 
-    /// Whether the NIC has a route to an address.
+    /// Returns whether the NIC has a route to `target`. A RoCE NIC reaches the IPv4 addresses of its subnet. An
+    /// InfiniBand NIC reaches every GID, which is given as an IPv6 address.
     pub fn has_route_to(&self, target: IpAddr) -> bool {
         match (self.link, target) {
             (Link::Roce { address, prefix_bits }, IpAddr::V4(target)) => {

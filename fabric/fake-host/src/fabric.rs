@@ -82,8 +82,8 @@ pub enum WriteFault {
 }
 
 impl FakeFabric {
-    /// Adds a host. The fake verbs library must be in the folder of this program, where Cargo puts it for a test that
-    /// depends on `hearth-fake-verbs`.
+    /// Adds a host to the fabric, and writes its description and its files of sysfs. Panics unless the fake verbs library
+    /// is in the folder of this program, where Cargo puts it for a test that depends on `hearth-fake-verbs`.
     pub fn add_host(&self, name: &str, description: HostDescription) -> FakeHost {
         let host = FakeHost { folder: self.folder.path().join("hosts").join(name), description };
         sysfs::write_host(&host.sysfs(), &host.description);
@@ -119,12 +119,14 @@ impl Default for FakeFabric {
 }
 
 impl FakeHost {
-    /// Returns the host of this process; `None` if it was not started with the environment of one.
+    /// Returns the fake host on which this process runs. Returns `None` if the process was not started with the
+    /// [`environment`](Self::environment) of a host.
     pub fn of_process() -> Option<Self> {
         Self::read(std::env::var_os(HOST_VARIABLE)?.into())
     }
 
-    /// Returns the environment variables with which a process runs on this host.
+    /// Returns the environment variables that make a process run on this host. They name the host's folder, and preload
+    /// the fake verbs library.
     pub fn environment(&self) -> Vec<(String, String)> {
         let folder = self.folder.display();
         vec![
@@ -155,7 +157,8 @@ impl FakeHost {
         sysfs::is_link_up(&self.sysfs(), nic)
     }
 
-    /// Starts or ends a fault of all NICs, also while processes use them.
+    /// Applies `fault` to all RDMA writes that arrive at this host from now on, also in running processes. `None` ends
+    /// the fault.
     pub fn set_write_fault(&self, fault: Option<WriteFault>) {
         let text = serde_json::to_vec(&fault).expect("a fault is valid JSON");
         fs::write(self.folder.join(WRITE_FAULT_FILE), text).expect("the temporary folder is writable");
@@ -178,7 +181,8 @@ impl FakeHost {
         self.folder.join("sys")
     }
 
-    /// Returns the folder of the fabric, which distinguishes it from those of other tests.
+    /// Returns the folder of the fabric that this host belongs to. Its path also distinguishes the fabric from those of
+    /// other tests.
     pub fn fabric_folder(&self) -> &Path {
         self.folder.ancestors().nth(2).expect("a host is in a fabric")
     }

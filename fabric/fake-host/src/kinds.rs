@@ -118,11 +118,12 @@ impl HostKind {
         }
     }
 
-    /// Describes the NIC at a position of the host with this number.
+    /// Describes the NIC that is meant for the GPU at `position`. The host's `number` is a part of the NIC's address.
     fn nic(self, number: u8, position: u8) -> Nic {
         let link = match self {
             Self::H100InfiniBand | Self::Gb200 => {
-                // As on real hosts, the GIDs are not in the order of the bus, and their groups have no leading zeros to omit.
+                // As on real hosts, the GIDs are not in the order of the bus, and their last four groups have no leading
+                // zeros that the text form would omit.
                 let host = 0x1000 + u16::from(number);
                 let port = 0xf000 - u16::from(position);
                 Link::InfiniBand { gid: Ipv6Addr::new(0xfe80, 0, 0, 0, 0xa088, 0xc203, host, port) }

@@ -40,7 +40,8 @@ pub(crate) fn write_host(sysfs: &Path, host: &HostDescription) {
     }
 }
 
-/// Adds to the counter of the bytes that a NIC has received, which has units of four bytes.
+/// Adds `bytes` to the NIC's counter of received data in sysfs, which counts in units of four bytes. The file is locked
+/// meanwhile, because all processes of the host update it.
 pub(crate) fn count_received(sysfs: &Path, nic: &Nic, bytes: u64) -> io::Result<()> {
     let path = port_folder(sysfs, nic).join("counters/port_rcv_data");
     let mut file = File::options().read(true).write(true).open(path)?;
@@ -73,7 +74,8 @@ pub(crate) fn is_link_up(sysfs: &Path, nic: &Nic) -> bool {
     !state.contains("DOWN")
 }
 
-/// Writes the PCI device of a NIC, and its port with the cable connected.
+/// Writes the files of a NIC: its PCI device, and its port with the link layer, the counter, the partition keys and the
+/// GIDs. The port starts with its cable connected.
 fn write_nic(sysfs: &Path, nic: &Nic) {
     let model = if nic.link == Link::Efa { &AMAZON_EFA } else { &MELLANOX_NIC };
     let device = write_pci_device(sysfs, &nic.pci, model);
