@@ -22,7 +22,8 @@ struct InfiniBandAddress {
     scope_id: u64,
 }
 
-/// Reads an address. The error is the kernel's `errno`.
+/// Converts a C socket address of the family `AF_INET` or `AF_IB`. A GID becomes an IPv6 address, and the low 16 bits of
+/// the service id become the port. The error is the `errno` with which the kernel refuses such an address.
 pub(crate) unsafe fn decode(address: *const libc::sockaddr) -> Result<SocketAddr, c_int> {
     match unsafe { (*address).sa_family } {
         AF_IB => {
@@ -45,7 +46,8 @@ pub(crate) unsafe fn decode(address: *const libc::sockaddr) -> Result<SocketAddr
     }
 }
 
-/// Converts an address to the form of C. An IPv6 address stands for a GID.
+/// Converts an address to a C socket address: an IPv4 address to `AF_INET`, and an IPv6 address, which stands for a GID,
+/// to `AF_IB`.
 pub(crate) fn encode(address: SocketAddr) -> libc::sockaddr_storage {
     let mut storage: libc::sockaddr_storage = unsafe { zeroed() };
     match address {

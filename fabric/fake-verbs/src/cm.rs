@@ -136,7 +136,8 @@ pub unsafe extern "C" fn rdma_bind_addr(handle: Handle, address: *const libc::so
     }
 }
 
-/// Binds an id to a local address, and to the NIC that has it. The error is an `errno`.
+/// Binds the id `handle` to the local `address`, and to the NIC that has this address. The wildcard address binds it to
+/// no NIC. The error is an `errno`: `ENODEV` if no usable NIC has the address, and `EINVAL` if the id is bound already.
 fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
     let nic = nic_with_address(address.ip());
     if nic.is_none() && !address.ip().is_unspecified() {
@@ -182,8 +183,11 @@ pub unsafe extern "C" fn rdma_resolve_addr(
     }
 }
 
-/// Binds an id for a connection to `target`, and reports by an event whether the target was found. `source` may be null. The
-/// error is an `errno`.
+/// Implements `rdma_resolve_addr`: binds the id `handle` to `source`, and sets `target` as its peer. If `source` is null,
+/// the first NIC with a route to the target is used.
+///
+/// `Ok` does not mean that the target is reachable: an `ADDR_RESOLVED` or `ADDR_ERROR` event in the id's channel reports
+/// that. The error is the `errno` for an invalid address.
 unsafe fn resolve_address(
     handle: Handle,
     source: *const libc::sockaddr,
@@ -285,7 +289,9 @@ pub unsafe extern "C" fn rdma_set_option(
     0
 }
 
-/// Returns the service level in the bytes of an `ibv_path_data`; `None` unless they are a route of the id.
+/// Returns the service level in `path`, the bytes of an `ibv_path_data` with which the caller sets the route of an
+/// InfiniBand id. Returns `None` unless the path leads from the id's own GID to that of its peer, and has the expected
+/// flags and local identifier.
 fn service_level_of(path: &[u8], id: &Id) -> Option<u8> {
     /// The primary path in both directions, also for management packets.
     const FLAGS: u32 = 0b10_1011;
@@ -419,7 +425,8 @@ pub extern "C" fn rdma_disconnect(handle: Handle) -> c_int {
     0
 }
 
-/// Returns private data with zeros up to `limit`; `None` if it is longer.
+/// Copies the `len` bytes of private data at `start`, and pads them with zeros to `limit` bytes, as the kernel does.
+/// Private data is the payload that a connection request or its answer carries. Returns `None` if `len` exceeds `limit`.
 unsafe fn padded(start: *const c_void, len: u8, limit: usize) -> Option<Vec<u8>> {
     let len = usize::from(len);
     if len > limit {

@@ -35,7 +35,8 @@ pub(crate) fn delays_writes() -> bool {
     HOST.description.driver_faults.iter().any(|fault| fault == "UnorderedPeerWrites")
 }
 
-/// Passes a write to the driver, which makes it visible at the next flush.
+/// Passes a NIC's write of `bytes` to the GPU memory at `address` to the fake CUDA driver, which makes the bytes visible
+/// only at its next flush.
 pub(crate) fn write_late(address: u64, bytes: &[u8]) {
     type Write = unsafe extern "C" fn(u64, *const u8, usize);
     let function = driver_function(c"hearth_fake_cuda_peer_write").expect("the driver has the memory");

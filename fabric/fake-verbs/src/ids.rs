@@ -8,7 +8,8 @@ use crate::state::{Handle, Id, Library};
 use crate::verbs::context_of;
 use crate::{address, allocate};
 
-/// Adds an id to the library, with a new structure for the caller, and returns its handle.
+/// Adds `id` to the library, and allocates the `rdma_cm_id` through which the application sees it. Returns the id's
+/// handle, which is the address of that structure.
 pub(crate) fn add_id(library: &mut Library, id: Id) -> Handle {
     let raw = unsafe { allocate::<sys::rdma_cm_id>() };
     let handle = ptr::from_mut(raw).expose_provenance();
@@ -17,7 +18,8 @@ pub(crate) fn add_id(library: &mut Library, id: Id) -> Handle {
     handle
 }
 
-/// Copies the device and the addresses of an id to the structure that the caller reads.
+/// Copies the device and the addresses of `id` into its `rdma_cm_id`, where the application reads them. It must be called
+/// whenever they change.
 pub(crate) fn publish_addresses(handle: Handle, id: &Id) {
     let raw = unsafe { &mut *raw_id(handle) };
     raw.verbs = id.nic.map_or(null_mut(), context_of);

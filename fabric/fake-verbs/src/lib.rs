@@ -61,7 +61,8 @@ fn fail_with_null<T>(errno: c_int) -> *mut T {
     std::ptr::null_mut()
 }
 
-/// Allocates a structure of C with zeros. It is never freed, so that no later object has the address of a destroyed one.
+/// Allocates a zeroed C structure. It is never freed, so that no later object gets the address of a destroyed one, which
+/// serves as its handle.
 unsafe fn allocate<T>() -> &'static mut T {
     Box::leak(Box::new(unsafe { std::mem::zeroed() }))
 }

@@ -169,13 +169,14 @@ impl Library {
         channel.push(CmEvent { id, kind, status, private_data });
     }
 
-    /// Records an operation of the NIC of an id, for the test.
+    /// Adds `activity` to the events that a test can read, for the NIC to which `id` is bound.
     pub(crate) fn record(&mut self, id: Handle, activity: NicActivity) {
         let nic = self.id(id).nic.expect("the id is bound");
         HOST.record(nic_at(nic), activity);
     }
 
-    /// Adds a completion to a queue, and notifies the queue's channel if that was requested.
+    /// Appends `completion` to the completion queue `handle`, and panics if the queue is full. If the application has
+    /// requested a notification, the queue's channel gets one, and the request is used up.
     pub(crate) fn complete(&mut self, handle: Handle, completion: Completion) {
         let queue = self.completion_queues.get_mut(&handle).expect("the queue of a queue pair exists");
         assert!(queue.completions.len() < queue.capacity, "a completion queue overflows");
@@ -208,7 +209,8 @@ impl Library {
         }
     }
 
-    /// Reads memory for the queue pair of an id; `None` if no region permits that.
+    /// Returns a copy of the memory `span`, which a work request of `requester` reads through the queue pair of `id`.
+    /// Returns `None` if no registered region permits the read. An empty span needs no region.
     pub(crate) fn read(&mut self, id: Handle, span: Span, requester: Requester) -> Option<Vec<u8>> {
         if span.len == 0 {
             return Some(Vec::new());
@@ -222,7 +224,11 @@ impl Library {
         Some(unsafe { std::slice::from_raw_parts(start, span.len as usize) }.to_vec())
     }
 
-    /// Writes memory for the queue pair of an id. The result is `None` if no region permits that, or if the NIC refuses.
+    /// Writes `bytes` to the memory `span`, which a work request of `requester` names on the queue pair of `id`. Returns
+    /// `None` if the bytes exceed the span, no registered region permits the write, or the NIC refuses writes to a GPU.
+    ///
+    /// On a host whose GPUs see the writes of a NIC late, a write to a GPU becomes visible only at the driver's next
+    /// flush.
     pub(crate) fn write(
         &mut self,
         id: Handle,
@@ -251,7 +257,11 @@ impl Library {
         Some(Written { is_gpu })
     }
 
-    /// Returns the region that has the key of a span, if it is in the domain of the id, contains the span, and grants `access`.
+    /// Returns the registered region that permits an access to `span` through the queue pair of `id`, or `None` if there
+    /// is none or the queue pair has failed.
+    ///
+    /// The region must have the span's key: as its local key for a local requester, and as its remote key for the peer.
+    /// It must also be in the queue pair's protection domain, contain the span, and grant all flags in `access`.
     pub(crate) fn region(
         &mut self,
         id: Handle,
@@ -283,7 +293,8 @@ impl Drop for Listener {
 }
 
 impl<T> Notifier<T> {
-    /// Returns `None`, with `errno` set, if the process has no free descriptor.
+    /// Creates an empty queue with a new eventfd. Returns `None`, with `errno` set, if the process has no free
+    /// descriptor.
     pub(crate) fn open() -> Option<Self> {
         let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         if descriptor < 0 {
@@ -302,7 +313,8 @@ impl<T> Notifier<T> {
         self.descriptor.write_all(&1_u64.to_ne_bytes()).expect("the counter does not overflow");
     }
 
-    /// Takes the oldest item. The caller of the library must have made the descriptor non-blocking.
+    /// Takes the oldest item, and makes the descriptor unreadable once the queue is empty. Panics unless the application
+    /// has made the descriptor non-blocking, because the real library would block on an empty queue.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let flags = unsafe { libc::fcntl(self.descriptor(), libc::F_GETFL) };
         assert!(flags & libc::O_NONBLOCK != 0, "the call would block its thread");

@@ -14,6 +14,7 @@ use crate::{HOST, address, allocate};
 const REPLACED_FOLDERS: [&str; 4] =
     ["/sys/class/infiniband", "/sys/class/infiniband_verbs", "/sys/bus/pci/devices", "/dev/infiniband"];
 
+/// Replaces the C library's `open64`, so that paths in the `REPLACED_FOLDERS` open the files of the fake host.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::mode_t) -> c_int {
     type Open = unsafe extern "C" fn(*const c_char, c_int, ...) -> c_int;
@@ -21,6 +22,7 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::m
     unsafe { with_path(path, |path| open(path, flags, mode)) }
 }
 
+/// Replaces the C library's `opendir`, so that paths in the `REPLACED_FOLDERS` list the folders of the fake host.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn opendir(path: *const c_char) -> *mut libc::DIR {
     type Open = unsafe extern "C" fn(*const c_char) -> *mut libc::DIR;
@@ -28,6 +30,7 @@ pub unsafe extern "C" fn opendir(path: *const c_char) -> *mut libc::DIR {
     unsafe { with_path(path, |path| open(path)) }
 }
 
+/// Replaces the C library's `realpath`, so that paths in the `REPLACED_FOLDERS` resolve to the files of the fake host.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn realpath(path: *const c_char, resolved: *mut c_char) -> *mut c_char {
     type Resolve = unsafe extern "C" fn(*const c_char, *mut c_char) -> *mut c_char;
@@ -45,6 +48,8 @@ pub unsafe extern "C" fn realpath(path: *const c_char, resolved: *mut c_char) ->
     unsafe { libc::strdup(found) }
 }
 
+/// Replaces the C library's `getifaddrs`. The list has one interface for each RoCE NIC of the fake host, and no interface
+/// of the real one.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
     // The linked list is built from its end.
@@ -63,6 +68,7 @@ pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
     0
 }
 
+/// Frees nothing, because the list of [`getifaddrs`] is leaked on purpose.
 #[unsafe(no_mangle)]
 pub extern "C" fn freeifaddrs(_: *mut libc::ifaddrs) {}
 
@@ -72,12 +78,13 @@ fn socket_address(ip: Ipv4Addr) -> *mut libc::sockaddr {
     Box::into_raw(Box::new(storage)).cast()
 }
 
-/// Returns the function of the C library that this library replaces.
+/// Returns the address of the C library's own function `name`, which a function of this library hides.
 fn original(name: &CStr) -> *mut c_void {
     unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) }
 }
 
-/// Calls a function with a path, or with the fake host's counterpart if the path is in one of the [`REPLACED_FOLDERS`].
+/// Calls `call` with `path`, and returns its result. A path in one of the [`REPLACED_FOLDERS`] is first redirected to the
+/// same path below the folder of the fake host.
 unsafe fn with_path<T>(path: *const c_char, call: impl FnOnce(*const c_char) -> T) -> T {
     let text = unsafe { CStr::from_ptr(path) }.to_str().unwrap_or_default();
     if !REPLACED_FOLDERS.iter().any(|folder| Path::new(text).starts_with(folder)) {

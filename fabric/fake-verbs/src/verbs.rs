@@ -23,12 +23,13 @@ const NOT_SUPPORTED: c_int = 524;
 static CONTEXTS: LazyLock<Vec<usize>> =
     LazyLock::new(|| HOST.description.nics.iter().map(open_device).collect());
 
-/// Returns the open device of the NIC at a position.
+/// Returns the `ibv_context` of the NIC with the index `nic` in the description of this host.
 pub(crate) fn context_of(nic: usize) -> *mut sys::ibv_context {
     ptr::with_exposed_provenance_mut(CONTEXTS[nic])
 }
 
-/// Allocates the structures of an open device, and returns the address of its context.
+/// Allocates the `ibv_device` and the `ibv_context` of a NIC, and returns the address of the context. The context points
+/// to this library's functions for posting and polling, because applications call those through it.
 fn open_device(nic: &Nic) -> usize {
     let device = unsafe { allocate::<sys::ibv_device>() };
     for (letter, byte) in device.name.iter_mut().zip(nic.name.bytes()) {
@@ -101,7 +102,8 @@ pub unsafe extern "C" fn ibv_reg_dmabuf_mr(
     register(domain, address, len as u64, access.cast_unsigned())
 }
 
-/// Creates a region unless the domain's NIC refuses it, and records either outcome.
+/// Registers `bytes` bytes at `address` in the protection domain `domain`, and returns the new `ibv_mr`. Returns null and
+/// sets `errno` if the domain's NIC refuses the memory. Both outcomes are recorded as events for the test.
 fn register(domain: Handle, address: u64, bytes: u64, access: u32) -> *mut sys::ibv_mr {
     let gpu = gpu::owner_of(address);
     let is_gpu = gpu.is_some();
@@ -125,7 +127,8 @@ fn register(domain: Handle, address: u64, bytes: u64, access: u32) -> *mut sys::
     raw
 }
 
-/// Returns the `errno` with which a NIC refuses a registration.
+/// Returns the `errno` with which `nic` refuses to register `bytes` bytes with the flags `access`, or `None` if it
+/// accepts them. `gpu` is the GPU that has the memory, and `None` for memory of the host.
 fn refusal(nic: &Nic, gpu: Option<&PciDevice>, bytes: u64, access: u32) -> Option<c_int> {
     let allows_peer_writes = access & flags::IBV_ACCESS_REMOTE_WRITE.0 != 0;
     let allows_local_writes = access & flags::IBV_ACCESS_LOCAL_WRITE.0 != 0;
@@ -216,13 +219,14 @@ pub unsafe extern "C" fn ibv_get_cq_event(channel: Handle, queue: *mut Handle, _
 #[unsafe(no_mangle)]
 pub extern "C" fn ibv_ack_cq_events(_: Handle, _: c_uint) {}
 
-/// Implements `ibv_req_notify_cq`, which calls it through the device's context.
+/// Implements `ibv_req_notify_cq`: the next completion in `queue` notifies the queue's channel.
 unsafe extern "C" fn request_notification(queue: *mut sys::ibv_cq, _: c_int) -> c_int {
     Library::lock().completion_queues.get_mut(&queue.addr()).expect("the queue exists").is_armed = true;
     0
 }
 
-/// Implements `ibv_poll_cq`, which calls it through the device's context.
+/// Implements `ibv_poll_cq`: moves up to `capacity` of the oldest completions from `queue` to the array `into`, and
+/// returns their number.
 unsafe extern "C" fn poll_completions(
     queue: *mut sys::ibv_cq,
     capacity: c_int,
@@ -245,7 +249,8 @@ unsafe extern "C" fn poll_completions(
     count as c_int
 }
 
-/// Implements `ibv_post_recv`, which calls it through the device's context.
+/// Implements `ibv_post_recv`: queues a work request whose memory receives a later message of the peer. Returns 0, or
+/// `ENOMEM` if the receive queue is full.
 unsafe extern "C" fn post_receive(
     pair: *mut sys::ibv_qp,
     request: *mut sys::ibv_recv_wr,
@@ -269,7 +274,8 @@ unsafe extern "C" fn post_receive(
     0
 }
 
-/// Implements `ibv_post_send`, which calls it through the device's context.
+/// Implements `ibv_post_send`: queues a send, an RDMA write or an RDMA read for the sending thread. The request completes
+/// later, when the peer has acknowledged it. Returns 0, or an `errno` if the request is refused.
 unsafe extern "C" fn post_send(
     pair: *mut sys::ibv_qp,
     request: *mut sys::ibv_send_wr,
@@ -305,7 +311,8 @@ unsafe fn id_of(pair: *mut sys::ibv_qp) -> Handle {
     unsafe { (*pair).qp_context.addr() }
 }
 
-/// Reads a work request of the send queue; `None` if the fake lacks its operation.
+/// Converts a C work request for the send queue. Returns `None` unless it is a send with immediate data, an RDMA write or
+/// an RDMA read.
 unsafe fn decode_send_request(request: &sys::ibv_send_wr) -> Option<SendRequest> {
     assert!(request.next.is_null(), "the fake takes one request at a time");
     assert_eq!(request.send_flags, sys::ibv_send_flags::IBV_SEND_SIGNALED.0, "the fake has no other flags");
@@ -325,7 +332,8 @@ unsafe fn decode_send_request(request: &sys::ibv_send_wr) -> Option<SendRequest>
     Some(SendRequest { request_id: request.wr_id, local, operation })
 }
 
-/// Reads the local memory of a work request. The span is empty if the request has none.
+/// Returns the local memory that the scatter/gather list `pieces` of a work request names. The list may have at most one
+/// entry, and the span is empty if it has none.
 unsafe fn span(pieces: *const sys::ibv_sge, count: c_int) -> Span {
     assert!(count <= 1, "the fake takes one piece of memory");
     if count == 0 {

@@ -35,7 +35,8 @@ pub(crate) struct Cable {
 }
 
 impl Cable {
-    /// Returns the NICs of an id and its peer; `None` if packets do not arrive.
+    /// Returns the cable between the NIC of `id` and the NIC of its peer. Returns `None` if packets would not arrive: the
+    /// id has no NIC or no peer, there is no route, no NIC has the peer's address, or a link is down.
     pub(crate) fn working(id: &Id) -> Option<Self> {
         let own_nic = nic_at(id.nic?);
         let target = id.peer?.ip();
@@ -61,14 +62,15 @@ impl Cable {
         HOST.is_link_up(self.own_nic) && self.peer_host.is_link_up(&self.peer_nic)
     }
 
-    /// Returns how long the slower of the two NICs takes for some bytes.
+    /// Returns the time to transmit `bytes` at the rate of the slower of the two NICs.
     fn transmission_time(&self, bytes: usize) -> Duration {
         let rate_gbit_per_s = self.own_nic.rate_gbit_per_s.min(self.peer_nic.rate_gbit_per_s);
         Duration::from_nanos(8 * bytes as u64 / rate_gbit_per_s)
     }
 }
 
-/// Starts to accept requests for an id.
+/// Starts a thread that accepts connection requests to `address`, and reports them to the channel of the listening `id`.
+/// Dropping the result stops the thread. Fails if the address is in use.
 pub(crate) fn listen(id: Handle, address: SocketAddr) -> io::Result<Listener> {
     let socket = Arc::new(UnixListener::bind_addr(&socket_name(&HOST, address))?);
     let accepting = Arc::clone(&socket);
@@ -82,7 +84,9 @@ pub(crate) fn listen(id: Handle, address: SocketAddr) -> io::Result<Listener> {
     Ok(Listener { socket, thread: Some(thread) })
 }
 
-/// Sends a request for a connection; `None` if no process listens at its address.
+/// Sends the connection request of `id` to the listener on the peer's host, and starts the threads of this end. Returns
+/// the queue of the sending thread, or `None` if no process listens at the address. The peer's answer arrives later, as
+/// an event in the id's channel.
 pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> Option<Sender<Outgoing>> {
     let mut stream = UnixStream::connect_addr(&socket_name(&cable.peer_host, request.to));
     // The peer may listen at all IP addresses instead. Such a listener receives no request to a GID.
@@ -95,7 +99,9 @@ pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> O
     Some(start_threads(id, stream, cable))
 }
 
-/// Creates the id for a connection that a peer requests, and reports it to the channel of the listener.
+/// Handles a peer's connection request to `listener`: creates an id for this end, starts its threads, and reports the
+/// request to the listener's channel. The request is dropped if the listener was destroyed, or if no working cable leads
+/// back to the peer.
 fn report_request(listener: Handle, stream: UnixStream, request: ConnectionRequest) {
     let mut library = Library::lock();
     let Some(listener) = library.ids.get(&listener) else { return };
@@ -116,7 +122,8 @@ fn report_request(listener: Handle, stream: UnixStream, request: ConnectionReque
     library.report(handle, event::RDMA_CM_EVENT_CONNECT_REQUEST, 0, request.private_data);
 }
 
-/// Returns the name of a listener's socket in the abstract namespace, which all tests on this machine share.
+/// Returns the name of the Unix socket on which `host` listens at `address`. The name depends on the fabric's folder,
+/// because all tests on this machine share the abstract namespace of sockets.
 fn socket_name(host: &FakeHost, address: SocketAddr) -> net::SocketAddr {
     let mut hasher = DefaultHasher::new();
     (host.fabric_folder(), host.name(), address).hash(&mut hasher);
@@ -142,7 +149,8 @@ struct ConnectionEnd {
 }
 
 impl ConnectionEnd {
-    /// Sends the packets of the queue until it is dropped or the socket fails, and then closes the socket.
+    /// Runs the sending thread: sends the packets and work requests in `queue` in their order. When the queue's sender is
+    /// dropped or the socket fails, closes the socket, which ends the connection.
     fn send_all(&self, queue: &Receiver<Outgoing>) {
         for outgoing in queue {
             let packet = match outgoing {
@@ -156,8 +164,10 @@ impl ConnectionEnd {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    /// Sleeps for the transmission time of a work request, and returns its packet. Returns `None` if the queue pair has
-    /// failed, or fails now because the cable is cut or the local memory is not registered.
+    /// Reads the local memory of a work request and returns its packet, after sleeping for the time of its transmission.
+    ///
+    /// Returns `None` if the queue pair has failed. The call itself fails the queue pair, and returns `None`, if the
+    /// cable stays cut for [`RETRY_TIME`] or if the local memory is not registered.
     fn packet_of(&self, request: SendRequest) -> Option<Packet> {
         Library::lock().working_pair(self.id)?;
         if !self.cable.is_up() {
@@ -207,7 +217,8 @@ impl ConnectionEnd {
         }
     }
 
-    /// Reports the connection as established. The end that connects also confirms that to its peer.
+    /// Marks the id as connected, and reports an `ESTABLISHED` event with the peer's `private_data`. The end that has
+    /// requested the connection also sends `Ready`, upon which the accepting end reports its own event.
     fn establish(&self, private_data: Vec<u8>) {
         let mut library = Library::lock();
         let Some(id) = library.ids.get_mut(&self.id) else { return };
@@ -223,7 +234,8 @@ impl ConnectionEnd {
         library.report(self.id, event::RDMA_CM_EVENT_ESTABLISHED, 0, private_data);
     }
 
-    /// Reports the end of the connection, or its rejection if it was not established.
+    /// Marks the id as closed, and reports that to its channel: as `DISCONNECTED` if the connection was established, and
+    /// otherwise as `REJECTED` with the peer's `private_data`.
     fn close(&self, private_data: Vec<u8>) {
         let mut library = Library::lock();
         let Some(id) = library.ids.get_mut(&self.id) else { return };
@@ -235,7 +247,8 @@ impl ConnectionEnd {
         library.report(self.id, kind, 0, private_data);
     }
 
-    /// Answers a request of the peer. An error also ends the queue pair of this end.
+    /// Sends the acknowledgement for a work request of the peer. `result` has the bytes of a read, or the status with
+    /// which the peer's request fails. An error also moves the queue pair of this end to the error state.
     fn acknowledge(&self, result: Result<Vec<u8>, status::Type>) {
         let mut library = Library::lock();
         let packet = match result {
@@ -255,8 +268,9 @@ impl ConnectionEnd {
         }
     }
 
-    /// Writes a message to the memory of the oldest work request in the receive queue, and waits for a request if the
-    /// queue is empty. The acknowledgement has no bytes.
+    /// Delivers a message of the peer: writes it to the memory of the oldest work request in the receive queue, and
+    /// completes that request. Blocks while the receive queue is empty. The result is that for [`Self::acknowledge`], and
+    /// has no bytes.
     fn receive_message(&self, immediate: u32, bytes: &[u8]) -> Result<Vec<u8>, status::Type> {
         loop {
             let mut library = Library::lock();
@@ -276,7 +290,8 @@ impl ConnectionEnd {
         }
     }
 
-    /// Executes an RDMA write of the peer, with the host's current fault. The acknowledgement has no bytes.
+    /// Executes an RDMA write of the peer to the memory `target`. If a test has set a write fault for this host, the
+    /// bytes may be corrupted or refused. The result is that for [`Self::acknowledge`], and has no bytes.
     fn serve_write(&self, target: Span, mut bytes: Vec<u8>) -> Result<Vec<u8>, status::Type> {
         if let Some(fault) = HOST.write_fault() {
             let is_affected =
@@ -308,7 +323,9 @@ impl ConnectionEnd {
         Ok(bytes)
     }
 
-    /// Completes the oldest request of the send queue, which the peer has acknowledged. `bytes` are the result of a read.
+    /// Completes the oldest work request of the send queue, which the peer has acknowledged with `status`. For an RDMA
+    /// read, first writes the returned `bytes` to the request's local memory. An error status, or a failure of that
+    /// write, fails the queue pair.
     fn complete_request(&self, status: status::Type, bytes: &[u8]) {
         let mut library = Library::lock();
         let Some(pair) = library.working_pair(self.id) else { return };
