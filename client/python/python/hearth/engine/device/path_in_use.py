@@ -61,7 +61,10 @@ class PathInUse:
             self._select("rdma_host")
 
     def _select(self, path: str) -> None:
-        """Makes a path the current one."""
+        """Makes `path` the current one, and also `fastest` if no faster path was ever current.
+
+        `path` counts as the result of the last period too, so that another path again needs two periods in a row to replace it.
+        """
         self.current = path
         self._path_of_last_period = path
         if self.fastest is None or self._paths.index(path) < self._paths.index(self.fastest):

@@ -183,6 +183,7 @@ def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
             return
         is_woken = wake.wait(pause_seconds)
         if is_woken:
+            # An engine may complete its layout in several steps. After this pause, one report covers all of them.
             time.sleep(SETTLE_SECONDS)
             wake.clear()
 

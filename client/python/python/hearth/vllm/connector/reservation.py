@@ -19,6 +19,8 @@ _reserved: list[tuple[Settings, DeviceTransport]] = []
 def reserve_transports(config: VllmConfig, device: torch.device) -> None:
     """Opens a GPU transport for each `HearthConnector` of an engine, and keeps it until the connector calls `take_transport`.
 
+    A transport needs GPU memory. Hearth's plugin therefore calls this before vLLM gives all free memory to its cache.
+
     Raises:
         ConfigError: The settings of a connector are invalid.
     """

@@ -196,9 +196,12 @@ class Scheduler:
             return None if self._planned_steps < STEPS_MAX else 0
 
         first = cached_tokens // self._block_tokens
+        # An engine that saves also checks whether Hearth lacks the blocks from vLLM's own cache, to save them later. A request
+        # with a save queue has run before, and does not repeat that check.
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
             self._look_up_cached_blocks(tracked, first)
 
+        # A load consists of whole blocks whose keys are known. It leaves out the last tokens, which the engine has to compute.
         last = min((request.num_tokens - self._computed_tokens_min) // self._block_tokens, self._hashed_blocks(request))
         starts_within_block = cached_tokens % self._block_tokens != 0
         if first >= last or starts_within_block:

@@ -138,6 +138,7 @@ class LoadCost:
         with no fast one in between. The first fast load after a late one erases the earlier measurements.
         """
         speed = self._tiers.setdefault(tier, TierSpeed())
+        # The duration of a small load shows the latency of the store, and would understate its bandwidth.
         blocks = max(blocks, LOAD_BLOCKS_MIN)
         is_late = compute_block_seconds is None or seconds > compute_block_seconds * blocks
         if is_late:
@@ -191,13 +192,15 @@ class LoadCost:
         which the request can continue after a load, in ascending order, up to the end of the last run. Later tokens take longer
         to compute, so only the last of `ends` within a run can be the best.
 
-        From time to time the result is somewhat greater, so that a tier that was too slow is measured again.
+        If a tier that was too slow is due for another measurement, the result is later than the best end, so that the load
+        includes some of the blocks that it would otherwise leave out.
         """
         best_end = first
         best_saved_seconds = 0.0
         run_start = first
         earlier_runs_seconds = 0.0
         for run_end, tier in runs:
+            # A tier without a measurement costs no time, so its blocks are loaded, which measures it.
             block_seconds = self._tiers[tier].block_seconds if tier in self._tiers else 0
             end = _last_end_within(ends, run_start, run_end)
             if end is not None:
