@@ -317,6 +317,7 @@ impl<'a> SessionGenerator<'a> {
     /// Draws the number of tokens at which the context of a session is compacted. The limit is that of a large context
     /// window for a random share of the sessions, and for every session whose first prompt exceeds the small limit.
     fn draw_compaction_limit(&self, first_prompt_tokens: u64, rng: &mut ChaCha12Rng) -> u64 {
+        // All three values are drawn even if they are not used. Skipping a draw would change the workload of every seed.
         let small_limit = self.params.compact_at_tokens.draw_count(rng);
         let large_limit = self.params.compact_at_tokens_large.draw_count(rng);
         let has_large_window = rng.random_bool(self.params.large_window_share);
@@ -328,9 +329,11 @@ impl<'a> SessionGenerator<'a> {
         }
     }
 
-    /// Draws the length of an answer, and how much of it is reasoning.
+    /// Draws the length of an answer, and how much of it is reasoning. `reasoning_share` is the probability that an answer
+    /// has any reasoning, and `reasoning_token_share` is the part of its tokens that the reasoning then takes.
     fn draw_answer(&self, rng: &mut ChaCha12Rng) -> AnswerTokens {
         let tokens = self.params.output_tokens.draw_count(rng);
+        // The share is drawn even if it is not used. Skipping a draw would change the workload of every seed.
         let reasoning_token_share = self.params.reasoning_token_share.draw(rng);
         let has_reasoning = rng.random_bool(self.params.reasoning_share);
         let reasoning = if has_reasoning { (tokens as f64 * reasoning_token_share) as u64 } else { 0 };

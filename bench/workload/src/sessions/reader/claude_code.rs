@@ -310,6 +310,7 @@ impl ClaudeCodeParser {
             at,
             think_time,
             prompt,
+            // The trace has no ids for the blocks of the answer, so the chain ends with the prompt.
             output: prompt,
             input_tokens,
             output_tokens: entry.output_tokens,

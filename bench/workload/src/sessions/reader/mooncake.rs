@@ -101,6 +101,7 @@ impl TraceParser for MooncakeParser {
             at: at - session_start,
             think_time: None,
             prompt: prompt.tip,
+            // The trace has no ids for the blocks of the answer, so the chain ends with the prompt.
             output: prompt.tip,
             input_tokens: line.input_length,
             output_tokens: line.output_length,
