@@ -42,7 +42,8 @@ impl Stopwatch {
         self.started.elapsed()
     }
 
-    /// Returns the times since the start, as a sample of a transfer of `bytes`.
+    /// Returns the times since the start, as a sample of a transfer of `bytes`. A caller that needs only the times
+    /// passes 0.
     pub(crate) fn stop(self, bytes: u64) -> TransferSample {
         let elapsed = self.started.elapsed();
         let cpu = cpu_time().saturating_sub(self.cpu);

@@ -108,6 +108,7 @@ impl HearthTransport {
             }
             received.push((numbers.start + answer.index as usize, answer.buffer));
         }
+        // The sample has 0 bytes, because the caller counts them.
         let client_time = clock.stop(0);
 
         ensure!(
@@ -147,6 +148,7 @@ impl HearthTransport {
         for answers in requests {
             wait_until_stored(answers).await?;
         }
+        // The sample has 0 bytes, because the caller counts them.
         Ok(clock.stop(0))
     }
 

@@ -41,6 +41,7 @@ impl BareTcpStream {
 
         let clock = Stopwatch::start();
         self.connection.get(buffers)?;
+        // The sample has 0 bytes, because the caller counts them.
         let client_time = clock.stop(0);
 
         // The other systems read the received bytes to verify them, which affects the processor's caches. The bare stream
@@ -57,6 +58,7 @@ impl BareTcpStream {
         let payloads = self.blocks.payloads(numbers);
         let clock = Stopwatch::start();
         self.connection.put(&payloads)?;
+        // The sample has 0 bytes, because the caller counts them.
         Ok(clock.stop(0))
     }
 }
@@ -111,6 +113,7 @@ impl Memcpy {
         for (to, from) in self.buffers.iter_mut().zip(&self.memory[numbers.clone()]) {
             to.copy_from_slice(from);
         }
+        // The sample has 0 bytes, because the caller counts them.
         let client_time = clock.stop(0);
 
         for (number, buffer) in numbers.zip(&self.buffers) {

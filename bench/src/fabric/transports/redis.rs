@@ -134,6 +134,7 @@ impl RedisTransport {
             self.connection.read_payload(buffer)?;
             self.connection.expect_line(b"")?;
         }
+        // The sample has 0 bytes, because the caller counts them.
         let client_time = clock.stop(0);
 
         for (number, buffer) in numbers.zip(&self.buffers) {
@@ -157,6 +158,7 @@ impl RedisTransport {
         for _ in &payloads {
             self.connection.expect_line(b"+OK")?;
         }
+        // The sample has 0 bytes, because the caller counts them.
         Ok(clock.stop(0))
     }
 

@@ -182,7 +182,7 @@ impl BlockCache {
     }
 
     /// Makes `block` the most recently used block, and extends its retention to `retention`. Does nothing if the block is
-    /// not cached.
+    /// not cached. The block must have no users, because the call makes it evictable.
     pub(super) fn touch(&mut self, block: BlockNumber, retention: BlockRetention) {
         if let Some(index) = self.slot_index(block) {
             self.unlink(index);

@@ -305,10 +305,12 @@ impl SimulatedWorker {
             tier: Tier::Host,
             origin: Origin::Worker,
             prefix_blocks: self.host.held_prefix(chain) as u32,
+            // A load from host memory passes no shared link, so it has no further wait.
             speed: self.host_link.expected_speed(0.0, now_ns),
         };
         let shared_wait_s = state.store.shared_link().wait_s(now_ns);
         let from_store = LoadSource {
+            // The simulated store has a single tier, which the routers know as the cluster's NVMe.
             tier: Tier::Nvme,
             origin: Origin::Cluster,
             prefix_blocks: state.store.cache().held_prefix(chain) as u32,
