@@ -83,7 +83,7 @@ struct MachineState {
     boot_count: u8,
     /// The running node, if there is one.
     cluster: Option<Cluster>,
-    /// Whether the node has left the cluster, and its process has to start again as a new node.
+    /// Whether the node has stopped because its data folder is outdated or damaged, and still needs a new identity.
     has_left: bool,
     /// Why the node stopped without a crash, which is a violation.
     exit_error: Option<String>,
@@ -286,7 +286,8 @@ impl Machine {
         self.store.clear();
     }
 
-    /// Whether the node has left the cluster, and its process has to start again.
+    /// Whether the node has stopped because its data folder is outdated or damaged. The result is true until
+    /// [`Self::leave_cluster`] gives the node a new identity.
     pub(crate) fn has_left(&self) -> bool {
         self.state.lock().has_left
     }
@@ -297,6 +298,7 @@ impl Machine {
         let mut state = self.state.lock();
         state.folder_count += 1;
         state.identity = FolderIdentity::new(self.index, self.plan.uuid_rank, state.folder_count);
+        // The flag requests a new identity, which the node now has.
         state.has_left = false;
         self.disk.replace(&SimDisk::new());
         // The folder does not exist before the first start.
