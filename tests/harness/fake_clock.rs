@@ -34,10 +34,13 @@ impl FakeClock {
         command
             .env("LD_PRELOAD", &self.library)
             .env("FAKETIME_TIMESTAMP_FILE", offset_file)
-            // Read the file for every call.
+            // Read the file for every call, so that a new offset applies at once.
             .env("FAKETIME_NO_CACHE", "1")
+            // Timers use the monotonic clock. If it jumped too, heartbeats would stop.
             .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+            // Do not share the state of the clock with other processes through shared memory.
             .env("FAKETIME_DISABLE_SHM", "1")
+            // Do not add the offset to the timestamps of files.
             .env("NO_FAKE_STAT", "1");
     }
 }

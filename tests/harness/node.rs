@@ -182,6 +182,7 @@ impl NodeProcess {
         if let Some(network) = &self.options.network {
             // `ip` replaces itself by hearthd, so signals reach hearthd.
             let mut command = Command::new("ip");
+            // The address in the namespace is not loopback, so hearthd needs `--insecure` to listen there without TLS.
             command.args(["netns", "exec", &network.namespace]).arg(hearthd).arg("--insecure");
             return Ok(command);
         }
@@ -199,6 +200,7 @@ impl NodeProcess {
         command.arg("--data-dir").arg(&data_dir);
 
         if self.options.on_all_addresses {
+            // hearthd needs `--insecure` to listen beyond loopback without TLS.
             command.args(["--listen", &format!("0.0.0.0:{}", self.control_port), "--insecure"]);
         } else {
             command.args(["--listen", &self.control_address()]);
