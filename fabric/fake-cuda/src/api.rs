@@ -573,7 +573,8 @@ pub unsafe extern "C" fn cuMemcpyDtoHAsync_v2(to: *mut u8, from: u64, len: usize
             driver.push(device, stream, OperationKind::Copy { to, from, len });
             return Ok(());
         }
-        // The driver waits for copies to memory that is not pinned.
+        // A copy to memory that is not pinned is synchronous, as in the real driver. It is a `Read`, because a `Copy`
+        // requires that the driver knows the memory at both addresses.
         driver.pay_for_pageable_copy(len);
         driver.push(device, stream, OperationKind::Read { to, from, len });
         driver.synchronize(device, stream)

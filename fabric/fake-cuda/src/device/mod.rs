@@ -129,11 +129,11 @@ pub(crate) struct Operation {
 }
 
 pub(crate) enum OperationKind {
-    /// Between the memory of a device and pinned memory.
+    /// A copy between the memory of a device and pinned memory, in either direction.
     Copy { to: u64, from: u64, len: usize },
-    /// From memory that is not pinned. The driver has copied the bytes.
+    /// A copy to a device from memory that is not pinned. The driver took `bytes` when the operation was queued.
     Write { to: u64, bytes: Vec<u8> },
-    /// To memory that is not pinned, while the thread that owns it waits.
+    /// A copy from a device to memory that is not pinned. The thread that owns that memory waits meanwhile.
     Read { to: u64, from: u64, len: usize },
     /// A launch of the kernel.
     Run { groups: u32, parameters: Parameters },
