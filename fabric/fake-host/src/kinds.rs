@@ -53,6 +53,7 @@ impl HostKind {
 
         match self {
             Self::Pod => {
+                // The pod is given two GPUs and the NICs at their positions. It cannot open any other NIC.
                 host.visible_gpus = vec![4, 5];
                 for (position, nic) in host.nics.iter_mut().enumerate() {
                     if !host.visible_gpus.contains(&position) {
@@ -60,6 +61,7 @@ impl HostKind {
                     }
                 }
             }
+            // The strings name variants of `DriverFault` in the fake CUDA driver.
             Self::B300 => host.driver_faults.push("NoReadOnlyPins".into()),
             Self::Gb200 => host.driver_faults.push("UnorderedPeerWrites".into()),
             _ => {}

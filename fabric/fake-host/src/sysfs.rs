@@ -22,7 +22,8 @@ const ASPEED_GRAPHICS: PciModel = PciModel { vendor: "0x1a03", class: "0x030000"
 const AMAZON_EFA: PciModel = PciModel { vendor: "0x1d0f", class: "0x020000", driver: "efa" };
 const MELLANOX_NIC: PciModel = PciModel { vendor: "0x15b3", class: "0x020700", driver: "mlx5_core" };
 
-/// Writes the files of a host below `sysfs`, which stands for `/sys`.
+/// Writes the files of a host below `sysfs`, which stands for `/sys`. Also writes the device files of its NICs to the
+/// folder `dev` next to `sysfs`, except for the NICs that the host may not open.
 pub(crate) fn write_host(sysfs: &Path, host: &HostDescription) {
     for gpu in &host.gpus {
         write_pci_device(sysfs, gpu, &NVIDIA_GPU);
