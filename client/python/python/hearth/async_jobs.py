@@ -18,6 +18,7 @@ class _Waiters:
         """Completes a future when a job ends. Several futures may wait for one job."""
         futures = self._futures.setdefault(job, [])
         futures.append(future)
+        # One notification completes all futures of the job, so only the first future requests it.
         if len(futures) == 1:
             job.notify(self._queue)
 

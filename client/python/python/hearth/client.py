@@ -79,6 +79,7 @@ class Client:
             AccessError: The certificate belongs to another namespace.
         """
         seeds = [addr] if isinstance(addr, str) else list(addr)
+        # An empty variable counts as unset.
         tls_dir = tls_dir or os.environ.get("HEARTH_TLS_DIR") or None
         self._native = NativeClient(seeds, namespace, tls_dir, gpu)
         self._layout = layout or Layout("raw")
@@ -90,6 +91,7 @@ class Client:
         """Returns a client for blocks of another layout that shares the connections of this one."""
         other = self._copy()
         other._layout = layout
+        # This client's size is not inherited, because the blocks of another layout may have another size.
         other._block_bytes = block_bytes
         return other
 
@@ -100,6 +102,7 @@ class Client:
         If it is missing or invalid, each call gets a new id. `Job.trace_id` has the id in both cases.
         """
         other = self._copy()
+        # The native client treats an empty text like any invalid one, as no trace.
         other._native = self._native.with_trace(traceparent or "")
         return other
 
@@ -354,6 +357,7 @@ class Client:
         if is_use:
             job = self._native.submit_lookup(self._layout.id, keys, deadline_ms)
         else:
+            # A locate is a lookup that does not delay the eviction of the blocks.
             job = self._native.submit_locate(self._layout.id, keys, deadline_ms)
         return _notify(queue, job)
 
@@ -411,6 +415,7 @@ class Client:
         queue: CompletionQueue | None = None,
     ) -> Job:
         """Starts `pin` as a job."""
+        # A random id makes this a new pin, which replaces no other.
         pin_id = pin_id or os.urandom(16)
         deadline_ms = self._deadline(deadline_ms)
         return _notify(queue, self._native.submit_pin(self._layout.id, keys, pin_id, ttl_ms, deadline_ms))
@@ -517,6 +522,7 @@ class Client:
 
     def _copy(self) -> Self:
         """Returns a client with the same settings and connections."""
+        # The constructor is bypassed, because it would create a native client with connections of its own.
         other = object.__new__(type(self))
         other.__dict__.update(self.__dict__)
         return other

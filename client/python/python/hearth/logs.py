@@ -48,6 +48,7 @@ def start_reader(descriptor: int) -> None:
     events = socket.socket(fileno=descriptor)
     # The program may have set a default timeout for all sockets.
     events.settimeout(None)
+    # The interpreter joins other threads before it runs `atexit`, so only a daemon can be stopped there.
     reader = threading.Thread(target=_read_events, args=(events,), name="hearth-log", daemon=True)
     reader.start()
     atexit.register(_stop_reader, reader, events)
@@ -61,6 +62,7 @@ def _stop_reader(reader: threading.Thread, events: socket.socket) -> None:
     # A forked process inherits this function and shares the socket with its parent, but does not have the thread.
     if not reader.is_alive():
         return
+    # The reader still receives the queued events, and then an empty one, which ends its loop.
     events.shutdown(socket.SHUT_RD)
     reader.join(EXIT_SECONDS_MAX)
 
@@ -77,6 +79,7 @@ def _log_event(event: str) -> None:
     """Passes one event of the native library to the logger. Its fields are separated by tabs."""
     level_name, seconds, file, line, text = event.split("\t", 4)
     level = LEVELS[level_name]
+    # `log.handle` does not check the logger's level.
     if not log.isEnabledFor(level):
         return
 

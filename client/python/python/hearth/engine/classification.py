@@ -65,6 +65,7 @@ class Classification:
             name = prefix + field.name
             if self.is_harmless(name):
                 continue
+            # A field that the constructor does not set may be missing.
             value = getattr(config, field.name, None)
             # `is_dataclass` is true for the class of a dataclass too.
             is_section = dataclasses.is_dataclass(value) and not isinstance(value, type)
@@ -93,6 +94,7 @@ class Classification:
         """Returns the value of a setting as text, or its digest if the value is long or may contain a secret."""
         plain = _plain(value, DEPTH_MAX)
         text = plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True)
+        # A name may match patterns of both classes, and is then private. So is a name that matches neither.
         is_public = self._relevant.match(name) and not self._private.match(name)
         # A URL may contain a password or a token.
         has_url = "://" in text
@@ -120,12 +122,14 @@ def _plain(value: Any, depth: int) -> Any:
     Different values stay different, so that engines never share blocks by mistake. At worst the result contains the address of an
     object, and then differs in every process.
     """
+    # This test is first, because the member of an enum may also be an `int` or a `str`.
     if isinstance(value, enum.Enum):
         return value.name
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, type):
         return f"{value.__module__}.{value.__qualname__}"
+    # The value may refer to itself. This text has its address, so the engine shares no blocks rather than wrong ones.
     if depth == 0:
         return object.__repr__(value)
     if isinstance(value, PurePath):
@@ -138,12 +142,14 @@ def _plain_container(value: Any, depth: int) -> Any:
     if isinstance(value, Mapping):
         return {str(key): _plain(each, depth - 1) for key, each in value.items()}
     if isinstance(value, Set):
+        # The order of a set differs between processes.
         return sorted((_plain(each, depth - 1) for each in value), key=repr)
     if isinstance(value, Sequence):
         return [_plain(each, depth - 1) for each in value]
     if hasattr(value, "tolist"):
         # The `repr` of an array omits elements.
         return _plain(value.tolist(), depth - 1)
+    # The attributes of a function do not describe its behaviour, so different functions would look equal.
     if hasattr(value, "__dict__") and not callable(value):
         return [_plain(type(value), depth), _plain(vars(value), depth - 1)]
     return repr(value)

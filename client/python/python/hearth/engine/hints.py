@@ -157,6 +157,7 @@ class Hints:
             return
         for action in envelope.actions:
             self._read_action(action)
+            # The limit exists because each step of the engine compares the hints with the request's blocks.
             if len(self._hints) > HINTS_MAX:
                 _report(f"a request has more than {HINTS_MAX} hints; the rest is ignored")
                 del self._hints[HINTS_MAX:]
@@ -200,6 +201,7 @@ class Hints:
 
         An invalid action is logged and ignored as a whole.
         """
+        # The actions on blocks have the prefix `kv.`. Hearth's own action `hearth.load` keeps its full name.
         name = action.action_type.removeprefix("kv.").lower()
         if name not in ACTIONS and name != LOAD_ACTION:
             # Another component may support it.
@@ -250,6 +252,7 @@ def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
     """
     numbers = {name: payload[name] for name in LIMITS if payload.get(name) is not None}
     for name, value in numbers.items():
+        # `isinstance` would accept `true` as a number.
         if type(value) is not int or not 0 <= value <= LIMITS[name]:
             raise ValueError(f"{name} is {value!r}; use a whole number from 0 to {LIMITS[name]}")
 
@@ -310,6 +313,7 @@ class FinishedHints:
                 _report("too many finished requests have hints; some are ignored")
                 return
             hinted_keys = keys[hint.blocks(block_tokens)]
+            # Such a hint demotes the blocks that the previous request no longer needs, instead of those of this request.
             if hint.request or hint.previous:
                 hinted_keys = self._replace_previous(hint, group, keys, hinted_keys)
             if hinted_keys:
@@ -329,6 +333,7 @@ class FinishedHints:
         template has dropped. The previous request is forgotten, and `hinted_keys` are remembered under the name of this one.
         """
         previous_keys = []
+        # The previous request is taken first, because this one may reuse its name.
         if hint.previous:
             previous_keys = self._forget((group, hint.previous))
         if hint.request:
@@ -373,6 +378,7 @@ class FinishedHints:
         """Executes the steps of all hints when they are due, until `close`."""
         while task := self._wait_for_task():
             try:
+                # The result is `None` once the hint has been executed.
                 delay_seconds = next(task.steps, None)
             except Error as error:
                 _report(f"a hint was ignored: {error}")
@@ -401,6 +407,7 @@ class FinishedHints:
         `keys` are those of the whole request. This is a generator that yields the seconds to wait instead of sleeping, so that
         one thread can execute all hints.
         """
+        # The saves of a request outlast it, and a hint such as a demotion has no effect on a block that is not stored yet.
         awaited_keys = sparse.awaited if sparse else keys
         # A request that is shorter than a block has no keys, but can still demote an earlier one.
         if awaited_keys:
@@ -451,6 +458,7 @@ def _submit(hint: Hint, client: Client, keys: list[bytes], timeout_ms: int) -> J
     if hint.action == "retain":
         return client.submit_retain(keys, priority=hint.priority, duration_ms=hint.duration_ms, deadline_ms=timeout_ms)
     if hint.action == "pin":
+        # Unlike a priority, a pin must end, so it has a default duration.
         return client.submit_pin(keys, ttl_ms=hint.duration_ms or PIN_MS_DEFAULT, deadline_ms=timeout_ms)
     if hint.action == "demote":
         return client.submit_demote(keys, deadline_ms=timeout_ms)

@@ -80,6 +80,7 @@ def require_members(owner: type, *names: str) -> None:
         InterfaceError: One of them is missing.
     """
     for name in names:
+        # A field without a default is only an annotation, which `hasattr` does not find.
         is_field = any(name in inspect.get_annotations(base) for base in owner.__mro__)
         if not is_field and not hasattr(owner, name):
             raise InterfaceError(f"{owner.__name__}.{name} is missing")
@@ -120,6 +121,7 @@ def require_overrides(adapter: type, *own_names: str) -> None:
         if owner is None:
             raise InterfaceError(f"{engine_bases[0].__name__}.{name} is missing")
         override = getattr(adapter, name)
+        # Properties and constants have no parameters to compare.
         if inspect.isroutine(override):
             require_parameters(f"{owner.__name__}.{name}", getattr(owner, name), override)
 

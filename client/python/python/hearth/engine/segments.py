@@ -64,7 +64,9 @@ def count_equal_ranks(rank_count: int, shard_counts: Iterable[int]) -> int:
     """
     replicas = rank_count
     for shard_count in shard_counts:
+        # Unless each shard is repeated on equally many ranks, no two ranks are known to have equal caches.
         if rank_count % shard_count:
             return 1
+        # A group of ranks must have equal caches in every kind of layer.
         replicas = gcd(replicas, rank_count // shard_count)
     return replicas

@@ -65,10 +65,12 @@ class EngineSettings:
     @classmethod
     def _check_value(cls, name: str, value: Any, default: Any) -> None:
         """Raises `ConfigError` if the value of a setting is invalid. Most settings have the type of their default."""
+        # These tests use `type`, because `isinstance` would accept `true` as a number.
         needs_number = type(default) is int
         if needs_number and (type(value) is not int or value < 1):
             raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a whole number above 0")
 
+        # The default of `instance` is `None`, which does not show its type.
         needs_string = type(default) is str or (name == "instance" and value is not None)
         if needs_string and type(value) is not str:
             raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a string")

@@ -29,6 +29,7 @@ def traceparent_of(request_id: str, headers: Mapping[str, str] | None = None) ->
     in_request_id = TRACEPARENT.search(request_id)
     if in_request_id:
         return in_request_id[0]
+    # A caller may choose the request's id, so the id may have characters that UTF-8 cannot encode.
     trace_id = hashlib.sha256(request_id.encode(errors="replace")).hexdigest()[:32]
     return f"00-{trace_id}-{NO_SPAN}-00"
 
@@ -48,6 +49,7 @@ class FailedLoads:
         if results.prefix == len(results):
             return
 
+        # During an outage every load fails, and a warning for each would flood the log.
         now = time.monotonic()
         if now >= self._next_warning_at:
             level = logging.WARNING

@@ -50,6 +50,7 @@ class WeightVersions:
         try:
             checkpoint = identify()
         except ChangedWeightsError as error:
+            # `revision` does not name these weights, because the engine may have read a mixture of old and new files.
             self._make_unknown(f"the model cannot be identified, because {error}", "restart the engine")
         except UnknownWeightsError as error:
             if settings.revision:
@@ -106,6 +107,7 @@ class WeightVersions:
         new version matters only if no change was recorded since the last version. Hearth has then missed an update, and the id
         becomes random.
         """
+        # A repeated version must not restore the run's id, because the weights may have changed since it was first set.
         if version != self._version:
             self._version = version
             if self._run:
@@ -126,8 +128,11 @@ class WeightVersions:
         has_version = bool(self._run) and self._version is not None
         follows_known_change = self.changes != self._changes_at_reset
         is_sign_of_change = includes_store and not has_version and not follows_known_change
+        # Unknown weights may have been replaced again, and the engine would then load its own outdated blocks. A new random id
+        # costs no sharing.
         if self._is_unknown or is_sign_of_change:
             self.record_change("the external caches were reset, possibly because the weights were replaced")
+        # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
         if includes_store:
             self._changes_at_reset = self.changes
 
@@ -155,6 +160,7 @@ class UsedBlocks:
     def add(self, keys: list[bytes]) -> None:
         """Remembers the keys of blocks. At `USED_KEYS_MAX`, the older half of all keys is forgotten."""
         with self._lock:
+            # `_newer` and `_older` each have half of the limit, so that old keys are dropped without a search.
             if 2 * len(self._newer) >= USED_KEYS_MAX:
                 self._older = self._newer
                 self._newer = {}

@@ -113,7 +113,8 @@ def identify_checkpoint(
         for path in weight_files.values():
             tensors.update(_tensor_names(path))
 
-        # Checked last, so that a change during the hashing is noticed too.
+        # Checked last, so that a change during the hashing is noticed too. Downloads from the hub are left out, because the
+        # engine itself writes them after its start.
         checked_paths = [path for path in weight_files.values() if not _is_hub_download(path)]
         if read_since_ns is not None and _has_changed(local, checked_paths, read_since_ns):
             raise ChangedWeightsError
@@ -184,6 +185,7 @@ def _files_below(root: Path) -> Iterator[tuple[str, Path]]:
     while folders:
         for path in folders.pop().iterdir():
             entry_count += 1
+            # This limit also ends a cycle of symbolic links.
             if entry_count > FILES_MAX:
                 raise UnknownWeightsError(f"its folder has more than {FILES_MAX} files")
             if path.is_dir() and not _matches(path.name, HARMLESS_FOLDERS):
@@ -232,6 +234,7 @@ def _is_swapped(local: LocalCheckpoint, since_ns: int) -> bool:
     root = local.root.resolve()
     is_snapshot = root.parent.name == "snapshots" and root.parent.parent.name.startswith("models--")
     if is_snapshot:
+        # Without a reference, the revision is a commit, which always names the same snapshot.
         if local.ref is None or local.ref.stat().st_ctime_ns <= since_ns:
             return False
         # The first download of a model writes the reference too. With a single snapshot, it cannot have named another one.
@@ -264,6 +267,7 @@ def _file_digest(path: Path) -> str:
     For `config.json` it is a digest of the content without `FILE_KEYS`, so that copies of a model have the same digest.
     """
     if path.name == "config.json":
+        # A file that is not valid JSON is digested like any other.
         with suppress(ValueError):
             return digest_of(without_file_keys(json.loads(path.read_bytes())))
     return _hub_digest(path) or _remembered_digest(path)
@@ -296,6 +300,7 @@ def _remembered_digest(path: Path) -> str:
         record_path = folder / digest_of(str(path.resolve()))
         record = record_path.open("a+b", buffering=0)
     except OSError:
+        # The cache folder may be read-only, as in some containers. Every start then reads the file.
         return _read_digest(path)
     with record:
         # The other processes of an engine wait here while the first one reads the file.
@@ -308,6 +313,7 @@ def _remembered_digest(path: Path) -> str:
         if recorded_version == version and SHA256.fullmatch(digest):
             return digest
 
+        # A further write to a very young file may leave its times unchanged, and the record would then be wrong for ever.
         is_settled = time.time_ns() - status.st_ctime_ns > SETTLED_NS
         digest = _read_digest(path)
         if is_settled:
@@ -328,6 +334,7 @@ def _tensor_names(path: Path) -> list[str]:
     *Source*: section "Format" of the safetensors documentation: the length of the JSON header, the header, and the
     tensors.
     """
+    # A malformed header yields no names. The digest still identifies the file.
     with path.open("rb") as file, suppress(TypeError, ValueError):
         header_bytes = int.from_bytes(file.read(8), "little")
         if path.suffix == ".safetensors" and header_bytes <= HEADER_BYTES_MAX:

@@ -31,6 +31,7 @@ def __getattr__(name: str) -> type:
 
         require_interface()
         return HearthL2Adapter
+    # This is reached only if the guard has suppressed an error.
     from .no_store import NoStoreAdapter
 
     return NoStoreAdapter

@@ -115,6 +115,7 @@ class ChunkClient:
         self._client = Client(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
         self._used = UsedBlocks()
         self._is_shared = True
+        # Without a revision, servers with different weights would have the same keys.
         if not self._settings.revision:
             self.stop_sharing('LMCache does not report the weights and settings of its engines, and "revision" is not set')
         _observe_clears(self)
@@ -123,6 +124,7 @@ class ChunkClient:
         self._call_numbers = count(1)
         self._in_flight: dict[Job, CallBatch] = {}
         self._thread_local = threading.local()
+        # A removal always includes the format of serialized chunks, even before this server has used it.
         self._known_formats = {UNKNOWN_FORMAT}
         # The reporter for each model, kind and format of chunks.
         self._reporters: dict[str, EngineReporter] = {}
@@ -139,6 +141,7 @@ class ChunkClient:
         The chunks that this server has used so far are marked for early eviction. The first call logs a warning that begins with
         the clause `cause`.
         """
+        # The demotion comes first, because it needs the client with the former layout.
         self._used.demote([self._client])
         self._client = self._client.with_layout(layout_of(f"unknown {os.urandom(16).hex()}"))
         if self._is_shared:
@@ -174,6 +177,7 @@ class ChunkClient:
         """
         keys = self._keys(names)
         serialized_keys = [key_of(name, UNKNOWN_FORMAT) for name in names]
+        # Without keys, all chunks must be misses. If the chunks are already serialized, one lookup is enough.
         if keys and keys != serialized_keys:
             keys += serialized_keys
         submit_lookup = partial(self._client.submit_lookup, deadline_ms=self._settings.lookup_timeout_ms)
@@ -182,6 +186,7 @@ class ChunkClient:
     def submit_batch_get(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
         """Starts to load each chunk into its buffer. Returns the number under which `drain_completions` reports the result."""
         keys = self._keys(names)
+        # `stop_sharing` demotes the remembered chunks.
         self._used.add(keys)
         submit_get = partial(self._client.submit_get, deadline_ms=self._settings.load_timeout_ms)
         return self._start_call(len(names), len(keys), lambda batch: submit_get(keys[batch], buffers[batch]))
@@ -192,8 +197,10 @@ class ChunkClient:
         The call fails as a whole if any chunk is not stored.
         """
         keys = self._keys(names)
+        # `stop_sharing` demotes the remembered chunks.
         self._used.add(keys)
         submit_put = partial(self._client.submit_put, deadline_ms=self._settings.save_timeout_ms)
+        # LMCache has only one result for all chunks of a store task.
         return self._start_call(len(names), len(keys), lambda batch: submit_put(keys[batch], buffers[batch]), is_atomic=True)
 
     def submit_batch_delete(self, names: Sequence[str]) -> int:
@@ -227,6 +234,7 @@ class ChunkClient:
         connections.
         """
         _clients.discard(self)
+        # LMCache's thread may remove jobs meanwhile, so this iterates over a copy.
         for job in list(self._in_flight):
             job.wait()
         for reporter in list(self._reporters.values()):
@@ -262,7 +270,9 @@ class ChunkClient:
                 return
             self._reporters[variant] = EngineReporter(self._client, chunk.model)
 
+        # All layouts of LMCache have the same `model`, so the shorter tag of a model would purge all revisions.
         purge_tag = self._client.layout.id[:LAYOUT_TAG_BYTES].hex()
+        # Every call passes the layout, because `stop_sharing` may have changed it. The reporter ignores a repetition.
         self._reporters[variant].set_layout(EngineLayout(chunk.kind, purge_tag, weights=variant), chunk.traits)
 
     def _start_call(
@@ -284,6 +294,7 @@ class ChunkClient:
         for batch in key_batches(key_count):
             job = self._submit_batch(submit, batch)
             jobs[job] = CallBatch(call, batch.start)
+        # LMCache waits for the result of every call, and only the end of a job delivers one.
         if not jobs:
             jobs[self._finished_job()] = CallBatch(call, first_key=0)
 

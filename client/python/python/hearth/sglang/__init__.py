@@ -37,6 +37,7 @@ def __getattr__(name: str) -> Any:
             backend = import_module(".storage", __name__).HearthHiCache
             backend._check_interface()
             return backend
+        # This is reached only if the guard has suppressed an error.
         return import_module(".no_storage", __name__).NoStorage
     if name == "HearthLinker":
         with Guard("SGLang"):

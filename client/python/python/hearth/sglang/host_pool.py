@@ -64,6 +64,7 @@ class PagePool:
         self._parts_per_page = len(part_bytes) * self._head_group_count
         self.page_bytes = sum(part_bytes) * self._head_group_count
 
+        # K and V are one block each, which needs no copy. A page with more pieces, such as one per layer, is a single block.
         is_gathered = len(part_bytes) > BLOCKS_MAX
         self.blocks = 1 if is_gathered else self._parts_per_page
         """Number of blocks per page."""
@@ -85,11 +86,13 @@ class PagePool:
 
         `host_indices` are the positions of the pages' tokens in the pool.
         """
+        # Some pools only number the pages, and have no memory of their own.
         if not self.blocks:
             return []
         # References to the pool's tensors keep the memory allocated while a job uses it, even if SGLang destroys the
         # pool.
         owner = vars(self._host_pool).copy()
+        # Each group of heads is stored apart, so SGLang must divide the pieces of a page by these groups.
         if self._head_group_count > 1:
             addresses, sizes = self._host_pool.get_split_heads_page_buffer_meta(host_indices, self._head_group_count)
         else:

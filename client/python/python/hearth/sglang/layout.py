@@ -51,6 +51,7 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: st
         "tokens of a page": str(pool.page_size),
         "arrangement": f"{pool.layout}, {transfer_mode}",
         "layers": f"{pool.start_layer} to {pool.end_layer}",
+        # Replicated pages are equal with any number of ranks. Engines with the same `tp_lcm_size` can share groups of heads.
         "tensor parallel ranks": "any" if config.is_rank_replicated else str(config.tp_lcm_size or config.tp_size),
         "pipeline parallel ranks": str(config.pp_size),
         "context parallel ranks": str(config.attn_cp_size),
@@ -82,7 +83,9 @@ def _file_traits(arguments: dict[str, Any], settings: EngineSettings) -> dict[st
         revision = None
         if name == "speculative_draft_model_path":
             revision = get_spec().speculative_draft_model_revision
+        # This class supplies the fallback for files that cannot be identified: the setting `revision`, or a random id.
         weights = WeightVersions(settings, partial(identify_at_start, path, revision))
+        # If the files cannot be read, the path stands for the configuration in them.
         traits[name] = digest_of([weights.id, weights.other_files or path])
     return traits
 
@@ -140,6 +143,7 @@ def layout_of(
         revision=traits["revision"],
         dtype=str(pool.dtype),
         block_tokens=pool.page_size,
+        # All ranks have one layout, because their shards are parts of the same segment.
         tensor_parallel=(0, shard_count),
         pipeline_parallel=(config.pp_rank, config.pp_size),
         shape=part_bytes,

@@ -31,6 +31,7 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
         if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
             window_pages = max(1, len(transfer.keys or ()))
         else:
+            # A pool that needs all pages is treated as a window over the whole prompt.
             window_pages = kv_pages
         pool_lengths = _prefix_lengths(stored[transfer.name][:kv_pages], window_pages)
         longest_by_pool[transfer.name] = max(pool_lengths, default=0)

@@ -61,6 +61,7 @@ def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout
     series = []
     for name in (PoolName.KV, *CHECKPOINT_POOLS):
         pool = pools.get(name)
+        # The model lacks this pool, or the pool only numbers the pages and stores nothing.
         if pool is None or pool.blocks == 0:
             continue
         # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
@@ -73,6 +74,7 @@ def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout
                 is_checkpoint=name in CHECKPOINT_POOLS,
             )
         )
+    # Without any keys, the description serves only for purges and for the comparison with other engines.
     if not series:
         return layout
 
@@ -106,6 +108,7 @@ def _observe_requests() -> None:
                 requests = kwargs["reqs"] if "reqs" in kwargs else args[1]
                 # SGLang sets `finished_output` when it sends the last output of a request, so each request is counted once.
                 ending_requests = [each for each in requests if each.finished() and not each.finished_output]
+            # SGLang's own method runs outside the guard, which would suppress its errors.
             result = stream_output(*args, **kwargs)
             with guard:
                 for request in ending_requests:

@@ -86,6 +86,7 @@ def guarded(method: Method) -> Method:
         if not backend._guard.has_failed:
             with backend._guard:
                 return method(backend, *args, **kwargs)
+        # This is reached if the guard has suppressed an error, in this call or an earlier one.
         substitute = import_module(".no_storage", __package__).NoStorage()
         return getattr(substitute, method.__name__)(*args, **kwargs)
 
@@ -143,6 +144,7 @@ class HearthHiCache(HiCacheStorage):
         self._stats = StorageMetrics()
 
         self._reporter: EngineReporter | None = None
+        # Every rank has a backend, but the cluster must see the engine and its tokens only once.
         is_first_rank = storage_config.tp_rank == 0 and storage_config.attn_cp_rank == 0 and storage_config.pp_rank == 0
         if is_first_rank:
             check_release()
@@ -167,6 +169,7 @@ class HearthHiCache(HiCacheStorage):
         transfer_mode = "copied" if self._is_copied else "in place"
         self._weights = WeightChanges.for_pool(mem_pool_host, self._settings)
         self._traits = {
+            # There is no id during an update. `_current_pools` then sets it before the first transfer.
             "weights": self._weights.weights_id() or "",
             "other files of the model": digest_of(self._weights.other_files),
             **traits_of(self._config, mem_pool_host, transfer_mode, self._settings),
@@ -206,6 +209,7 @@ class HearthHiCache(HiCacheStorage):
         """
         transfers = pool_transfers or []
         pages = {PoolName.KV: keys}
+        # Each pool is asked for every page, because it is not known yet where a loadable prefix ends.
         for transfer in transfers:
             pages[transfer.name] = keys
         stored = self._look_up(pages, extra_info)
@@ -331,10 +335,12 @@ class HearthHiCache(HiCacheStorage):
         The hints concern the whole prompt: the pages that SGLang has already, and then `hashes`, which it is looking up.
         """
         hints = hints_of(extra_info)
+        # Ranks with equal pages have the same blocks, so one of them is enough.
         if not hints or not self._config.is_storage_writer:
             return
         earlier_hashes = extra_info.prefix_keys or ()
         keys = [key_of(page_hash) for page_hash in [*earlier_hashes, *hashes]]
+        # Each block of a page, such as K or V, has a client of its own.
         for client in pool.clients:
             self._hints.execute(hints, client, keys, pool.page_tokens)
 
@@ -344,6 +350,7 @@ class HearthHiCache(HiCacheStorage):
         urgency = hints_of(extra_info).urgency(vllm_priority=0)
 
         def submit_get(batch: BlockBatch) -> Job:
+            # The keys are remembered, so that their blocks can be demoted after a change of the weights.
             self._used.add(batch.page_keys)
             buffers = memory[batch.pool_name][batch.block_positions]
             return batch.client.submit_get(batch.page_keys, buffers, deadline_ms=self._settings.load_timeout_ms, urgency=urgency)
@@ -359,11 +366,13 @@ class HearthHiCache(HiCacheStorage):
 
         While the pages may depend on earlier weights, nothing is stored, but all pages are reported as stored.
         """
+        # A put states the position of its pages in the prompt, because Hearth evicts the ends of prompts first.
         pages_before = 0
         if extra_info and extra_info.prefix_keys:
             pages_before = len(extra_info.prefix_keys)
 
         def submit_put(batch: BlockBatch) -> Job:
+            # The keys are remembered, so that their blocks can be demoted after a change of the weights.
             self._used.add(batch.page_keys)
             buffers = memory[batch.pool_name][batch.block_positions]
             depth = pages_before + batch.first_page
@@ -430,6 +439,7 @@ class HearthHiCache(HiCacheStorage):
 
         The caller holds the lock of the pools.
         """
+        # The description is based on the pool of keys and values, so it must wait for that pool.
         if self._reporter and PoolName.KV in self._pools:
             self._reporter.set_layout(describe_layout(self._pools, self._traits["weights"]), self._traits)
 
@@ -438,10 +448,11 @@ class HearthHiCache(HiCacheStorage):
         part_bytes = part_bytes_of(host_pool)
         head_groups = None
         if self._is_copied and part_bytes and name == PoolName.KV:
-            # SGLang copies all parts of a page into one tensor.
+            # SGLang copies all parts of a page into one tensor. Its other pools are transferred in place in either mode.
             part_bytes = (sum(part_bytes),)
         else:
             head_groups = head_groups_of(self._config, host_pool)
+        # Each group of heads is stored apart, and has an equal share of every part.
         if head_groups:
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
 
@@ -458,6 +469,7 @@ class HearthHiCache(HiCacheStorage):
         moved_pages = {name: pool_results.count(True) for name, pool_results in results.items()}
         if self._config.enable_storage_metrics and any(moved_pages.values()):
             moved_bytes = sum(count * self._pools[name].page_bytes for name, count in moved_pages.items())
+            # Several pools have data of the same pages, so a sum would count a page repeatedly.
             page_counts.append(max(moved_pages.values()))
             bandwidths.append(moved_bytes / seconds / (1 << 30))
 

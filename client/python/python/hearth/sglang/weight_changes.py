@@ -85,6 +85,7 @@ class WeightChanges:
         _require_messages()
         model = get_model()
         features = get_exec().features
+        # A release of memory then loses the weights, and a trainer has to load them again.
         self._discards_weights = features.enable_memory_saver and not features.enable_weights_cpu_backup
         self._settings = settings
         self._lock = Lock()
@@ -110,6 +111,7 @@ class WeightChanges:
 
         clear = pool.clear
         is_engine_running = _observe_dispatcher()
+        # Updates before this moment were not observed, so neither the weights nor the cached pages can be trusted.
         if is_engine_running:
             self._pending_change = "Hearth was attached to a running engine, whose weights may have been replaced"
             self._has_pages = True
@@ -146,6 +148,7 @@ class WeightChanges:
         weights, because SGLang computes new pages from those.
         """
         with self._lock:
+            # A save shows that the caches have pages, even if no observed request has computed them.
             if is_save:
                 self._has_pages = True
             if self._is_updating or self._is_in_session:
@@ -170,6 +173,7 @@ class WeightChanges:
             return handle()
         if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
             return handle()
+        # This request only names the weights of the last update. It is no further change, so the cached pages stay valid.
         if kind == "UpdateWeightVersionReqInput" and self._awaits_version:
             with self._lock:
                 self._set_version(request.new_version)
@@ -191,6 +195,7 @@ class WeightChanges:
         has_succeeded = False
         try:
             reply = handle()
+            # Some replies lack this field, such as that to a new version. Their requests fail only by raising an error.
             has_succeeded = getattr(reply, "success", True)
             return reply
         finally:
@@ -207,8 +212,10 @@ class WeightChanges:
             # A request without tags releases all memory.
             return bool(request.tags) and "weights" not in request.tags
         if kind == "CheckWeightsReqInput":
+            # These actions only read the weights. Another one, `reset_tensors`, overwrites them.
             return request.action in ("checksum", "compare", "snapshot")
         if kind == "RpcReqInput":
+            # A remote call may run any method of the scheduler. SGLang's two methods for saving only read the weights.
             return request.method in ("save_remote_model", "save_sharded_model", *self._settings.harmless)
         if kind == "UpdateWeightVersionReqInput":
             # Setting the current version again is harmless, unless that names the weights of an update without a version.
@@ -222,13 +229,15 @@ class WeightChanges:
         weight version, stay pending until `weights_id` is next called. A *session* is an update that consists of several
         requests, between SGLang's requests to begin and to end it.
         """
+        # Updates have the first field, and `UpdateWeightVersionReqInput` has the second.
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
         # In a named run, the version identifies the weights in place of their files.
         has_run_version = bool(version and self._settings.run)
         is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded and not has_run_version
         if is_checkpoint:
             # The files are digested without the lock, so that the backend's threads do not wait for that. This is safe,
-            # because they do not use the id during an update.
+            # because they do not use the id during an update. An earlier update is applied first, because the id of a checkpoint
+            # without some tensors depends on the former id.
             self._apply_pending_update()
             self._versions.record_checkpoint(partial(_identify_update, request, began_ns))
 
@@ -241,12 +250,14 @@ class WeightChanges:
             if has_succeeded and version:
                 self._set_version(version)
             elif not keeps_session_version:
+                # An earlier version does not describe these weights. The trainer may name them in a later request.
                 self._pending_version = None
                 self._awaits_version = True
 
             if kind == "BeginWeightUpdateReqInput" and has_succeeded:
                 self._is_in_session = True
             elif kind == "EndWeightUpdateReqInput":
+                # SGLang closes the session even if this request fails.
                 self._is_in_session = False
             self._is_updating = False
 
@@ -265,6 +276,7 @@ class WeightChanges:
         With the setting `run` and a new weight version, the id is derived from both, so that the engines of the run share pages.
         Otherwise it is random.
         """
+        # An update that repeats the recorded version may have loaded other weights, so it counts as an unknown change.
         if self._settings.run and self._pending_version and self._pending_version != self._recorded_version:
             self._versions.record_version(self._pending_version)
             self._recorded_version = self._pending_version
@@ -286,6 +298,7 @@ def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
 def _identify_model() -> Checkpoint:
     """Returns the identity of the checkpoint with which SGLang has started."""
     model = get_model()
+    # As a client of a weight cache, SGLang takes the weights from another process, which may have read other files.
     if model.load_format not in FILE_FORMATS or model.weight_cache_mode == "client":
         raise UnknownWeightsError("SGLang does not read the weights from the model's files")
     return identify_at_start(model.model_path, model.revision)

@@ -35,6 +35,7 @@ class LoadDeadline:
     def __post_init__(self) -> None:
         """Sets the first deadline, by which some blocks must have arrived."""
         if self.compute_seconds is None:
+            # Without the time to compute, only the operator's timeout limits the wait.
             slack_seconds = self.stall_seconds
         else:
             slack_seconds = max(SLACK_SECONDS_MIN, SLACK * self.compute_seconds)
@@ -51,6 +52,7 @@ class LoadDeadline:
 
         The key is the load's start plus the time for which later loads may overtake it. That favours urgent, short and old loads.
         """
+        # `stall_seconds` is added, so that the urgency also orders loads that take almost no time to compute.
         length_seconds = self.saved_seconds(self.size_bytes) + self.stall_seconds
         return self.began + WAIT_FACTORS[urgency] * length_seconds
 
@@ -63,6 +65,7 @@ class LoadDeadline:
 
         From `since` to `now`, the store has delivered bytes of the other load, which take `saved_seconds` to compute.
         """
+        # The time before this load began is no wait.
         busy_seconds = now - max(since, self.began)
         # A store that is slower than computing excuses only the time that the engine would have needed.
         excused_seconds = min(saved_seconds, busy_seconds)

@@ -179,6 +179,7 @@ class SegmentLoader:
                 # For example, the device has no memory left. Requests must not wait for ever.
                 log.exception("loads from Hearth failed, so the engine computes their blocks")
                 self._fail_all()
+                # No load is left, so the thread sleeps until the engine submits one.
                 pause_seconds = None
 
             readable = _wait_for_any([self._wake_fd, self._queue.fileno()], pause_seconds)
@@ -194,6 +195,7 @@ class SegmentLoader:
         """
         # Cancellations are read before new loads. Otherwise one could be read before its load, and would be lost.
         cancelled_requests = set()
+        # The engine's thread may append meanwhile. These loops leave such entries to the next round.
         for _ in range(len(self._cancelled)):
             cancelled_requests.add(self._cancelled.popleft())
         for _ in range(len(self._submitted)):
@@ -208,6 +210,7 @@ class SegmentLoader:
         for load in self._loads:
             is_late = load.deadline is not None and now > load.deadline.at
             if is_late or load.planned.request in cancelled_requests:
+                # The cancelled gets still pass through `_receive`, which shortens the load to the blocks that have arrived.
                 self._stop(load, load.requested_end, load.jobs)
             elif load.deadline is None and all(_has_passed(event) for event in load.start_events):
                 self._start(load)
@@ -229,6 +232,7 @@ class SegmentLoader:
         if not deadlines:
             return None
         seconds_to_deadline = min(deadlines) - time.monotonic()
+        # The upper limit lets the thread notice a stall soon. The lower one keeps it from spinning after a deadline.
         return min(STALL_POLL_SECONDS, max(POLL_SECONDS, seconds_to_deadline))
 
     def _release_finished_copies(self) -> None:
@@ -256,6 +260,7 @@ class SegmentLoader:
 
         earlier_loads_bytes = 0
         for _, load in ranked_loads:
+            # The limit is low until the first blocks arrive, so that a load from a stalled node leaves staging memory free.
             own_bytes_max = REQUESTED_BYTES_MAX if load.arrived_bytes else FIRST_BYTES_MAX
             self._request(load, min(own_bytes_max, REQUESTED_BYTES_MAX - earlier_loads_bytes))
 
@@ -315,6 +320,7 @@ class SegmentLoader:
         load.jobs.remove(job)
 
         hits_end = batch.first + hit_count
+        # A miss at or after `load.end` changes nothing, because the load was already shortened.
         if hit_count < len(batch.rows) and hits_end < load.end:
             # The blocks after a gap are useless.
             self._failed_loads.check(load.planned.request, job)
@@ -322,6 +328,7 @@ class SegmentLoader:
             self._stop(load, hits_end, later_jobs)
 
         end_event = None
+        # Hits that follow an earlier gap are not copied, because the engine computes everything after the gap.
         if hit_count > 0 and batch.first < load.end:
             rows = batch.rows[:hit_count]
             pages = batch.transfer.cut(0, hit_count).pages
@@ -363,6 +370,7 @@ class SegmentLoader:
         """Removes a load, and passes its result to the engine."""
         self._loads.remove(load)
         seconds = None
+        # A load that has requested nothing is no measurement of the speed of the store.
         if load.deadline and load.requested_end > 0:
             seconds = time.monotonic() - load.deadline.began - load.deadline.waited_seconds
         load.on_result(LoadResult(load.planned, keys=load.end, size_bytes=load.arrived_bytes, seconds=seconds))
@@ -372,6 +380,7 @@ class SegmentLoader:
 
         Their gets are cancelled and their copies awaited first, so that nothing writes to their pages after the result.
         """
+        # A cancelled get writes nothing more once `cancel` returns.
         for job in self._batches:
             job.cancel()
         try:

@@ -117,6 +117,7 @@ class CachePages:
         self._allocations: list[CacheAllocation] = []
         self.block_bytes = 0
         for storage, layers_by_run in self._runs:
+            # This is a view of all bytes of the allocation, and not a copy.
             memory = torch.empty(0, dtype=torch.uint8, device=self.device).set_(storage)
             self._allocations.append(CacheAllocation(memory, list(layers_by_run), unit_bytes, first_byte=self.block_bytes))
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
@@ -156,7 +157,8 @@ class CachePages:
 
         The block consists of the last pages of a cache with `page_count` pages.
         """
-        # Page 0 is left out, because it is never written.
+        # The last pages have the greatest offsets, at which an overflow would show. Page 0 is left out, because it is never
+        # written.
         descending_pages = range(page_count - 1, 0, -1)
         pages = []
         first = 0
@@ -225,6 +227,7 @@ def wait_for_device(device: torch.device) -> None:
 
 def memory_order(cache: torch.Tensor) -> list[int]:
     """Returns the dimensions within a page that have several elements, from the innermost in memory to the outermost."""
+    # The stride of a dimension with one element is arbitrary.
     dimensions = [dimension for dimension in range(1, cache.dim()) if cache.shape[dimension] > 1]
     return sorted(dimensions, key=cache.stride)
 
@@ -259,6 +262,7 @@ def _runs(cache: torch.Tensor, column: int) -> list[PageRun]:
     for dimension in memory_order(cache):
         count = cache.shape[dimension]
         stride = cache.stride(dimension)
+        # After the first gap, an outer dimension only repeats the runs, and cannot lengthen them.
         is_contiguous = stride == run_length and len(run_offsets) == 1
         if is_contiguous:
             run_length *= count

@@ -38,12 +38,14 @@ class PathInUse:
         """
         period_bytes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
         total_bytes = sum(period_bytes.values())
+        # A period without loads does not show the path, so the period continues.
         if now < self._period_start + PERIOD_SECONDS or total_bytes == 0:
             return
 
         # There are at most three paths, so one of them has this share.
         considerable_paths = [path for path in self._paths if period_bytes[path] >= SHARE_MIN * total_bytes]
         slowest_path = considerable_paths[-1]
+        # One period is not enough, because a single load may use TCP while RDMA connects.
         if slowest_path == self._path_of_last_period:
             self._select(slowest_path)
 
@@ -58,6 +60,7 @@ class PathInUse:
         if is_working:
             self._select("gpudirect")
         elif self.current == "gpudirect":
+            # RDMA continues through host memory. Loads that already take a slower path are not affected.
             self._select("rdma_host")
 
     def _select(self, path: str) -> None:

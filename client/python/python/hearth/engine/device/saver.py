@@ -115,7 +115,7 @@ class SegmentSaver:
                 copied_batches.append(CopiedBatch(end_event, saves))
         except Exception:
             # For example, the device has no memory left. The puts count as failed, which releases their staging memory for later
-            # saves.
+            # saves. The copies that have started must end first, because they write to that memory.
             self._stream.synchronize()
             for save in staged:
                 self._unsent.extend(save.puts())
@@ -166,6 +166,7 @@ class SegmentSaver:
 
     def close(self, wait_seconds: float | None = None) -> None:
         """Waits until all blocks are stored or their deadlines have passed. Cancels the puts that outlast `wait_seconds`."""
+        # This waits until the saver's thread has submitted all puts, so that `_sent` is complete.
         self._sender.shutdown()
         began = time.monotonic()
         for job in list(self._sent):
@@ -203,6 +204,7 @@ class SegmentSaver:
 
     def _stage_all(self, transfers: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
         """Reserves staging memory for the transfers of a step, as far as it has space."""
+        # All windows and states of one checkpoint have the same key, and are staged together.
         checkpoints_by_key: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
         segments = []
         for transfer, part in transfers:
@@ -251,6 +253,7 @@ class SegmentSaver:
             # Each key may need a job of its own.
             key_count = min(len(unstaged_positions), self._stream.batch_bytes // key_bytes, self._free_jobs)
             rows = self._staging.take(key_count, key_bytes)
+            # Either the staging memory is full or no job is free. Later keys are useless without this one.
             if rows is None:
                 self._record_skipped(transfer, unstaged_positions[0])
                 break

@@ -83,8 +83,10 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
 
     if child.returncode < 0:
         raise DeviceError(f"the self-test was ended by the signal {signal.strsignal(-child.returncode)}; {PORTABLE_FIX}")
+    # This is CUDA's error if the GPU admits only one process, which is the worker.
     if b"busy or unavailable" in errors:
         raise DeviceError("the GPU admits no process for the self-test; set its compute mode with `nvidia-smi -c DEFAULT`")
+    # Libraries may print other lines to the standard output.
     results = [line for line in output.splitlines() if line.startswith(b'{"paths"')]
     if child.returncode != 0 or not results:
         # `main` prints the reason as the last line.
@@ -102,6 +104,7 @@ def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResul
     Raises:
         DeviceError: The GPU has failed, or a path without a replacement delivers wrong bytes.
     """
+    # The kernel copies pages of an odd size byte by byte, and divides large ones among its threads. Both ways are tested.
     _, cache = _pattern_cache(gpu, ODD_PAGE_BYTES, device)
     check_cache(gpu, cache, PATTERN_PAGES)
 
@@ -116,6 +119,7 @@ def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResul
                 result.paths.append(path)
         except ConfigError as error:
             problem = f"{transport} does not work: {error}; `hearth fabric probe` tests the way to each node"
+            # This problem is kept apart, because the worker stops reporting it once RDMA has carried loads.
             if transport == "rdma":
                 result.rdma_problem = problem
             else:

@@ -216,11 +216,14 @@ class DirectStream(CopyStream):
                 gpu_blocks += blocks.cache.gpu_blocks(blocks.pages, len(blocks.rows))
             snapshots = self._gpu.snapshot(gpu_blocks, batch[0].cache.current_stream())
         except Error as error:
+            # Only the first failure is logged, because every step may repeat it.
             if not self._has_failed:
                 log.warning("blocks are not saved to Hearth: %s", error)
             self._has_failed = True
             snapshots = []
 
+        # The transport stops at the first block for which it has no memory, so the last elements may get fewer snapshots than
+        # rows.
         first_row = 0
         for blocks in batch:
             end_row = first_row + len(blocks.rows)

@@ -57,6 +57,7 @@ class DeviceTransport:
         # The client of the self-test, until `connect` returns it.
         self._first_client: Client | None = None
 
+        # The operator has chosen the portable path, so no warning is logged. A CPU gets none either: it has no other path.
         if not sizes:
             return
         if is_nvidia(device):
@@ -119,17 +120,20 @@ class DeviceTransport:
 
         If either has changed since the last report, this logs both and rewrites the file for `hearth doctor`.
         """
+        # The portable path was reported when it was selected. The other paths are unknown until `register`.
         if self.gpu is None or self._local_path is None or self._remote_path is None:
             return
         loaded_bytes = self.gpu.loaded_bytes
         self._local_path.update(loaded_bytes, time.monotonic())
         self._remote_path.update(loaded_bytes, time.monotonic())
         gpudirect_problem = self.gpu.gpudirect_problem
+        # The native library has disabled or resumed GPUDirect since the last call.
         if gpudirect_problem != self._test_result.gpudirect_problem:
             self._test_result.gpudirect_problem = gpudirect_problem
             self._remote_path.follow_gpudirect(is_working=gpudirect_problem is None)
 
         paths = [path for path in (self._local_path.current, self._remote_path.current) if path]
+        # TCP is listed even while faster paths carry the loads, because it remains their fallback.
         if "tcp" in self._test_result.paths and "tcp" not in paths:
             paths.append("tcp")
 
@@ -158,6 +162,7 @@ class DeviceTransport:
         child_result = self_test.check_in_child(addresses, self._settings.tls_dir, self._device)
 
         self.gpu = Gpu(self._device.index or 0, **sizes)
+        # The worker does not try a path again that has failed in the child.
         if child_result.gpudirect_problem:
             self.gpu.disable_gpudirect(child_result.gpudirect_problem)
         # The connections of this client register the ring with the RDMA devices.
@@ -175,8 +180,10 @@ class DeviceTransport:
     def _remote_problems(self, remote: PathInUse) -> list[str]:
         """Returns a message on why loads from other hosts take a slower path than they could; an empty list if they do not."""
         result = self._test_result
+        # A failure in the self-test is outdated once RDMA has carried loads.
         if result.rdma_problem and remote.fastest in (None, "tcp"):
             return [result.rdma_problem]
+        # While loads use TCP, the state of GPUDirect is not what slows them.
         if result.gpudirect_problem and remote.current != "tcp":
             return [f"RDMA passes through host memory: {result.gpudirect_problem}"]
         if remote.current != remote.fastest:
@@ -232,6 +239,7 @@ def _describe_path(path: str, rates: dict[str, float]) -> str:
 def _remove_unlocked_reports(folder: Path) -> None:
     """Removes the files for `hearth doctor` that killed workers have left. A running worker holds a lock on its file."""
     for path in folder.glob("*.gpu"):
+        # With `O_NONBLOCK`, a named pipe in the folder cannot block the worker.
         with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK)) as file:
             # This raises an error as long as the worker runs.
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

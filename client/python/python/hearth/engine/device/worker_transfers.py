@@ -131,7 +131,9 @@ def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, 
     half_bytes = _half_of_staging(settings)
     return {
         "ring_bytes": settings.ring_bytes,
+        # The GPU transport has one staging memory for both loads and saves.
         "staging_bytes": min(half_bytes, LOAD_BYTES_MAX) + min(half_bytes, SAVE_BYTES_MAX),
+        # A step cannot save more than the staging memory for saves holds.
         "step_bytes": min(step_bytes, STEP_BYTES_MAX, half_bytes),
     }
 
@@ -147,4 +149,5 @@ def _half_of_staging(settings: DeviceSettings) -> int:
     With any other size, PyTorch would pin more memory than the setting allows, because it rounds up to a power of two.
     """
     greater_power_of_two = 1 << settings.staging_bytes.bit_length()
+    # One halving gives the greatest power of two within the setting, and the second one gives its half.
     return greater_power_of_two // 4

@@ -83,9 +83,11 @@ class EngineReporter:
         """
         with self._lock:
             if not self._layouts:
+                # Traits beyond the limit are not sent, and the engine is then not compared with others.
                 if len(json.dumps(traits)) <= TRAITS_BYTES_MAX:
                     self._traits = traits
             elif self._layouts[-1] == layout:
+                # Adapters may repeat the current layout, which needs no early report.
                 return
             elif self._layouts[-1].purge_tag == layout.purge_tag:
                 # The previous layout needs no registration, because a purge of the new one erases its blocks too.
@@ -127,6 +129,7 @@ class EngineReporter:
             traits = self._traits
             report = self._take_report(layout, traits)
 
+        # Even a stopping engine registers all waiting layouts first, because a purge must find their blocks.
         is_last = self._is_stopping and not has_later_layout
         try:
             answer = self._client.report_engine(report | {"is_stopping": is_last}, deadline_ms=DEADLINE_MS)
@@ -136,6 +139,7 @@ class EngineReporter:
             self._warn_once(error)
             answer = None
         if answer is None:
+            # The last report is not repeated, so that an unavailable store does not keep the thread running.
             return None if self._is_stopping else RETRY_SECONDS
 
         interval_ms, other_traits = answer
@@ -179,12 +183,15 @@ def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
         pause_seconds = reporter._send()
         # A reference during the pause would keep the reporter alive.
         del reporter
+        # The last report has been sent or has failed, or the client is closed.
         if pause_seconds is None:
             return
         is_woken = wake.wait(pause_seconds)
         if is_woken:
-            # An engine may complete its layout in several steps. After this pause, one report covers all of them.
+            # An engine may call `set_layout` several times in a row, such as SGLang for each of its pools. After this pause, one
+            # report has the complete layout.
             time.sleep(SETTLE_SECONDS)
+            # A signal during the sleep is not lost, because the next report reads the newest state.
             wake.clear()
 
 

@@ -136,6 +136,7 @@ def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tenso
     lacks_pages = any(len(tensor) < page_count for tensor in by_page)
     if lacks_tokens or lacks_pages:
         _refuse("a cache in which some layers have fewer pages")
+    # A tensor may have further rows, which belong to no page.
     layers = [tensor[:token_count].unflatten(0, (page_count, page_tokens)) for tensor in by_token]
     return layers + [tensor[:page_count] for tensor in by_page]
 
@@ -145,6 +146,7 @@ def _count_head_replicas(pool: Any, rank_count: int) -> int:
 
     Heads are repeated if the model has fewer KV heads than the engine has ranks.
     """
+    # A repeated head is the only head of its rank. Only for SGLang's own model code is it known which ranks have it.
     if rank_count == 1 or pool.head_num > 1 or get_model().model_impl not in ("auto", "sglang"):
         return 1
     model = process_model_config()

@@ -99,10 +99,13 @@ def install_hooks() -> None:
     def pause_and_end_transfers(self: Any, recv_req: Any) -> Any:
         result = pause(self, recv_req)
         with Guard("SGLang", consequence="may refuse a flush during this pause"):
+            # A flush usually follows this kind of pause. SGLang refuses the flush while it has uncollected transfers, but a
+            # paused scheduler collects none.
             if recv_req.mode == "retract":
                 end_transfers(self.tree_cache)
         return result
 
+    # All checks precede the first replacement, so that a failed check leaves SGLang unchanged.
     require_parameters("UnifiedCacheLinkerWrapper.prefetch", prefetch, prefetch_request)
     require_parameters("UnifiedCacheLinkerWrapper._offload_node", offload_node, save_node)
     require_parameters("Scheduler.pause_generation", pause, pause_and_end_transfers)

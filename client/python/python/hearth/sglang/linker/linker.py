@@ -100,6 +100,7 @@ class HearthLinker(UnifiedCacheLinker):
         """
         with self._guard:
             return [len(transfers[0].keys)]
+        # This is reached only if the guard has suppressed an error.
         return []
 
     def prefetch(self, transfers: list[PoolTransfer]) -> Future[bool] | None:
@@ -176,6 +177,7 @@ class HearthLinker(UnifiedCacheLinker):
             lookup.cancel()
         if self._store:
             self._store.stop_loads()
+        # A save cannot be cancelled, but ends as soon as its pages are copied, without waiting for a put.
         wait(self._saves)
         self._saves.clear()
 
@@ -199,5 +201,6 @@ def _check_load_options() -> None:
     options = get_memory().unified_cache_external_linker_config
     needed_options = {"load_mode": "prefetch", "prefetch_async_lookup": True}
     for name, needed_value in needed_options.items():
+        # A missing option is fine, because SGLang then takes the value from the attributes of `HearthLinker`.
         if options.get(name) not in (None, needed_value):
             raise ConfigError(f"{name} in --unified-cache-external-linker-config is {options[name]!r}; remove this key")

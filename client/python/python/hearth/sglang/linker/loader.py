@@ -52,6 +52,7 @@ class RankLoads:
         planned = PlannedLoad(transfer.request, [transfer])
         self._loader.submit([(planned, [client])], future.record_result, start_events)
 
+        # The list exists for `stop_all`, which needs only the running loads.
         self._futures = [each for each in self._futures if not each.done()]
         self._futures.append(future)
         return future

@@ -88,9 +88,11 @@ class LookupFuture:
         with self._guard:
             tree = self._wrapper.cache
             allocator = tree.token_to_kv_pool_allocator
+            # SGLang would abort a running request if a load took the last pages. Pages that it can evict count as free.
             free_tokens = allocator.available_size() + tree.evictable_size()
             usable_tokens = free_tokens - allocator.size // RESERVE_DIVISOR
             return [pages for pages in self._found.result() if pages * self._page_tokens <= usable_tokens]
+        # This is reached only if the guard has suppressed an error.
         return []
 
     def _choose_leader(self) -> None:
@@ -98,6 +100,7 @@ class LookupFuture:
 
         The former leader stays as long as it is worth waiting for, even after it has ended.
         """
+        # A miss has nothing to wait for.
         if not self._found.result():
             return
         if self._leader and self._is_worth_waiting_for(self._leader.prefetch):
@@ -110,6 +113,7 @@ class LookupFuture:
             if prefetch.lookup_future is self:
                 is_earlier = False
                 continue
+            # A prefetch that already loads waits for no lookup, so it may lead even if it began later.
             is_loading = prefetch.lookup_future is None
             if (is_earlier or is_loading) and self._is_worth_waiting_for(prefetch):
                 self._leader = Leader(handle, prefetch)
@@ -127,6 +131,7 @@ class LookupFuture:
         # load, it shortens `key` to the stored pages and clears `lookup_future`.
         other_pages = (len(prefetch.key) - prefetch.device_hit_len) // self._page_tokens
         is_loading = prefetch.lookup_future is None
+        # The pages enter SGLang's tree only when the whole load has ended, so a load of its own serves this request sooner.
         if is_loading and other_pages > SHARED_LENGTH_FACTOR * found_pages:
             return False
 

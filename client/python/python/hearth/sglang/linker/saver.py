@@ -53,10 +53,12 @@ class RankSaves:
         While the staging memory is full, this retries until `deadline`, a time of `time.monotonic`. Returns whether all segments
         were copied. The device no longer reads their pages by then.
         """
+        # Until these events, the device may still compute the pages, and copy their numbers to the host.
         for event in start_events:
             event.synchronize()
 
         while True:
+            # This releases the staging memory of earlier puts. No other thread does that for this saver.
             self._saver.process_completions()
             try:
                 with torch.inference_mode():

@@ -57,6 +57,7 @@ class SegmentStore:
         self._segment_pages = count_segment_blocks(pool.page_tokens, pool.pages.block_bytes, settings.segment_tokens)
         self._segment_bytes = self._segment_pages * pool.pages.block_bytes
         self._traits = {
+            # There is no id during an update. `_follow_weights` then sets it before the first transfer.
             "weights": weights.weights_id() or "",
             "other files of the model": digest_of(weights.other_files),
             "revision": settings.revision,
@@ -73,6 +74,7 @@ class SegmentStore:
         self._start_transfers(resources)
         self._lookups = resources.enter_context(ThreadPoolExecutor(1, "hearth-lookups"))
         self._reporter: EngineReporter | None = None
+        # Every rank has a linker, but the cluster must see the engine and its tokens only once.
         if pool.rank == 0:
             check_release()
             self._reporter = start_reports(self._transfers.load_client, settings, get_parallel().attn_dp_rank)
@@ -96,6 +98,7 @@ class SegmentStore:
             return None
 
         keys = _segment_keys(hashes, ends)
+        # Each rank looks up only its own part, because SGLang combines the results of all ranks.
         client = self._for_own_part(self._transfers.load_client)
         timeout_ms = self._settings.lookup_timeout_ms
         jobs = [client.submit_lookup(keys[batch], deadline_ms=timeout_ms) for batch in key_batches(len(keys))]
@@ -119,6 +122,7 @@ class SegmentStore:
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
         transfer = self._transfer_of(keys, pages)
 
+        # If the earlier loads have taken another path, this logs it and updates the report for `hearth doctor`.
         self._transfers.transport.report_changes()
         client = self._for_own_part(self._transfers.load_client)
         return self._loads.submit(transfer, client, record_events())
@@ -141,6 +145,7 @@ class SegmentStore:
             # Each rank then has its own random id for the weights, and cannot load what another rank has stored. So each writes
             # all segments, instead of taking turns.
             part = WorkerPart(part.index)
+        # No segment ends in these pages, or other ranks write them all. Success keeps SGLang from offering the pages again.
         if not part.own_positions(depth, len(keys)):
             return completed_save(is_saved=True)
 
@@ -167,6 +172,7 @@ class SegmentStore:
         transport.register([(cache, self._segment_pages)], self._pool.page_count)
 
         self._transfers = WorkerTransfers(transport, {SEGMENT_CACHE: cache}, sizes, settings)
+        # The end of the engine waits only briefly for puts that are still running.
         resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
         self._loads = RankLoads(self._transfers.loader)
         self._saves = RankSaves(self._transfers.saver, cache.device)
@@ -192,6 +198,7 @@ class SegmentStore:
         The page numbers are on the device, and are copied to the host asynchronously. So the caller must record events after this
         call, and the transfer must wait for them.
         """
+        # The keys are remembered, so that their blocks can be demoted after a change of the weights.
         self._used.add(keys)
         # The scheduler's thread does not wait for this copy.
         on_host = pages.to("cpu", non_blocking=True).numpy()
@@ -213,6 +220,7 @@ class SegmentStore:
         if weights is None:
             return False
         if weights != self._traits["weights"]:
+            # The demotion comes first, because it needs a client with the former layout.
             self._used.demote([self._for_own_part(self._transfers.save_client)])
             self._traits = self._traits | {"weights": weights}
             self._set_layout()
