@@ -40,6 +40,7 @@ def install_plugin() -> None:
     `HearthConnector` are not affected.
     """
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
+        # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
         internals = import_module(".internals", __name__)
         wrapper_class = internals.worker_wrapper_class()
         init_device = wrapper_class.init_device
@@ -68,6 +69,7 @@ def _reserve(wrapper: Any) -> None:
     device = getattr(wrapper.worker, "device", None)
     if device is None or device.type != "cuda":
         return
+    # The import loads the whole connector, which other engines do not need.
     reservation = import_module(".connector.reservation", __name__)
     reservation.reserve_transports(wrapper.vllm_config, device)
 

@@ -85,6 +85,7 @@ def add_adapter(lora: LoRARequest, load: Callable[[], Any]) -> Any:
     result = load()
     adapter = _identify(lora)
     has_changed_during_load = version_before_load is not None and version_before_load != adapter.version
+    # Without a digest, nothing shows whether this load has brought the same weights as an earlier load of the path.
     if not adapter.is_digest or has_changed_during_load:
         adapter.make_unknown()
     return result
@@ -135,6 +136,7 @@ def _identify(lora: LoRARequest) -> Adapter:
 
 def _record_use(lora: LoRARequest) -> None:
     """Marks an adapter as the most recently used one for `list_adapters`, and drops the oldest beyond `REPORTED_ADAPTERS_MAX`."""
+    # A dictionary keeps the order of insertion, so only a new entry moves to the end.
     _paths_by_name.pop(lora.name, None)
     _paths_by_name[lora.name] = lora.path
     if len(_paths_by_name) > REPORTED_ADAPTERS_MAX:
@@ -156,6 +158,7 @@ def _adapter_at(path: str) -> Adapter:
             adapter = Adapter(version, bytes.fromhex(digest), is_digest=True)
         _adapters[path] = adapter
     elif adapter.version != version:
+        # A new digest would be wrong, because the workers and vLLM's own cache may still have the former version.
         adapter.version = version
         adapter.make_unknown()
     return adapter

@@ -304,6 +304,7 @@ def ignores_failed_experts(config: VllmConfig) -> bool:
     Raises:
         InterfaceError: The worker cannot report such a failure.
     """
+    # Such an engine has no experts on other data-parallel ranks, and may lack the object that `_expert_exchange` returns.
     if config.parallel_config.data_parallel_size == 1 or not config.model_config.is_moe:
         return False
     exchange = _expert_exchange()
@@ -427,6 +428,7 @@ def weight_methods_of(core: Any) -> WeightMethods:
 
     executor = core.model_executor
     load_weights = None
+    # Only this executor has the model in the engine's own process, where a trainer can call it directly.
     if isinstance(executor, UniProcExecutor):
         load_weights = EngineMethod(executor.driver_worker.get_model(), "load_weights")
     return WeightMethods(

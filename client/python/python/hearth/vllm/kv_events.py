@@ -85,8 +85,10 @@ class StoredBlockEvents:
             event = self._event_of(request, index)
             # A segment that is pending already keeps the children that wait for it.
             segment = self._pending.setdefault(key, PendingSegment(event, parent))
+            # All workers store a repeated segment again, so the earlier reports of its parts are discarded.
             segment.missing = set(range(self._part_count))
             parent = key
+        # The workers never report a save that has failed, so only this limit removes its segment.
         while len(self._pending) > PENDING_SEGMENTS_MAX:
             self._pending.popitem(last=False)
 
@@ -117,6 +119,8 @@ class StoredBlockEvents:
         """
         for weights, part, key in parts:
             segment = self._pending.get(key)
+            # Keys do not depend on the weights, so a late part of the former weights could complete a segment of the current
+            # ones.
             if segment is not None and weights == current_weights:
                 segment.missing.discard(part)
                 self._publish(key)
@@ -132,6 +136,7 @@ class StoredBlockEvents:
             segment = self._pending.get(key)
             if segment is None or segment.missing:
                 continue
+            # A router drops a block whose parent it does not know.
             if segment.parent is not None and segment.parent in self._pending:
                 self._pending[segment.parent].children.add(key)
             else:
@@ -165,6 +170,7 @@ class PublishedChunks:
         distinct_keys = dict.fromkeys(keys)
         unpublished = [key for key in distinct_keys if key not in self._keys]
         self._keys.update(dict.fromkeys(unpublished))
+        # The oldest chunks are forgotten to bound the memory. Their removal is then not published.
         while len(self._keys) > PUBLISHED_CHUNKS_MAX:
             self._keys.popitem(last=False)
         self._add_event(unpublished, is_removed=False)

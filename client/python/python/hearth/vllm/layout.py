@@ -177,6 +177,7 @@ def tier_registration(spec: "OffloadingSpec", config: VllmConfig, settings: Sett
 
 def has_random_hashes(config: VllmConfig) -> bool:
     """Returns whether block hashes are random per process, so that no other process finds the blocks."""
+    # vLLM takes its seed from this variable. Without it, only the hash functions that are not cryptographic get a random seed.
     return "PYTHONHASHSEED" not in os.environ and config.cache_config.prefix_caching_hash_algo.startswith("xxhash")
 
 
@@ -205,6 +206,7 @@ def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
     traits["revision"] = settings.revision
     traits["vLLM"] = vllm.__version__
     traits["model runner"] = str(model_runner(config))
+    # That library then prepares the media or implements the model, so its release may affect the blocks.
     if model.is_multimodal_model or model.using_transformers_backend():
         traits["transformers"] = version("transformers")
     return traits | classification.traits(_plugins().items())
@@ -220,6 +222,7 @@ def _plugins() -> dict[str, str]:
     for plugin in installed_plugins:
         if not plugin.dist:
             continue
+        # Without the variable, vLLM loads all plugins.
         is_enabled = envs.VLLM_PLUGINS is None or plugin.name in envs.VLLM_PLUGINS
         if is_enabled:
             packages_by_name.setdefault(plugin.name, set()).add(f"{plugin.dist.name} {plugin.dist.version}")

@@ -37,10 +37,12 @@ class RetryingLookup:
 
         results = self.job.result()
         passed_ms = int((time.monotonic() - self._began) * 1_000)
+        # Only a refusal by the overloaded client is retried. Any other status is final.
         if passed_ms >= self._timeout_ms or "overloaded" not in results.statuses:
             self._results = results
             return results
 
+        # The attempts are spread over the timeout, because the client would refuse an immediate one too.
         next_attempt_ms = self._attempts * self._timeout_ms / ATTEMPTS_MAX
         if passed_ms >= next_attempt_ms:
             self.job = self._submit(self._timeout_ms - passed_ms)

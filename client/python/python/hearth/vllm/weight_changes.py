@@ -184,6 +184,7 @@ class EngineWeights:
         allocated.
         """
         for owner, name in self._wrapped:
+            # A wrapper is an attribute of the instance. Without it, the method of the class applies again.
             vars(owner).pop(name, None)
         self._wrapped = []
         self._core = None
@@ -229,12 +230,14 @@ class EngineWeights:
 
         Records a change of the weights unless the method is known to be harmless. Returns the result of `call`.
         """
+        # A change is recorded before the call, because a call that fails may have changed a part of the weights.
         run = partial(call, method, timeout, args, kwargs, *rest, **options)
         if not isinstance(method, str):
             self._record_change("the workers have run a function, which may change the weights")
         elif method in PARAMETERS:
             return self._call_with_arguments(run, method, args or (), kwargs or {})
         elif method == "reset_encoder_cache":
+            # The embeddings of all weights are removed, so requests with media can no longer reuse stale ones.
             self._current.has_media = False
             self._stale.has_media = False
         elif method not in self._harmless:
@@ -247,6 +250,7 @@ class EngineWeights:
         `method` is one of `PARAMETERS`, whose effect depends on the arguments.
         """
         names = PARAMETERS[method]
+        # An argument that another release of vLLM has added may have any effect on the weights.
         if len(args) > len(names) or any(name not in names for name in kwargs):
             self._record_change(f"the workers of vLLM {vllm.__version__} have run {method} with unknown arguments {list(kwargs)}")
             return run()
@@ -267,6 +271,7 @@ class EngineWeights:
             if instruction not in HARMLESS_FAULT_INSTRUCTIONS:
                 self._record_change(f"the workers have run the instruction {instruction}, which may change the weights")
         elif method == "sleep" and arguments.get("level", 1) != 1:
+            # Only level 1, vLLM's default, keeps a copy of the weights in host memory.
             self._record_change("the engine has discarded its weights to sleep")
         return run()
 
@@ -279,13 +284,17 @@ class EngineWeights:
         is_from_files = arguments.get("weights_iterator") is None
         path = arguments.get("weights_path")
         if is_from_files and path:
+            # vLLM changes its configuration likewise, so a later reload without a path reads these files too.
             self._source |= {"model": path, "model_weights": "", "revision": None}
 
+        # Files that change after this time cannot identify what the workers have read.
         began_ns = time.time_ns()
+        # The reload calls the model's `load_weights`, whose hook would otherwise record an unknown change.
         self._is_reloading = True
         try:
             result = reload()
         except BaseException:
+            # The workers may have replaced some of the tensors.
             self._record_change("a reload of the weights has failed")
             raise
         finally:
@@ -374,6 +383,7 @@ class EngineWeights:
         """
         is_empty = reset(reset_running_requests, reset_connector)
         is_explicit = reset_connector and not self._is_pausing
+        # A caller's request to reset external caches is a sign of changed weights, even if the reset has failed.
         if is_empty or is_explicit:
             self._record_reset(includes_store=reset_connector, is_explicit=is_explicit, is_empty=is_empty)
         return is_empty
@@ -387,13 +397,16 @@ class EngineWeights:
             is_empty: Whether the engine has succeeded in emptying its own cache.
         """
         former_changes = self._versions.changes
+        # vLLM also resets its connector for each pause, which is no sign of a change. So only an explicit reset counts here.
         self._versions.record_reset(includes_store=is_explicit)
         forget_unknown_adapters()
         if self._versions.changes != former_changes:
             self._apply_change()
 
+        # Until the connector is reset too, requests can still get chunks of earlier weights from its host memory.
         keeps_host_cache = self._has_host_cache and not includes_store
         if is_empty and not keeps_host_cache:
+            # `ChunkStore` watches this number, to let its stale requests load and store again.
             self.resets += 1
             # The cache of the encoder has a reset of its own.
             self._current = CachedPrompts(has_media=self._current.has_media)
@@ -435,6 +448,7 @@ def _draft_model_digest(config: VllmConfig, settings: Settings, began_ns: int | 
     load = speculative.draft_load_config or config.load_config
     source = _source_of(speculative.draft_model_config, load)
     draft = WeightVersions(settings, partial(_identify, source, began_ns))
+    # Without readable files, the path separates draft models with the same `revision`.
     return digest_of([draft.id, draft.other_files or _path_of(source)])
 
 

@@ -59,6 +59,8 @@ class LayerGroups:
         in_segments: list[int] = []
         windows: dict[int, Window] = {}
         for group, window in attention.items():
+            # The groups with the longest reach form the segments, even if they have a window. A long window stays in segments
+            # too, because each turn of a conversation would store all of it again in a checkpoint (ADR 52).
             if window and window.tokens < longest_tokens and window.tokens <= WINDOW_TOKENS_MAX:
                 windows[group] = window
             else:
@@ -87,6 +89,8 @@ class LayerGroups:
         end_page = end * self.pages_per_block(group)
         first_token = self.windows[group].first_token(end * self.block_tokens)
         first_page = first_token // self.page_tokens[group]
+        # At the start of a chunk, the window has no tokens. The last page is included anyway, because a checkpoint is found only
+        # if all of its parts are stored.
         return range(min(first_page, end_page - 1), end_page)
 
     def checkpoint_pages_max(self, group: int) -> int:
@@ -124,6 +128,7 @@ def _divide(groups: Sequence[list[torch.Tensor]], page_counts: list[int]) -> lis
     `SEGMENT_BYTES_MAX`, unless a single layer is larger.
     """
     pieces: list[list[list[torch.Tensor]]] = []
+    # With no free bytes, the first layer starts the first piece.
     free_bytes = 0
     for index, layers in enumerate(groups):
         for layer in layers:

@@ -71,6 +71,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             check_supported(vllm_config, kv_cache_config)
             settings = Settings.read(vllm_config.kv_transfer_config.kv_connector_extra_config)
             if role == KVConnectorRole.SCHEDULER:
+                # Only the scheduler checks the release, so that the workers do not repeat its warning.
                 check_release()
                 # In a `MultiConnector`, this connector has a copy of the configuration with only its own part.
                 core = running_core()
@@ -151,6 +152,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM calls this after it has allocated pages for a waiting request. It calls it again, without external tokens, when the
         request starts after its load.
         """
+        # vLLM now waits for this load even if the scheduler part fails. `build_connector_meta` then reports the load as failed.
         if num_external_tokens:
             self._unplanned_loads.add(request.request_id)
         if self._scheduler:
@@ -228,6 +230,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         # Loads wait for the work that the device has queued by now. That includes vLLM's zeroing of new pages, but not the step.
         super().bind_connector_metadata(connector_metadata)
         assert isinstance(connector_metadata, TransferPlan)
+        # vLLM passes no arguments to `wait_for_save`, which starts the saves of this plan.
         self._plan = connector_metadata
         if self._worker:
             self._worker.begin_step(self._plan)
@@ -256,7 +259,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._worker is None:
             return
         self._failures.end_step()
+        # The check may wait for the device, so a step without saves omits it.
         if self._plan.saves and self._failures.may_have_wrong_pages():
+            # The call still processes the earlier saves that have ended.
             self._worker.save(replace(self._plan, saves=[]))
         else:
             self._worker.save(self._plan)
@@ -267,6 +272,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM calls this at the end of each step. It lets a request run once all workers have reported it, and computes a failed
         one from the start. `finished_req_ids` are the requests that have ended meanwhile, whose loads are cancelled.
         """
+        # A worker that has failed at its start never registers, so no request waits for a load.
         if self._worker is None:
             return KVConnectorTransferResults()
         finished, failed = self._worker.finished_loads(finished_req_ids)
@@ -305,6 +311,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         with Guard("vLLM", consequence="has no metrics of Hearth"):
             export_engine_id(*args, **kwargs)
             return HearthPromMetrics(*args, **kwargs)
+        # The guard has logged and suppressed an error.
         return NoPromMetrics(*args, **kwargs)
 
 

@@ -32,6 +32,7 @@ class HearthStats(KVConnectorStats):
         """Increments counters."""
         for name, count in counts.items():
             assert name in COUNTERS or name == TOKEN_BYTES
+            # Zeros get no entry, so that `take` and `is_empty` recognize that there is nothing to report.
             if count:
                 self.data[name] = self.data.get(name, 0) + count
 

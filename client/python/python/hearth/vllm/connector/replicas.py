@@ -44,7 +44,9 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
                 # The description has only the heads of this rank, so the model's configuration has to give their total.
                 shard_counts = head_counts
             else:
+                # A rank with several heads shares none of them, and nothing is known about other kinds of caches.
                 return 1
+            # A part has several layers, so ranks count as equal only if they are equal in all layers.
             replicas = gcd(replicas, count_equal_ranks(rank_count, shard_counts))
     return replicas
 
@@ -62,11 +64,14 @@ def _kv_head_counts(config: VllmConfig) -> list[int]:
 
     counts = []
     for model in models:
+        # The order of the heads among the ranks is known only for vLLM's own implementations of models.
         if model.using_transformers_backend():
             counts.append(unknown_count)
         else:
             counts.append(model.get_total_num_kv_heads() or unknown_count)
+        # vLLM states one number for a model, but some models have layers with other numbers.
         for key, value in _numbers(model.hf_text_config.to_dict(), key=""):
+            # This key gives a layer its own number of KV heads, without stating that number.
             if key.endswith(GROUP_SIZE_KEY):
                 counts.append(unknown_count)
             elif KV_HEADS_KEY.search(key) and not OTHER_CACHES_KEY.search(key):
@@ -85,5 +90,6 @@ def _numbers(value: Any, key: str) -> Iterator[tuple[str, int]]:
     elif isinstance(value, list | tuple):
         for each in value:
             yield from _numbers(each, key)
+    # `isinstance` would also accept `True`.
     elif type(value) is int and value > 0:
         yield key, value

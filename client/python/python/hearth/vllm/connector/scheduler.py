@@ -138,6 +138,7 @@ class Scheduler:
         self._chooses_checkpoints = bool(self._groups.windows) and not self._groups.states
         self._dropped_blocks = dropped_blocks(config)
         self._computed_tokens_min = computed_tokens_min(cache)
+        # Without a length in the description of the cache, vLLM computes one hash for each block.
         self._hash_tokens = hash_tokens(config, cache) or self._block_tokens
         self._client = Client(settings.addr, tls_dir=settings.tls_dir)
         parallel = config.parallel_config
@@ -179,15 +180,20 @@ class Scheduler:
         The first call starts a lookup. The result is `None` while the request has to wait: for that lookup, for another request
         or engine that provides the same blocks, or for free pages. vLLM asks again in later steps until the request has pages.
         `may_load` is false if another connector delivers the prompt.
+
+        Each call records `cached_tokens` and whether the request is stale, which `plan_load` and the saves rely on.
         """
         tracked = self._tracked(request)
         tracked.cached_tokens = cached_tokens
+        # vLLM also asks about a request that it has preempted, which has lost the pages of its earlier load.
         tracked.loaded_end_token = 0
         if not may_load:
             # The engine that has computed this prompt has already counted it in the hit rate.
             tracked.is_counted = True
         self._follow_weight_changes(tracked)
 
+        # Stored blocks lack what some answers need, such as routed experts or the log probabilities of the prompt. A failed load
+        # is not repeated, because the request would risk a second deadline.
         if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or must_skip_store(request):
             return 0
         if self._format is None:
@@ -196,13 +202,15 @@ class Scheduler:
             return None if self._planned_steps < STEPS_MAX else 0
 
         first = cached_tokens // self._block_tokens
-        # An engine that saves also checks whether Hearth lacks the blocks from vLLM's own cache, to save them later. A request
-        # with a save queue has run before, and does not repeat that check.
+        # An engine that saves also checks whether Hearth lacks the blocks from vLLM's own cache, to save them later: other
+        # engines cannot load the new blocks without them. A request with a save queue has run before, and does not check again.
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
             self._look_up_cached_blocks(tracked, first)
 
         # A load consists of whole blocks whose keys are known. It leaves out the last tokens, which the engine has to compute.
         last = min((request.num_tokens - self._computed_tokens_min) // self._block_tokens, self._hashed_blocks(request))
+        # vLLM normally rounds `cached_tokens` down to whole blocks. If it does not, a load would overwrite a partly cached block,
+        # which other requests may be reading.
         starts_within_block = cached_tokens % self._block_tokens != 0
         if first >= last or starts_within_block:
             return 0
@@ -243,10 +251,13 @@ class Scheduler:
 
         other_load = self._shared_loads.find(tracked, first, end)
         if other_load:
+            # Once the other load has ended, this request finds the blocks in vLLM's own cache, and needs no pages for a second
+            # copy.
             self._shared_loads.share(other_load)
             tracked.awaited_load = other_load
             return None
 
+        # vLLM cannot preempt a loading request, so too many loads could leave no pages with which to compute a failed one.
         if not self._admission.has_capacity(tracked.request.num_tokens):
             now = time.monotonic()
             if tracked.deferred_at is None:
@@ -262,6 +273,7 @@ class Scheduler:
         `_prepare_queues` later saves those that Hearth lacks, because no other engine can load a later segment without them.
         """
         segment_count = end // self._segment_blocks
+        # Only whole segments are stored.
         if segment_count == 0:
             return
         segment_keys = self._transfers.segment_keys(tracked, 0, segment_count)
@@ -301,6 +313,7 @@ class Scheduler:
             lookup = self._begin_lookup(tracked, first, last)
             tracked.lookup = lookup
             is_new = True
+        # vLLM asks again in every step while the request waits for pages or for another load. The first choice stays valid.
         if lookup.chosen_end is not None:
             return lookup.chosen_end
 
@@ -316,6 +329,7 @@ class Scheduler:
         # If a step has run since the lookup began, the wait includes that step and does not show the speed of the store.
         if lookup.planned_steps == self._steps.count:
             self._cost.record_lookup(waited_seconds, first, last, now)
+        # Later calls, which only wait for the claim, must not record this lookup again.
         lookup.planned_steps = None
 
         ends = lookup.ends(self._dropped_blocks)
@@ -326,6 +340,7 @@ class Scheduler:
             self._report_missing_checkpoint(loadable_end, stored_end)
             tracked.branch = stored_end - self._dropped_blocks
 
+        # Only an engine that saves may claim blocks, because other engines then wait for it to store them.
         if self._is_producer:
             may_start = self._advance_turn(tracked, stored_end // self._segment_blocks, loadable_end, last)
             if not may_start:
@@ -377,6 +392,7 @@ class Scheduler:
         keys = []
         for end in lookup.checkpoint_ends:
             keys += self._transfers.checkpoint_keys(tracked, end - 1, end)
+        # Only the load of a checkpoint counts as its use, so that the other candidates age and are evicted (ADR 52).
         lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked, is_use=False)
         self._wait_for_lookup(lookup, is_new=True)
         return lookup.is_finished()
@@ -408,6 +424,8 @@ class Scheduler:
             are_all_stored = len(turn.keys) > 0 and turn.stored == len(turn.keys)
             has_new_checkpoint = are_all_stored and loadable_end < tracked.awaited_checkpoint
         has_new_segments = missing_segment < turn.first + stored_segments
+        # A claim sees only the first part of a segment, and a lookup needs all parts. The others may never arrive, so the lookup
+        # is repeated only until `load_by`.
         if (has_new_segments or has_new_checkpoint) and now < turn.load_by:
             # Look up what others have stored meanwhile.
             tracked.lookup = None
@@ -418,6 +436,8 @@ class Scheduler:
         """Starts to claim the segments that Hearth lacks for a request, followed by its last checkpoint if the model needs one.
 
         The arguments are those of `_advance_turn`.
+
+        The position of the claimed checkpoint is recorded in `tracked.awaited_checkpoint`.
         """
         keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
         if self._groups.has_checkpoints:
@@ -451,7 +471,9 @@ class Scheduler:
         `tokens` is the number of tokens to load after the cached ones. It is 0 for a request without a load.
         """
         tracked = self._tracked(request)
+        # A preempted request starts again here, and `_plan_request` must not skip its first step.
         self._idle_until_token.pop(request.request_id, None)
+        # From now on vLLM's own cache may have blocks of this prompt, which the next change of the weights makes stale.
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
         lookup = tracked.lookup
         # If the request is preempted, it needs a new lookup, which also finds the blocks that it has saved until then.
@@ -502,12 +524,15 @@ class Scheduler:
         tier = slowest_tier(run.outcome for run in lookup.tiers(end) if run.end > first)
         compute_seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
         compute_block_seconds = None if compute_seconds is None else compute_seconds / len(wanted)
+        # `take_output` recognizes a failure by these pages. Workers report invalid pages only for models with one group of
+        # layers, so the first group is enough.
         tracked.load = RequestLoad(transfers[0].pages[0], tier, compute_block_seconds)
 
         urgency = tracked.hints.urgency(tracked.request.priority)
         self._loads.append(PlannedLoad(tracked.request.request_id, transfers, compute_seconds, urgency))
         self._shared_loads.add(tracked, first, end)
-        # All transfers of a checkpoint have the same key.
+        # The keys are remembered so that their blocks can be demoted after a change of the weights. All transfers of a checkpoint
+        # have the same key.
         for transfer in segment_transfers + checkpoint_transfers[:1]:
             self._used_blocks.add(transfer.keys)
 
@@ -526,6 +551,7 @@ class Scheduler:
         saves = self._plan_requests(scheduled, step_tokens)
         if self._groups.states:
             saves += self._plan_states(output)
+        # This starts the measurement of the step's duration, which `take_output` ends.
         self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
 
         new_format = None
@@ -545,6 +571,7 @@ class Scheduler:
             transfers = self._plan_request(
                 tracked, scheduled.first_tokens[index], scheduled.end_tokens[index], retried_segments_max
             )
+            # All requests of the step share the limit. New segments count too, because they need the same staging memory.
             planned_segments = sum(len(transfer.keys) for transfer in transfers if not transfer.is_checkpoint)
             retried_segments_max = max(0, retried_segments_max - planned_segments)
             saves += transfers
@@ -555,6 +582,7 @@ class Scheduler:
 
         The limits are the free staging memory and the size of the step, so that the copies do not prolong the step.
         """
+        # Nothing is saved until all workers have registered.
         if self._format is None:
             return 0
         retried_blocks = max(self._retried_blocks_min, step_tokens // self._block_tokens)
@@ -570,9 +598,11 @@ class Scheduler:
         call.
         """
         request = tracked.request
+        # Admission counts a request from the allocation of its pages until its first step, so this is true once for each start.
         has_waited = self._admission.remove(request.request_id)
         if has_waited:
             self._record_start(tracked, first_token)
+        # `plan_load` has recorded the prompt, but the request may have become stale or completed its first block since.
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
         if not self._may_save(tracked):
             # An engine that only loads is done with a request once it has recorded the hash of its first block.
@@ -584,6 +614,7 @@ class Scheduler:
         save_queue = self._prepare_queues(tracked, first_token)
         end = min(end_token // self._block_tokens, self._hashed_blocks(request))
         transfers = self._plan_saves(tracked, save_queue, end, retried_segments_max)
+        # The workers then store the claimed segment last, so that an engine that waits for it finds the whole step.
         if is_awaited:
             transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
 
@@ -593,6 +624,8 @@ class Scheduler:
             transfers += self._plan_windows(tracked, checkpoint_ends)
             next_save_end = min(next_save_end, tracked.checkpoint_queue.next_position)
 
+        # The next step may have to retry skipped segments, poll the lookup, move the claim, or record the hash of the first
+        # block. Otherwise the request needs nothing until it completes a segment or reaches a checkpoint.
         needs_every_step = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
         self._idle_until_token[request.request_id] = 0 if needs_every_step else next_save_end * self._block_tokens
         return transfers
@@ -602,12 +635,15 @@ class Scheduler:
 
         This counts its prompt in the hit rate, and checks that its adapter and its loaded blocks are of the current weights.
         """
+        # A preempted request computes its tokens again, so `_prepare_queues` has to choose its checkpoints from the new start.
         tracked.checkpoint_queue = None
+        # The workers may read the adapter's files only now, and these may have been replaced while the request waited.
         check_adapter_files(tracked.request)
         if not tracked.is_counted:
             tracked.is_counted = True
             self._counter.count_prompt(tracked, first_token)
 
+        # All connectors of an engine whose weights never change are assumed to deliver blocks of these weights.
         if self._weights.is_trained:
             # `cached_tokens` is rounded down to whole blocks, so vLLM's own cache may have supplied the tokens up to here.
             cached_end_token = tracked.cached_tokens + self._block_tokens - self._hash_tokens
@@ -670,6 +706,7 @@ class Scheduler:
         now = time.monotonic()
         report = output.kv_connector_worker_meta
         is_empty_step = isinstance(report, WorkerReport) and report.is_empty_step
+        # Steps without tokens are not measured, and their output must not end the measurement of a step that was planned later.
         if not is_empty_step:
             self._finish_step(now)
         if isinstance(report, WorkerReport):
@@ -693,6 +730,7 @@ class Scheduler:
         if finished is None:
             return
         step, seconds = finished
+        # A smaller step mostly generates tokens, and does not show how fast prompts are computed.
         if step.tokens >= STEP_TOKENS_MIN:
             self._cost.compute.record(step.tokens, step.pairs, seconds)
             self._counter.record_step(step, seconds)
@@ -705,6 +743,7 @@ class Scheduler:
             return
         load = tracked.load
         tracked.load = None
+        # The flag makes `loadable_tokens` compute this request, and the requests that have waited for its load.
         if has_failed:
             tracked.has_failed = True
         if load.measured:
@@ -714,7 +753,11 @@ class Scheduler:
             self._cost.record_load(load.tier, blocks, seconds, load.compute_block_seconds, now)
 
     def _take_report(self, report: WorkerReport) -> None:
-        """Processes the combined report of all workers about one step."""
+        """Processes the combined report of all workers about one step.
+
+        The last worker's registration completes the initialisation. The report also triggers the KV events of stored segments,
+        adds durations to the running loads, and returns skipped segments to the queues of their requests.
+        """
         self._free_blocks = report.free_blocks
         for worker in report.registrations:
             self._workers[worker.rank] = worker
@@ -735,6 +778,7 @@ class Scheduler:
                 tracked.save_queue.put_back(first_segment, end_segment)
                 self._idle_until_token.pop(name, None)
             else:
+                # The request has ended, or its weights have changed, so it will never save these segments.
                 self._count_skipped(end_segment - first_segment)
 
     def _use_format(self, workers: list[WorkerRegistration]) -> None:
@@ -747,6 +791,7 @@ class Scheduler:
         self._segment_blocks = self._format.segment_blocks
         self._geometry = BlockGeometry(self._hash_tokens, self._block_tokens, self._segment_blocks)
         largest_block_bytes = max(worker.block_bytes for worker in workers)
+        # With less than one segment, short steps would never retry a skipped save.
         self._retried_blocks_min = max(self._segment_blocks, RETRIED_BYTES_MIN // largest_block_bytes)
 
         step_tokens = self._config.scheduler_config.max_num_batched_tokens
@@ -762,6 +807,7 @@ class Scheduler:
         window_bytes = round(sum(worker.window_bytes / worker.replicas for worker in workers))
         self._checkpoint_interval = count_interval_blocks(window_bytes, block_bytes, self._segment_blocks)
         self._token_bytes = round(block_bytes / self._block_tokens)
+        # The gateway converts Hearth's capacity to tokens with this metric.
         self._stats.count(token_bytes=self._token_bytes)
 
         self._traits = workers[0].traits | {"tokens of a segment": str(self._geometry.segment_tokens)}
@@ -798,6 +844,7 @@ class Scheduler:
         `EngineWeights` calls this after a change. All requests become stale, so that those with pages of the former weights save
         nothing more. `loadable_tokens` checks the waiting ones again.
         """
+        # Without a format there are no clients or blocks yet, and `_use_format` will use the new weights.
         if self._format:
             former_clients = [self._segments]
             if self._groups.has_checkpoints:
@@ -806,7 +853,9 @@ class Scheduler:
             self._create_clients(self._format)
             self._register_layout(self._format)
 
+        # Keys do not depend on the weights, so a recent save under the former layout would suppress one under the new layout.
         self._recent_saves.clear()
+        # The next step then passes each running request to `_plan_request`, which records its prompt as stale.
         self._idle_until_token.clear()
         for tracked in self._requests.values():
             self._end_waits(tracked)
@@ -818,6 +867,8 @@ class Scheduler:
         events.
         """
         self._weights.record_external_reset()
+        # vLLM publishes that all of its blocks are removed, and routers would drop later events whose parents they have
+        # forgotten.
         if self._stored_events:
             self._stored_events.clear()
 
@@ -838,10 +889,13 @@ class Scheduler:
         self._end_waits(tracked)
         if self._format:
             self._shared_loads.remove(tracked)
+        # The computed blocks stay in vLLM's own cache. The first one may have got its hash after the last step was planned.
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
+        # The keys of a stale request name blocks of the current weights, which the request has neither loaded nor saved.
         if tracked.hints and self._format and not tracked.is_stale:
             self._execute_hints(tracked)
+        # vLLM now frees the pages, so the segments that still wait for staging memory will never be saved.
         if tracked.save_queue:
             for end_segment, first_segment in tracked.save_queue.skipped.items():
                 self._count_skipped(end_segment - first_segment)
@@ -867,6 +921,7 @@ class Scheduler:
         """Closes the connections."""
         self._weights.close()
         self._finished_hints.close()
+        # The reporter sends its last report through the client, so the client is closed after it.
         self._reporter.close()
         self._client.close()
 
@@ -963,11 +1018,13 @@ class Scheduler:
         missing_runs = lookup.missing_segments()
         if not missing_runs:
             return
+        # vLLM releases pages from the start of a prompt, so the later segments have their pages if the first one has.
         first = missing_runs[0].start
         first_segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
         if not first_segment.has_all_pages():
             # The segment is behind the window of its layers, so the engine has no pages from which to save it.
             return
+        # Requests with a common prefix all find the same segments missing, until the first save has arrived.
         if self._is_being_saved(first_segment.keys[0]):
             return
         self._record_save(first_segment.keys[0])
@@ -981,6 +1038,7 @@ class Scheduler:
 
     def _record_save(self, key: bytes) -> None:
         """Records the start of a save that begins with this key, so that other requests do not repeat it."""
+        # Dropping all entries is the simplest bound. A forgotten entry only causes a repeated save.
         if len(self._recent_saves) >= RECENT_SAVES_MAX:
             self._recent_saves.clear()
         self._recent_saves[key] = time.monotonic()
@@ -1000,7 +1058,7 @@ class Scheduler:
                 self._record_save(key)
                 transfers += checkpoint
         if transfers:
-            # The first transfer belongs to the checkpoint at the latest position.
+            # The request's hints wait until this checkpoint is stored. The first transfer belongs to the latest position.
             tracked.saved_checkpoint = transfers[0].keys
         return transfers
 
@@ -1014,6 +1072,7 @@ class Scheduler:
         if not all(transfer.has_all_pages() for transfer in checkpoint):
             self._report_released_pages()
             return []
+        # The key is remembered so that the checkpoint can be demoted after a change of the weights.
         self._used_blocks.add(checkpoint[0].keys)
         return checkpoint
 
@@ -1040,6 +1099,7 @@ class Scheduler:
             for end, state_pages in self._states_to_save(tracked, offered).items():
                 checkpoint = self._plan_checkpoint(tracked, state_pages, end)
                 if checkpoint:
+                    # The request's hints wait until this checkpoint is stored.
                     tracked.saved_checkpoint = checkpoint[0].keys
                     transfers += checkpoint
         return transfers
@@ -1054,6 +1114,7 @@ class Scheduler:
         for group, page, end_token in offered:
             is_at_block_end = end_token % self._block_tokens == 0
             is_loaded = end_token <= tracked.loaded_end_token
+            # Page 0 stands for a position without a page.
             if not page or not is_at_block_end or is_loaded:
                 continue
             end = end_token // self._block_tokens
@@ -1063,6 +1124,7 @@ class Scheduler:
 
     def _count_skipped(self, segments: int) -> None:
         """Adds `segments` segments that will never be saved to the metric of skipped blocks."""
+        # The workers count the blocks of each shard separately, so a segment counts once for each of its parts.
         self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
 
     def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:

@@ -66,7 +66,8 @@ class SegmentFormat:
             raise ConfigError(f"the workers have more than {PARTS_MAX} shards, windows and states; use fewer ranks")
         parts = _number_parts(in_segments) | _number_parts(in_checkpoints)
 
-        # Pipeline stages may differ in their number of layers.
+        # Pipeline stages may differ in their number of layers, and a segment must not be too long for any of them. A stage
+        # without layers in segments sets no limit.
         segment_blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
         # All parts share one layout, which therefore has to identify the layouts of all workers.
         workers_digest = digest_of([(worker.layout.id.hex(), worker.replicas) for worker in workers])
@@ -126,6 +127,7 @@ class SegmentFormat:
             return [segments]
         checkpoints = replace(
             segments,
+            # A checkpoint may follow any block, and not only the last one of a segment.
             tokens=segments.tokens // self.segment_blocks,
             stored_parts=self.checkpoint_parts,
             is_checkpoint=True,

@@ -104,6 +104,7 @@ class Worker:
                 registration.state_caches.append(cache)
         if registration.segment_caches:
             registration.segment_blocks = self._count_segment_blocks(groups)
+        # Only layers with attention can be equal on several ranks. Each worker stores its own states.
         if registration.segment_caches or registration.window_caches:
             registration.replicas = count_replicas(self._config, self._cache, [*groups.in_segments, *groups.windows])
 
@@ -160,8 +161,10 @@ class Worker:
         transport = take_transport(self._config, self._settings, device)
         transport.register(parts, self._cache.num_blocks)
         self._transfers = WorkerTransfers(transport, caches, sizes, self._settings)
+        # `close` takes this attribute as the sign that `_transfers` exists, so it is set afterwards.
         self._caches = caches
 
+        # From now on, the client also reports the throughput of this worker's loads to the cluster's router.
         model = self._config.model_config.served_model_name
         rank = self._config.parallel_config.data_parallel_index
         self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
@@ -181,6 +184,7 @@ class Worker:
         # The worker saves only its share of a step.
         own_step_bytes = step_bytes // self.registration.replicas + sizes.segment_and_checkpoint_bytes
         batch_bytes = min(own_step_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)
+        # A part is never divided between two copies, so a copy must hold the largest part, whatever the other limits are.
         return replace(sizes, save_bytes=save_bytes, save_batch_bytes=max(sizes.part_bytes_max, batch_bytes))
 
     def begin_step(self, plan: TransferPlan) -> None:
@@ -188,7 +192,9 @@ class Worker:
 
         This runs before vLLM queues the step's forward pass, so that the loads do not wait for that pass.
         """
+        # The scheduler sends the format in only one plan.
         self._format = plan.segment_format or self._format
+        # `take_report` and `finished_loads` answer these three fields of the plan at the end of the step.
         self._needs_registration |= plan.needs_registrations
         self._is_empty_step = plan.is_empty
         self._unplanned_loads |= plan.failed_loads
@@ -231,6 +237,7 @@ class Worker:
         This runs after vLLM has queued the step's forward pass.
         """
         saver = self._transfers.saver
+        # This comes first, because it frees staging memory for the new saves.
         stored = saver.process_completions()
         if self._settings.enable_kv_events:
             self._stored += stored
@@ -252,6 +259,7 @@ class Worker:
         if aborted:
             self._transfers.loader.cancel(aborted)
 
+        # The scheduler part has failed before it planned these loads. vLLM lets their requests run only after a worker's result.
         failed = self._unplanned_loads
         self._unplanned_loads = set()
         finished = set(failed)
@@ -275,6 +283,8 @@ class Worker:
         self._stats.count(**{f"loaded_{path}_bytes": size for path, size in bytes_by_path.items()})
         loaded_blocks, missing_blocks = result.planned.count_blocks(result.keys)
         self._stats.count(loaded_blocks=loaded_blocks, loaded_bytes=result.size_bytes, load_failed_blocks=missing_blocks)
+        # A worker with only windows or states loads about as much for any prompt, so its duration does not show the time for a
+        # block. A load that has requested nothing has no duration.
         if self.registration.segment_caches and result.seconds is not None:
             self._measured.append(LoadMeasurement(result.planned.request, loaded_blocks, result.seconds))
 
@@ -303,6 +313,7 @@ class Worker:
         is_still_idle = self._was_saver_idle and saver.is_idle
         self._was_saver_idle = saver.is_idle
         has_content = bool(skipped or stored or loads or registrations)
+        # An empty step is always reported, or the scheduler would take its output for that of a step with tokens.
         if is_still_idle and not has_content and not self._is_empty_step:
             return None
         return WorkerReport(skipped, self._count_free_blocks(), loads, stored, registrations, self._is_empty_step)
@@ -310,7 +321,7 @@ class Worker:
     def _count_free_blocks(self) -> int:
         """Returns how many blocks the engine can save before the staging memory of this worker is full."""
         if self.registration.block_bytes == 0:
-            # This worker stores no segments.
+            # This worker stores no segments, and must not lower the minimum that the scheduler takes over all workers.
             return sys.maxsize
         own_blocks = self._transfers.saver.free_bytes // self.registration.block_bytes
         # Ranks with equal data take turns, so this worker stores only one in `replicas` blocks.
@@ -323,6 +334,7 @@ class Worker:
 
     def close(self) -> None:
         """Ends the loads, waits for running saves until their deadlines, and closes the connections."""
+        # Without caches, `register` has not started the transfers, or they are closed already.
         if self._caches:
             self._caches = {}
             self._transfers.close()

@@ -106,6 +106,7 @@ class ChunkStore:
                 f"a chunk of the OffloadingConnector has {self._chunk_bytes} bytes for all workers, but the "
                 f'limit of a block is {BLOCK_BYTES_MAX}; reduce "block_size" in kv_connector_extra_config'
             )
+        # Only Hearth's `OffloadingConnector` provides the engine's configuration while it creates its tiers.
         config = get_current_vllm_config_or_none()
         if config is None:
             raise ConfigError(
@@ -158,7 +159,9 @@ class ChunkStore:
         request = current_request()
         if request is None:
             return
+        # An earlier reset is processed first, or a later call would take this request for one that the reset has restarted.
         self._restart_after_reset()
+        # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
         is_stale = self._weights.is_stale(request, is_cached=True)
         hints = Hints(hints_of(req_context))
         self._origins[req_context.req_id] = RequestOrigin(request, hints, adapter_of(request), is_stale, request.prefill_stats)
@@ -182,6 +185,7 @@ class ChunkStore:
 
     def end_step(self) -> None:
         """Starts the lookups that this step has requested, and processes completed jobs."""
+        # The requests may run in this step, so `_use_new_weights` must no longer assume that they have no chunks since a reset.
         self._restart_after_reset()
         self._process_completions()
 
@@ -201,7 +205,8 @@ class ChunkStore:
             # The request has ended, and the keys of its chunks depend on its adapter.
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
-        # vLLM may have cancelled the job, lack the space for it, or have all of its chunks by now.
+        # vLLM may have cancelled the job, lack the space for it, or have all of its chunks by now. Nothing is to be loaded then,
+        # but the job still needs a result. vLLM itself knows whether the job has got its memory.
         has_memory = claim_chunks(job_metadata)
         if not has_memory or not job_metadata.keys:
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=True))
@@ -213,6 +218,7 @@ class ChunkStore:
         urgency = origin.hints.urgency(origin.request.priority)
         for run in chunk_runs(job_metadata, self._chunk_tokens):
             salted_keys = self._salted_keys(run.keys, context)
+            # The keys are remembered so that their chunks can be demoted after a change of the weights.
             self._used_blocks.add(salted_keys)
             buffers = [self._chunks[row] for row in run.rows]
             job = client.submit_get(
@@ -234,6 +240,7 @@ class ChunkStore:
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
         for run in chunk_runs(job_metadata, self._chunk_tokens):
             salted_keys = self._salted_keys(run.keys, context)
+            # The keys are remembered so that their chunks can be demoted after a change of the weights.
             self._used_blocks.add(salted_keys)
             buffers = [self._chunks[row] for row in run.rows]
             chunk_tokens = self._chunk_tokens[get_offload_group_idx(run.keys[0])]
@@ -267,6 +274,7 @@ class ChunkStore:
         origin = self._origins.get(req_context.req_id)
         if origin and origin.hits:
             self._count_prompt(origin)
+        # This is called for requests without hints too, because it records that vLLM's caches may keep the prompt.
         is_current = self._is_current(req_context)
         if is_current and origin and origin.hints:
             self._execute_hints(origin, req_context)
@@ -279,7 +287,9 @@ class ChunkStore:
         """Waits until no job uses the host memory, and records a reset of external caches as a possible change of the weights."""
         self._drain()
         self._weights.record_external_reset()
+        # The results may concern the former weights, so the waiting requests look their chunks up again.
         self._lookup_results.clear()
+        # vLLM publishes that all of its blocks are removed, so chunks that are stored again need a new event.
         if self._published_chunks:
             self._published_chunks.clear()
 
@@ -296,6 +306,7 @@ class ChunkStore:
 
     def _count_prompt(self, origin: RequestOrigin) -> None:
         """Reports where the tokens of a finished request's prompt came from."""
+        # All groups of layers cover the same tokens, so their counts must not be added.
         loaded_tokens = max(origin.loaded_tokens.values(), default=0)
         # Only the loaded tokens that the request has used count.
         hearth_tokens = min(loaded_tokens, origin.hits.num_external_cached_tokens)
@@ -344,6 +355,7 @@ class ChunkStore:
         `EngineWeights` calls this after a change. The requests in progress may have chunks of the former weights, so they become
         stale: they neither load nor store any more.
         """
+        # This needs the client with the former layout, so it comes first.
         self._used_blocks.demote([self._client])
         self._client = self._with_current_layout(self._client)
         self._register_layout()
@@ -403,7 +415,7 @@ class ChunkStore:
         self._process_lookups()
         for job in self._queue.drain():
             transfer, keys = self._transfers.pop(job)
-            # vLLM calls a load a promotion.
+            # vLLM calls a load a promotion. A load that has missed a chunk is logged with its reason.
             if transfer.job.is_promotion:
                 self._failed_loads.check(transfer.job.req_context.req_id, job)
             transfer.results.update(zip(keys, job.result(), strict=True))
@@ -510,6 +522,7 @@ def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int]) -> Iterator[Ch
             runs.append([chunk])
 
     for run in runs:
+        # The first chunk of a prompt ends after one chunk's tokens and has position 0. An unknown end, which is 0, gets it too.
         first_position = max(0, run[0].end_token // chunk_tokens[run[0].group] - 1)
         for batch in key_batches(len(run)):
             keys = [chunk.key for chunk in run[batch]]

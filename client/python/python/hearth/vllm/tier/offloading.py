@@ -32,6 +32,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         If this release of vLLM does not allow that choice, Hearth's tiers are left out, and the engine serves without them.
         """
         transfer = vllm_config.kv_transfer_config
+        # `choose_chunk_length` changes the options, and may fail after it has added one that vLLM does not know.
         given_options = dict(transfer.kv_connector_extra_config)
         guard = Guard("vLLM")
         with guard:

@@ -72,6 +72,7 @@ class HearthTier(IdleTier):
         if self._store:
             with self._guard:
                 return self._store.lookup(key, req_context)
+        # The tier is idle after an error, which the guard may have suppressed just now. Every chunk is then a miss.
         return super().lookup(key, req_context)
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
@@ -93,6 +94,7 @@ class HearthTier(IdleTier):
 
         vLLM calls this after it has copied the chunks from the GPU.
         """
+        # The base class records the job, so that it can report the job as failed if an error closes the `ChunkStore`.
         super().submit_store(job_metadata)
         if self._store:
             with self._guard:
@@ -106,8 +108,10 @@ class HearthTier(IdleTier):
         if self._store:
             with self._guard:
                 results = self._store.take_finished_jobs()
+                # The base class must not report these jobs a second time after a later error.
                 self._open_jobs.difference_update(result.job_id for result in results)
                 return results
+        # The tier is idle after an error. The base class fails the open jobs, so that vLLM releases their host memory.
         return super().get_finished_jobs()
 
     def take_events(self) -> Iterable[OffloadingEvent]:

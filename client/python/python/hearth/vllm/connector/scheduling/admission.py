@@ -64,6 +64,7 @@ class LoadAdmission:
 
         It may if the cache would still have enough pages to compute any waiting request, should all loads fail.
         """
+        # A single waiting request blocks no other, and can have all pages once the running requests have ended.
         if not self._waiting:
             return True
         held_pages = sum(demand.held for demand in self._waiting.values())

@@ -88,6 +88,7 @@ class ComputeSpeed:
         if is_solvable:
             token_seconds = (self._tokens_seconds * self._pairs_squared - self._pairs_seconds * self._tokens_pairs) / determinant
             pair_seconds = (self._pairs_seconds * self._tokens_squared - self._tokens_seconds * self._tokens_pairs) / determinant
+            # Noise in the durations can make a fitted cost negative, with which an estimate could be negative too.
             if token_seconds >= 0 and pair_seconds >= 0:
                 return token_seconds * tokens + pair_seconds * pairs
 
@@ -115,6 +116,7 @@ class TierSpeed:
     @property
     def block_seconds(self) -> float:
         """The time for a block; 0 if it is unknown."""
+        # A tier that seems to cost no time is chosen for loads, and these measure it.
         return self.seconds / self.blocks if self.blocks else 0
 
 
@@ -149,6 +151,7 @@ class LoadCost:
             if began <= speed.late_at:
                 return
         elif speed.late_at is not None:
+            # The tier has recovered. Its slow measurements would keep further loads away from it.
             speed.seconds = 0
             speed.blocks = 0
             speed.late_at = None
@@ -163,6 +166,7 @@ class LoadCost:
         is_slow = seconds > max(LOOKUP_SECONDS_MIN, self._lookup_seconds_max(first, last))
         if not is_slow:
             self._slow_lookups = Backoff()
+        # One slow lookup may be a short stall, which is no reason to give up the hits of later requests.
         elif self._was_lookup_slow:
             self._slow_lookups.record_failure(now)
         self._was_lookup_slow = is_slow
@@ -214,6 +218,7 @@ class LoadCost:
                     best_saved_seconds = saved_seconds
             earlier_runs_seconds += block_seconds * (run_end - run_start)
             run_start = run_end
+        # If this extends the load, it also starts the tier's next pause, so that only one request pays for the measurement.
         return self._extend_for_retry(best_end, runs, ends, now)
 
     def _extend_for_retry(self, best_end: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:

@@ -31,6 +31,7 @@ class PromptCounter:
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
         self._reporter.count_prompt(engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens)
         if loaded_tokens:
+            # The time that the load has saved is reported too. That has to wait if the engine has not measured its speed yet.
             self._unestimated.append((tracked.cached_tokens, loaded_end_token))
             self._estimate_loads()
 

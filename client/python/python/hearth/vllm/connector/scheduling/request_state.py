@@ -96,6 +96,7 @@ class RequestLookup:
             usable_end = stored_end + self.segment_blocks - 1
         else:
             usable_end = stored_end - dropped_blocks
+        # The first round of the lookup has a result for every block, and the second round only for its candidates.
         positions = range(self.first + 1, self.last + 1) if self.checkpoint_ends is None else self.checkpoint_ends
         results = zip(positions, self.checkpoints.statuses(), strict=True)
         return [end for end, status in results if status in TIERS_FASTEST_FIRST and end <= usable_end]
@@ -122,6 +123,7 @@ class RequestLookup:
         missing = []
         start = self.first
         for run in self.runs():
+            # After a failed lookup, the segments may well be stored, so they are not saved again.
             if run.outcome == "not_stored":
                 missing.append(range(start // self.segment_blocks, run.end // self.segment_blocks))
             start = run.end

@@ -38,6 +38,7 @@ class SaveQueue:
         """Queues the segments from `first` to `end` for a later step, because a worker has skipped them or the store has lost
         them.
         """
+        # If a run with this end is queued already, the longer of the two includes the other.
         self.skipped[end] = min(first, self.skipped.get(end, first))
 
     def _take_skipped(self, computed: int, retried_segments_max: int) -> list[tuple[int, int]]:
@@ -51,11 +52,13 @@ class SaveQueue:
             if end > computed:
                 continue
             taken_end = min(end, first + retried_segments_max)
+            # The limit is used up.
             if taken_end <= first:
                 continue
             runs.append((first, taken_end))
             retried_segments_max -= taken_end - first
             del self.skipped[end]
+            # The rest of the run waits for a later step.
             if taken_end < end:
                 self.skipped[end] = taken_end
         return runs

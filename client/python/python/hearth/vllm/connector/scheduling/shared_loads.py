@@ -26,6 +26,7 @@ class SharedLoads:
 
     def add(self, owner: TrackedRequest, first: int, end: int) -> None:
         """Records that a request loads the blocks from `first` to `end`."""
+        # A request that was preempted may still have the entry of its earlier load.
         self.remove(owner)
         name = owner.request.request_id
         first_hash = self._hash_before(owner, first + 1)
@@ -52,8 +53,10 @@ class SharedLoads:
             return None
         first_hash = self._hash_before(tracked, first + 1)
         for load in self._loads.get(first_hash, {}).values():
+            # A much longer or less urgent load would end later than a load of the request's own.
             is_short = load.end - load.first <= SHARED_LENGTH_FACTOR * (end - first)
             is_urgent = _urgency_rank(load.owner) <= _urgency_rank(tracked)
+            # An entry stays until its request ends, so its load may be over.
             if is_loading(load.owner.request) and is_short and is_urgent and self._is_useful(load, tracked, end):
                 return load
         return None

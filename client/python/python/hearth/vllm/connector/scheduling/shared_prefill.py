@@ -92,11 +92,13 @@ class SharedPrefill:
         are computed quickly, if loading them would be slower, or if a claim has recently failed.
         """
         claimant = self._take_claimant(request, keys)
+        # A claim is one call of the client, which takes at most `KEYS_MAX` keys.
         turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, began=now)
 
         compute_seconds = self._compute_seconds(first, len(keys))
         is_store_faster = self._cost.is_store_faster(first * self._segment_blocks, len(keys) * self._segment_blocks)
         if compute_seconds >= SHARED_SECONDS_MIN and now >= self._backoff.until and is_store_faster:
+            # The longer the blocks take to compute, the longer a wait for the cluster's answer is worthwhile.
             deadline_ms = max(self._timeout_ms, int(1_000 * CLAIM_SHARE * compute_seconds))
             turn.job = self._claim(turn, turn.keys, deadline_ms)
         return turn
@@ -109,6 +111,7 @@ class SharedPrefill:
 
         Each answer updates `turn` with the blocks that were stored meanwhile, and with whether the claim is this request's.
         """
+        # `begin` has claimed nothing, or an earlier call has processed the last answer.
         if turn.job is None:
             return True
         if not turn.job.done():
@@ -118,6 +121,7 @@ class SharedPrefill:
         waited_seconds = now - turn.began
         new_blocks = statuses.count("stored")
         if turn.is_waiting:
+            # If the other engine is much slower than this one would be, the request stops waiting and computes the rest.
             is_other_fast = waited_seconds <= SLOWDOWN_MAX * self._compute_seconds(turn.first + turn.stored, new_blocks)
         else:
             # The first job only claims a block, and is too short to show how fast the other engine stores new ones.
@@ -153,8 +157,10 @@ class SharedPrefill:
         next_index = max(0, end - turn.first)
         if next_index < len(turn.keys):
             turn.claimed = turn.keys[next_index]
+            # The job is not kept, because the request computes the block whatever the answer is.
             self._claim(turn, [turn.claimed], self._timeout_ms)
         else:
+            # This step computes the last block of the turn, so nothing is left to claim.
             turn.is_claimant = False
         return True
 
@@ -186,6 +192,7 @@ class SharedPrefill:
         """Starts a claim of the remaining blocks that waits while another engine computes them."""
         turn.is_waiting = True
         turn.began = now
+        # The wait covers several steps, because the other engine has to compute the blocks and also to store them.
         wait_ms = int(1_000 * WAIT_STEPS * self._step_seconds(turn)) + self._timeout_ms
         turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
 
@@ -214,5 +221,6 @@ class SharedPrefill:
         measured_seconds = self._cost.compute.seconds(first_token, first_token + tokens)
         if measured_seconds is not None:
             return measured_seconds
+        # A slow speed makes a new engine claim prompts, and wait for another engine that has just started too.
         assumed_token_seconds = min(FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX / self._step_tokens)
         return tokens * assumed_token_seconds

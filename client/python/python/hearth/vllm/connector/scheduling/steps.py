@@ -44,6 +44,7 @@ class EngineSteps:
 
     def add(self, step: Step) -> None:
         """Records that the scheduler has planned a step. Only a step with tokens is kept for `finish` to measure."""
+        # vLLM also plans empty steps while earlier steps still run.
         self.is_idle = step.tokens == 0 and not self._steps
         # Each step has its own budget for waits, which starts with its first wait.
         self._wait_until = None
@@ -83,7 +84,9 @@ class EngineSteps:
         """
         if self._wait_until is None:
             if self.is_idle:
+                # No running request is delayed, and without a wait the engine would poll all the time.
                 self._wait_until = now + IDLE_SECONDS
             else:
+                # The wait delays all running requests. The fixed limit covers a step that is much shorter than the recent ones.
                 self._wait_until = now + min(WAIT_SECONDS_MAX, WAIT_SHARE * self.shortest_seconds)
         return max(0, self._wait_until - now)
