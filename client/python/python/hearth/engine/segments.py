@@ -5,11 +5,13 @@ from dataclasses import dataclass
 from math import ceil, gcd
 
 SEGMENT_TOKENS = 256
-"""Usual length of a segment. A prompt is loaded up to its last complete one, so half of this is computed on average."""
+"""Usual length of a segment. A prompt is loaded up to its last complete segment, so the engine computes half a segment again
+on average."""
 SEGMENT_BYTES_MAX = 32 << 20
 """Limit of one part of a segment or a checkpoint, unless it cannot be divided. Larger parts would save little more metadata."""
 CHECKPOINTED_BYTES = 10 << 20
-"""Size to which a segment is lengthened if checkpoints have the last, incomplete segment. Its length then costs no hits."""
+"""Size to which the segments of a model with recurrent layers are lengthened. A checkpoint of such a model includes the blocks
+of the last, incomplete segment, so longer segments cost no hits."""
 CHECKPOINTED_TOKENS_MAX = 1_024
 """Limit of the length of a segment that is lengthened to `CHECKPOINTED_BYTES`."""
 
@@ -45,8 +47,12 @@ def count_segment_blocks(
 ) -> int:
     """Returns how many of an engine's blocks form a segment, at least 1.
 
-    The segment has about `segment_tokens` tokens, as far as `SEGMENT_BYTES_MAX` allows. With `has_checkpoints`, a small segment
-    is lengthened towards `CHECKPOINTED_BYTES`. `block_bytes` is the size of one block in one worker's part.
+    The segment has about `segment_tokens` tokens, as far as `SEGMENT_BYTES_MAX` allows. `block_bytes` is the size of one
+    block in one worker's part.
+
+    `has_checkpoints` is for a model with recurrent layers. Its loads end at a checkpoint, which has the states of these layers
+    and the blocks of the last, incomplete segment. Longer segments then cost no hits and need less metadata, so a small segment
+    is lengthened towards `CHECKPOINTED_BYTES`.
     """
     blocks = round(segment_tokens / block_tokens)
     if has_checkpoints:

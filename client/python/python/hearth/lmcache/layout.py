@@ -51,7 +51,8 @@ def layout_of(weights: str) -> Layout:
 def describe_chunk(name: str, chunk_format: str, revision: str) -> ChunkDescription:
     """Returns the model, the kind and the traits under which chunks like this one are reported to the cluster.
 
-    They are parsed from `name`, LMCache's name of the chunk. Parts that the name lacks are empty.
+    `name` is LMCache's name of the chunk: `model@ranks@group of layers@hash`. Parts that the name lacks are empty.
+    `chunk_format` is the result of `format_of`, which is `UNKNOWN_FORMAT` for a chunk that LMCache has serialized to bytes.
     """
     model, _, rest = name.partition(SEPARATOR)
     ranks, _, rest = rest.partition(SEPARATOR)

@@ -53,7 +53,7 @@ class RankSaves:
         While the staging memory is full, this retries until `deadline`, a time of `time.monotonic`. Returns whether all segments
         were copied. The device no longer reads their pages by then.
         """
-        # Until these events, the device may still compute the pages, and copy their numbers to the host.
+        # Until these device events have passed, the device may still compute the pages, and copy their numbers to the host.
         for event in start_events:
             event.synchronize()
 

@@ -39,7 +39,7 @@ from .saver import WAIT_SECONDS_MAX, RankSaves, completed_save
 log = logging.getLogger("hearth")
 
 RecordEvents = Callable[[], list[torch.Event]]
-"""Returns events after the work that the engine has queued so far."""
+"""Returns device events (`torch.Event`) that pass when the work that the engine has queued so far is done."""
 
 
 class SegmentStore:
@@ -195,8 +195,8 @@ class SegmentStore:
     def _transfer_of(self, keys: list[bytes], pages: torch.Tensor, depth: int = 0) -> SegmentTransfer:
         """Returns the transfer of the segments `keys` from or to `pages`. `depth` is the first segment's position in its prompt.
 
-        The page numbers are on the device, and are copied to the host asynchronously. So the caller must record events after this
-        call, and the transfer must wait for them.
+        The page numbers are on the device, and are copied to the host asynchronously. So the caller must call `record_events`
+        after this method, and the transfer must wait for the resulting device events before it reads the numbers.
         """
         # The keys are remembered, so that their blocks can be demoted after a change of the weights.
         self._used.add(keys)

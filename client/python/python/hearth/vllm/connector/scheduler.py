@@ -551,7 +551,8 @@ class Scheduler:
         saves = self._plan_requests(scheduled, step_tokens)
         if self._groups.states:
             saves += self._plan_states(output)
-        # This starts the measurement of the step's duration, which `take_output` ends.
+        # This starts the measurement of the step's duration, which `take_output` ends. The time to compute a prompt is
+        # estimated from such durations, as a function of the step's tokens and its attention work (`count_pairs`).
         self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
 
         new_format = None

@@ -194,9 +194,11 @@ class Worker:
         """
         # The scheduler sends the format in only one plan.
         self._format = plan.segment_format or self._format
-        # `take_report` and `finished_loads` answer these three fields of the plan at the end of the step.
+        # At the end of the step, `take_report` sends the registration if requested, and reports whether the step was empty.
         self._needs_registration |= plan.needs_registrations
         self._is_empty_step = plan.is_empty
+        # These requests wait for loads that the scheduler could not plan. `finished_loads` returns them as failed, so that vLLM
+        # computes them.
         self._unplanned_loads |= plan.failed_loads
         if plan.loads:
             self._loading_requests.update(load.request for load in plan.loads)
