@@ -383,7 +383,7 @@ fn pack_expiry(expires_at_us: Option<u64>) -> u32 {
     }
 }
 
-/// Converts the `expires` of an entry to the end of its retention, in microseconds.
+/// Converts the `expires` of an entry to the end of its retention, in microseconds; `None` if it has no end.
 fn unpack_expiry(expires: u32) -> Option<u64> {
     if expires == NEVER {
         return None;

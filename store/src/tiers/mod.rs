@@ -117,8 +117,7 @@ impl Core {
     }
 
     /// Reports a use of a block to the eviction policy of each tier that holds it, and advances the block's time of last
-    /// use. A changed time marks the rank as changed. The eviction queues are not touched; they catch up when space is
-    /// needed.
+    /// use. The eviction queues are not touched; they catch up when space is needed.
     pub(crate) fn record_use(&self, shard: &mut Shard, handle: EntryHandle, now_us: u64) {
         let host_position = shard.host(handle).map(|host| host.queue_position());
         let entry = shard.entry_mut(handle);
@@ -137,6 +136,8 @@ impl Core {
             entry.used_at = entry.used_at.max(used_at);
         }
 
+        // The time of last use is part of the block's eviction rank. A changed rank is later saved to the index on disk
+        // and sent to the copies on other nodes.
         if entry.used_at != previous_use {
             shard.record_rank_change(handle);
         }

@@ -142,14 +142,15 @@ impl Core {
     /// Ends the pins whose time has passed. The caller holds no lock.
     pub(crate) fn expire_pins(&self, now_us: u64) {
         loop {
-            // The pins are not locked while the block moves, because that takes other locks.
+            // The lock of the pins is released before `expire_pin`, which must first lock the eviction queues and the
+            // block's shard, and then locks the pins again.
             let expired = self.pins.lock().first_expired(now_us);
             let Some(id) = expired else { return };
             self.expire_pin(&id, now_us);
         }
     }
 
-    /// Ends the pin of a block, unless another call has extended it meanwhile.
+    /// Ends the pin of a block and makes the block evictable again, unless another call has extended the pin meanwhile.
     fn expire_pin(&self, id: &BlockId, now_us: u64) {
         let changed = self.update_and_requeue(id, |entry| {
             let mut pins = self.pins.lock();
@@ -160,7 +161,8 @@ impl Core {
             entry.set_pinned(false);
             true
         });
-        // If the block is gone, its pin is removed here. Otherwise `expire_pins` would find that pin again for ever.
+        // The closure does not run for a block that is no longer stored. Its pin is removed here, or `expire_pins` would
+        // find that pin again for ever.
         if changed.is_none() && !self.index.contains(id) {
             self.pins.lock().remove(id);
         }

@@ -73,6 +73,7 @@ impl ProbedSlabs {
                 Err(error @ OpenError::NotASlab { .. }) if has_slab => {
                     SlabContent::Failed(error.with_cause())
                 }
+                // The store starts without a faulty drive. `?` returns every other error, which refuses the start.
                 Err(error) => SlabContent::Failed(error.into_drive_fault()?),
             };
             contents.push(content);
@@ -145,6 +146,7 @@ impl ProbedSlabs {
             if matches!(content, SlabContent::Slab(_))
                 && let Err(error) = open_locked(&slab.path)
             {
+                // Discards a fault of the drive. `?` returns every other error, such as the lock of another process.
                 error.into_drive_fault()?;
             }
         }
