@@ -20,6 +20,7 @@ from hearth.engine.device.worker_transfers import StagingSizes
 from hearth.engine.settings import DeviceSettings
 from hearth.vllm import internals
 from hearth.vllm.connector import caches
+from hearth.vllm.connector.scheduling import steps
 from hearth.vllm.connector.scheduling.checkpoint_queue import CheckpointQueue, is_branch
 
 __all__ = ["engine"]
@@ -259,6 +260,8 @@ def test_twelve_requests_load_their_prefix_once_and_share_its_pages(engine: Make
     system, ours = prompt(1_030), engine(model, pages=1_500)
     engine(model, pages=1_500).serve(system)
     loading = record_loads(monkeypatch)
+    # A request can join a load only after its lookup. These steps take no time, so the first load could end before that.
+    monkeypatch.setattr(steps, "IDLE_SECONDS", 10)
     requests = [ours.add(system + prompt(own_tokens), new_tokens=20) for _ in range(12)]
     until(lambda: ours.step() or all(request.num_output_tokens for request in requests))
     assert len(loading) == 1
