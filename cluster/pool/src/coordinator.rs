@@ -8,12 +8,9 @@ use std::time::Duration;
 
 use hearth_proto::v1::{self, NodeSpace};
 
-use crate::member::{REPORT_INTERVAL, has_free_space, target_order};
+use crate::member::{REPORT_LIFETIME, has_free_space, target_order};
 use crate::shares::{NamespaceUsage, divide_quota};
 
-/// Time after which a node without a further report is left out. It spans many reports, so that a few lost ones do not
-/// remove the node.
-const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(10);
 /// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report.
 const SMALL_CLUSTER_NODES: usize = 16;
 /// In a larger cluster, the ranking and the shares are reused for this time for each node beyond
@@ -230,6 +227,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::member::REPORT_INTERVAL;
     use crate::member::tests::node;
     use crate::rank::tests::idle;
 

@@ -15,6 +15,9 @@ use crate::rank::{EvictionOrder, eviction_order, is_clearly_below, is_outranked}
 
 /// Interval at which each node reports its space to the coordinator. A node's view of its targets is about this old.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which a node without a further report is no longer a target. It spans many reports, so that a few lost
+/// ones do not remove the node.
+pub(crate) const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(10);
 /// The *headroom* is the space that a node keeps free for the puts of its own clients. It is at most 1/N of the
 /// capacity, where N is this value.
 const HEADROOM_DIVISOR: u64 = 32;
@@ -70,6 +73,8 @@ pub struct PoolMember {
     movable_bytes: u64,
     /// The nodes that the coordinator has named last, less the space that moves have taken since.
     targets: Vec<NodeSpace>,
+    /// When `targets` were last replaced.
+    targets_set_at: Duration,
     /// The bytes of puts that were assigned to each target since the coordinator's last answer. Each namespace has its
     /// own count, because a client announces a put in a lookup and need not send it. One namespace could otherwise use
     /// up the targets of the others (INV-TENANT).
@@ -87,6 +92,7 @@ impl PoolMember {
             long_term_put_bytes: DecayingSum::new(TURNOVER_HALF_LIFE),
             movable_bytes: 0,
             targets: Vec::new(),
+            targets_set_at: Duration::ZERO,
             overflow_bytes: BTreeMap::new(),
         }
     }
@@ -134,9 +140,16 @@ impl PoolMember {
         &self.targets
     }
 
-    /// Replaces the targets with the answer of the coordinator.
-    pub fn set_targets(&mut self, targets: Vec<NodeSpace>) {
+    /// Replaces the targets with the answer of the coordinator. An empty list, which also stands for a missing answer,
+    /// takes effect only once the previous targets are older than `REPORT_LIFETIME`.
+    pub fn set_targets(&mut self, targets: Vec<NodeSpace>, now: Duration) {
+        // During an election no coordinator answers, and the new one knows no other node at first. Without targets, a
+        // full node would evict blocks for each put although the others have space.
+        if targets.is_empty() && now.saturating_sub(self.targets_set_at) < REPORT_LIFETIME {
+            return;
+        }
         self.targets = targets;
+        self.targets_set_at = now;
         self.overflow_bytes.clear();
     }
 
@@ -382,7 +395,7 @@ pub(crate) mod tests {
     fn writer(targets: Vec<NodeSpace>) -> PoolMember {
         let mut member = PoolMember::new(String::new());
         member.record_puts(1_000, space(0), NOW);
-        member.set_targets(targets);
+        member.set_targets(targets, NOW);
         member
     }
 
@@ -429,7 +442,7 @@ pub(crate) mod tests {
         let has_target = |turnover, idle_s| {
             let mut member = writer(Vec::new());
             let turnover = member.turnover() * turnover;
-            member.set_targets(vec![NodeSpace { turnover, ..node(2, 0, idle_s) }]);
+            member.set_targets(vec![NodeSpace { turnover, ..node(2, 0, idle_s) }], NOW);
             member.target_for(&idle(100), |_| true).is_some()
         };
         assert_eq!([has_target(0.3, 200), has_target(1.0, 200), has_target(1.0, 700)], [true, false, true]);
@@ -450,6 +463,21 @@ pub(crate) mod tests {
             180,
             "INV-TENANT"
         );
+    }
+
+    #[test]
+    fn puts_overflow_for_a_limited_time_without_a_coordinator() {
+        let mut member = writer(Vec::new());
+        let answered_at = Duration::from_secs(60);
+        member.set_targets(vec![node(2, 800, 0)], answered_at);
+
+        let during_election = answered_at + 2 * REPORT_INTERVAL;
+        member.set_targets(Vec::new(), during_election);
+        let parts = member.overflow(NamespaceId::DEFAULT, 100, space(0), &idle(100), during_election);
+        assert_eq!(parts, [PutOverflow { node_id: 2, bytes: 100 }]);
+
+        member.set_targets(Vec::new(), answered_at + REPORT_LIFETIME);
+        assert_eq!(member.targets(), []);
     }
 
     #[test]

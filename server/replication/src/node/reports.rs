@@ -1,6 +1,7 @@
 //! Reports of this node's space to the coordinator, whose answers contain the targets and the quotas of namespaces.
 //!
-//! Without a coordinator the node keeps its last quotas and moves nothing, because the directory could not list a move.
+//! Without a coordinator the node keeps its last quotas. It keeps its targets for a few seconds, which covers an election,
+//! and then moves nothing, because the directory could not list a move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl<H: Host> SpaceReports<H> {
             ticks.tick().await;
             let this = Arc::clone(&self);
             let report = self.node.host.run_blocking(move || this.build_report()).await;
-            // The default answer has no targets, so nothing moves without a coordinator.
+            // The default answer has no targets, so the previous ones expire without a coordinator.
             let answer = self.send_report(report).await.unwrap_or_default();
             let this = Arc::clone(&self);
             self.node.host.run_blocking(move || this.apply_answer(answer)).await;
@@ -114,7 +115,7 @@ impl<H: Host> SpaceReports<H> {
     /// quotas. Also updates the statistics of evictions, which depend on the targets.
     fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
         let targets = if self.node.config.is_pooled { answer.targets } else { Vec::new() };
-        self.node.with_member(|member, _, _| member.set_targets(targets));
+        self.node.with_member(|member, _, now| member.set_targets(targets, now));
         self.usage.record_evictions();
         self.apply_shares(&answer.shares);
     }
