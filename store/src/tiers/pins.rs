@@ -133,8 +133,13 @@ impl Pins {
         if until_us <= now_us { Some(id) } else { None }
     }
 
-    fn is_expired(&self, id: &BlockId, now_us: u64) -> bool {
-        self.by_id.get(id).is_some_and(|pin| pin.until_us <= now_us)
+    /// Removes the pin of a block if its time has passed. Returns whether it has removed a pin.
+    fn remove_if_expired(&mut self, id: &BlockId, now_us: u64) -> bool {
+        let is_expired = self.by_id.get(id).is_some_and(|pin| pin.until_us <= now_us);
+        if is_expired {
+            self.remove(id);
+        }
+        is_expired
     }
 }
 
@@ -153,18 +158,21 @@ impl Core {
     /// Ends the pin of a block and makes the block evictable again, unless another call has extended the pin meanwhile.
     fn expire_pin(&self, id: &BlockId, now_us: u64) {
         let changed = self.update_and_requeue(id, |entry| {
-            let mut pins = self.pins.lock();
-            if !pins.is_expired(id, now_us) {
-                return false;
+            let was_removed = self.pins.lock().remove_if_expired(id, now_us);
+            if was_removed {
+                entry.set_pinned(false);
             }
-            pins.remove(id);
-            entry.set_pinned(false);
-            true
+            was_removed
         });
+        if changed.is_some() {
+            return;
+        }
+
         // The closure does not run for a block that is no longer stored. Its pin is removed here, or `expire_pins` would
-        // find that pin again for ever.
-        if changed.is_none() && !self.index.contains(id) {
-            self.pins.lock().remove(id);
+        // find that pin again for ever. The shard stays locked, so that the block is not stored and pinned in between.
+        let shard = self.index.shard(id);
+        if shard.find(id).is_none() {
+            self.pins.lock().remove_if_expired(id, now_us);
         }
     }
 
@@ -226,4 +234,27 @@ fn check_tier_limit(pinned_bytes: u64, added_bytes: u64, limit_bytes: u64) -> Re
         return Err(PinError::LimitReached { pinned_bytes, limit_bytes });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::BlockKey;
+
+    use super::*;
+    use crate::Store;
+
+    #[test]
+    fn the_expiry_of_a_removed_block_does_not_end_a_later_pin() {
+        let store = Store::open_seeded(16, 0).unwrap();
+        let core = store.core();
+        let id = BlockId { namespace: NamespaceId(1), key: BlockKey([1; 32]) };
+        // The expiry finds no block in the index, and then finds a pin that has not ended.
+        let later_pin = Pin { until_us: 200, bytes: PinnedBytes::default() };
+        core.pins.lock().insert(id, later_pin, PinnedBytes::default(), u64::MAX).unwrap();
+
+        core.expire_pin(&id, 100);
+        assert_eq!(core.pinned(), [id], "INV-PIN");
+        core.expire_pin(&id, 200);
+        assert_eq!(core.pinned(), [], "INV-LEAK");
+    }
 }
