@@ -75,6 +75,14 @@ impl AwaitedRetentions {
         }
     }
 
+    /// Removes the retention of a block if it was set before `time`. A retention that has replaced it since stays.
+    pub(super) fn remove_if_set_before(&mut self, id: &BlockId, time: Instant) {
+        let Some(namespace) = self.namespaces.get(&id.namespace) else { return };
+        if namespace.by_key.get(&id.key).is_some_and(|awaited| awaited.set_at < time) {
+            self.remove(id);
+        }
+    }
+
     /// Returns up to `count_max` awaited blocks that the caller should look up in the directory. Successive calls cycle
     /// through all awaited blocks, and remove the retentions that have ended. Each namespace gets an equal share of the
     /// batch (INV-TENANT).
@@ -156,6 +164,21 @@ mod tests {
         assert_eq!(awaited.find(&id(0, 1), start + Duration::from_secs(2)), Some(for_ms(3_000)));
         assert_eq!(awaited.next_batch(10, start + Duration::from_secs(6)), []);
         assert_eq!(awaited.count, 0, "INV-LEAK");
+    }
+
+    #[test]
+    fn a_retention_that_is_replaced_while_it_is_forwarded_keeps_waiting() {
+        let mut awaited = AwaitedRetentions::default();
+        let start = Instant::now();
+        awaited.insert(id(0, 1), for_ms(5_000), start);
+        awaited.insert(id(0, 2), for_ms(5_000), start);
+
+        let read_at = start + Duration::from_secs(1);
+        awaited.insert(id(0, 2), for_ms(9_000), read_at);
+        awaited.remove_if_set_before(&id(0, 1), read_at);
+        awaited.remove_if_set_before(&id(0, 2), read_at);
+        assert_eq!(awaited.find(&id(0, 1), read_at), None);
+        assert_eq!(awaited.find(&id(0, 2), read_at), Some(for_ms(9_000)));
     }
 
     #[test]

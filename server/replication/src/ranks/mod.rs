@@ -320,9 +320,10 @@ impl<H: Host> RankExchange<H> {
     async fn forward_awaited_retentions(&self) {
         let ids = self.awaited.lock().next_batch(BATCH_BLOCKS, Instant::now());
         let replicas = self.find_replicas(&ids).await.unwrap_or_default();
+        let read_at = Instant::now();
         let mut ranks = Vec::new();
         for (id, replicas) in ids.iter().zip(&replicas) {
-            let Some(retention) = self.awaited.lock().find(id, Instant::now()) else { continue };
+            let Some(retention) = self.awaited.lock().find(id, read_at) else { continue };
             let rank = BlockRank::new(retention, EvictionQueue::Protected, 0);
             for target in self.replica_nodes(replicas, usize::MAX) {
                 ranks.push(OutgoingRank { target, id: *id, rank });
@@ -333,7 +334,8 @@ impl<H: Host> RankExchange<H> {
         let failed = self.transfers.send_ranks(RankSource::Retention, ranks).await;
         let mut awaited = self.awaited.lock();
         for id in sent.iter().filter(|id| !failed.contains(id)) {
-            awaited.remove(id);
+            // A client may have replaced the retention during the calls. A later round then sends the new one.
+            awaited.remove_if_set_before(id, read_at);
         }
     }
 }
