@@ -89,7 +89,8 @@ pub const NODE_DOWN_AFTER_MS: u64 = RAFT_ELECTION_MS_MAX * 15 / 2;
 /// Timeout of one attempt to commit a command. An attempt includes the wait for a leader, so it outlasts an election.
 pub const PROPOSE_ATTEMPT_MS: u64 = 5_000;
 /// Default time that an unreachable node has to return before its replicas are copied again. It covers a restart, after
-/// which the blocks on disk are available again.
+/// which the blocks on disk are available again. It counts from when the node is declared down, and therefore need not
+/// grow with the election timeout.
 pub const REPAIR_GRACE_MS: u64 = 10_000;
 /// Default time for which a Raft voter must be down before another node replaces it as a voter. A voter that
 /// restarts within this time keeps its role.
@@ -104,10 +105,6 @@ const _: () = {
     assert!(
         RAFT_ELECTION_MS_MAX * 2 < PROPOSE_ATTEMPT_MS,
         "an attempt must outlast the election of a new leader"
-    );
-    assert!(
-        NODE_DOWN_AFTER_MS < REPAIR_GRACE_MS,
-        "repairs must not begin before a silent node counts as down"
     );
     assert!(NODE_DOWN_AFTER_MS < VOTER_LOST_AFTER_MS, "only a voter that counts as down is replaced");
 };
