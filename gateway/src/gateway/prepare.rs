@@ -185,7 +185,7 @@ impl Gateway {
         if policy.rewrites {
             tenant.memory().calls.restore(&mut request.conversation);
             request.conversation.repair_arguments();
-            remove_attribution(&mut request.conversation);
+            remove_attribution(request);
         }
 
         request.hints.cache_salt = tenant.cache_salt(request.hints.cache_salt.as_deref());

@@ -181,13 +181,16 @@ fn read_items(
             continue;
         }
 
+        let first_marker = hints.markers.len();
         hints.take_markers(&mut item, conversation.items.len() + 1);
         // Some templates distinguish the developer from the system.
         let is_developer = item["role"] == "developer";
         let fields =
             if is_developer { Some(Map::from_iter([("role".into(), "developer".into())])) } else { None };
-        if let Some(content) = parse_item(item)? {
-            conversation.items.push(Item { message: Some(index), content, fields });
+        match parse_item(item)? {
+            Some(content) => conversation.items.push(Item { message: Some(index), content, fields }),
+            // The item is dropped, so its markers end with the whole item before it.
+            None => hints.move_markers(first_marker, conversation.items.len(), Some(usize::MAX)),
         }
     }
 

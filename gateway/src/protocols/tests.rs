@@ -7,6 +7,7 @@ use axum::response::sse::{Event, Sse};
 use serde_json::{Value, json};
 
 use super::conversation::ItemContent;
+use super::hints::MarkerPosition;
 use super::{Answer, ApiError, ErrorKind, GenerateRequest, OutputReader, Protocol, Usage};
 
 /// The chunks of an answer with reasoning, text, and calls of two tools, of which the second one takes free text.
@@ -230,6 +231,18 @@ fn omitted_fields_and_new_kinds_are_accepted() {
     let completed = json!({ "z": null, "status": {}, "b": {}, "type": "object" });
     assert_eq!(request.conversation.tools[0].function["parameters"].to_string(), completed.to_string());
     assert_eq!(request.hints.markers.len(), 1);
+}
+
+#[test]
+fn the_cache_marker_of_a_dropped_item_ends_with_the_item_before_it() {
+    let input = json!([
+        { "role": "user", "content": "a" },
+        { "type": "web_search_call", "prompt_cache_breakpoint": {} },
+        { "role": "user", "content": "b" },
+    ]);
+    let request = parse(Protocol::Responses, json!({ "model": "m", "input": input })).expect("valid");
+    assert_eq!(request.conversation.items.len(), 2);
+    assert_eq!(request.hints.markers[0].end, MarkerPosition::Items { item_count: 1, part_count: usize::MAX });
 }
 
 #[test]

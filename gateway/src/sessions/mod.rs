@@ -5,6 +5,7 @@ mod prefix;
 mod stored;
 mod tool_order;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use uuid::Uuid;
 
 use crate::protocols::GenerateRequest;
 use crate::protocols::conversation::{ATTRIBUTION, Conversation, ItemContent, Part};
-use crate::protocols::hints::RequestClass;
+use crate::protocols::hints::{MarkerPosition, RequestClass};
 pub use arguments::GeneratedCalls;
 pub use prefix::{ChangedPart, PromptOrigin};
 use prefix::{PromptHistory, digests};
@@ -277,21 +278,60 @@ pub fn session_name(request: &GenerateRequest) -> String {
 }
 
 /// Removes Claude Code's billing line ([`ATTRIBUTION`]) from the system messages. The line differs between sessions,
-/// which could otherwise share no blocks after it. A message that has only this line is removed entirely.
-pub fn remove_attribution(conversation: &mut Conversation) {
-    let mut kept_items = Vec::with_capacity(conversation.items.len());
-    for mut item in conversation.items.drain(..) {
+/// which could otherwise share no blocks after it. A message that has only this line is removed entirely. The cache
+/// markers of the request stay with the content that they mark.
+pub fn remove_attribution(request: &mut GenerateRequest) {
+    let mut removed = RemovedContent::default();
+    let mut kept_items = Vec::with_capacity(request.conversation.items.len());
+    for (item_index, mut item) in request.conversation.items.drain(..).enumerate() {
         if let ItemContent::System(parts) = &mut item.content
             && !parts.is_empty()
         {
-            *parts = std::mem::take(parts).into_iter().filter_map(without_attribution).collect();
+            for (part_index, part) in std::mem::take(parts).into_iter().enumerate() {
+                match without_attribution(part) {
+                    Some(part) => parts.push(part),
+                    None => removed.parts.entry(item_index).or_default().push(part_index),
+                }
+            }
             if parts.is_empty() {
+                removed.items.push(item_index);
                 continue;
             }
         }
         kept_items.push(item);
     }
-    conversation.items = kept_items;
+    request.conversation.items = kept_items;
+
+    for marker in &mut request.hints.markers {
+        marker.end = removed.adjust(marker.end);
+    }
+}
+
+/// The former indexes of the items and parts that were removed from a conversation, in ascending order.
+#[derive(Default)]
+struct RemovedContent {
+    items: Vec<usize>,
+    /// The parts, by the index of their item.
+    parts: BTreeMap<usize, Vec<usize>>,
+}
+
+impl RemovedContent {
+    /// Returns where a prefix ends now that ended at `position` before the removal.
+    fn adjust(&self, position: MarkerPosition) -> MarkerPosition {
+        let MarkerPosition::Items { mut item_count, mut part_count } = position else { return position };
+        let Some(last_index) = item_count.checked_sub(1) else { return position };
+
+        if self.items.binary_search(&last_index).is_ok() {
+            // The marked item is removed, so the prefix ends with the whole item before it.
+            part_count = usize::MAX;
+        } else if part_count != usize::MAX
+            && let Some(parts) = self.parts.get(&last_index)
+        {
+            part_count -= parts.partition_point(|index| *index < part_count);
+        }
+        item_count -= self.items.partition_point(|index| *index <= last_index);
+        MarkerPosition::Items { item_count, part_count }
+    }
 }
 
 /// Removes Claude Code's billing line from the start of a text part; `None` if no text remains. Other parts are returned
@@ -338,6 +378,29 @@ mod tests {
             (" another form\nBe careful.", "Be careful."),
         ] {
             assert_eq!(after_attribution(&format!("{ATTRIBUTION}{line}")), Some(rest));
+        }
+    }
+
+    #[test]
+    fn cache_markers_stay_with_their_content_when_the_attribution_is_removed() {
+        let attribution = json!({ "type": "text", "text": format!("{ATTRIBUTION} cch=a1;") });
+        let marked = json!({ "type": "text", "text": "a", "cache_control": { "type": "ephemeral" } });
+        let plain = json!({ "type": "text", "text": "b" });
+        // The last marker of each case is that of the user's message.
+        for (system, expected) in [
+            (json!([attribution, marked, plain]), vec![(1, 1), (2, 1)]),
+            (json!([marked, attribution, plain]), vec![(1, 1), (2, 1)]),
+            (json!([attribution]), vec![(1, 1)]),
+        ] {
+            let messages = json!([{ "role": "user", "content": [marked, plain] }]);
+            let body = json!({ "model": "m", "system": system, "messages": messages });
+            let mut request = GenerateRequest::parse(Protocol::Messages, body, &[]).expect("a valid request");
+            remove_attribution(&mut request);
+
+            assert_eq!(request.hints.markers.len(), expected.len(), "{system}");
+            for (marker, (item_count, part_count)) in request.hints.markers.iter().zip(expected) {
+                assert_eq!(marker.end, MarkerPosition::Items { item_count, part_count }, "{system}");
+            }
         }
     }
 
