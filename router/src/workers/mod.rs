@@ -104,6 +104,7 @@ impl Fleet {
                 continue;
             }
             report_outcome.count(state.prefill.report(*prefill));
+            state.has_measured_prefill = true;
         }
         for (source_tier, transfer) in &report.transfers {
             let link = source_tier.link(worker.id, report.node);
@@ -227,9 +228,13 @@ impl Fleet {
                 is_offline: false,
             };
         };
+        // A worker without measurements follows its family. With the speed that the family had when the worker appeared,
+        // it could seem faster than the others, and get the requests whose prompts they hold.
+        let prefill =
+            if state.has_measured_prefill { state.prefill.curve() } else { self.family_curve(worker.family) };
         Worker {
             id: worker.id,
-            prefill: state.prefill.curve(),
+            prefill,
             decode: DecodeSpeed::PRIOR,
             load: state.load(reserved_load, now_ms),
             working_set_tokens,

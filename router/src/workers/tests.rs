@@ -226,6 +226,21 @@ fn a_new_worker_starts_with_the_model_of_its_family() {
 }
 
 #[test]
+fn a_worker_without_measurements_does_not_seem_faster_than_the_one_with_the_prompt() {
+    let mut fleet = fleet();
+    // Both workers are known before the first measurement, which is 40 times slower than the prior.
+    for number in 0..2 {
+        fleet.apply_report(worker(number), &WorkerReport::default(), NOW_MS);
+    }
+    let seconds = 40.0 * PrefillCurve::PRIOR.seconds(PrefillWork::new(6_400, 0).unwrap());
+    let prefills = vec![PrefillReport { new_tokens: 6_400, cached_tokens: 0, seconds }; 4];
+    fleet.apply_report(worker(0), &WorkerReport { prefills, ..WorkerReport::default() }, NOW_MS);
+
+    let candidates = [candidate(0, 80, 80, 80), candidate(1, 0, 0, 0)];
+    assert_eq!(fleet.place(&ask(1), &candidates, NOW_MS).unwrap().placement.worker, worker(0).id);
+}
+
+#[test]
 fn the_higher_of_reported_and_expected_load_counts() {
     let mut fleet = fleet();
     let load =

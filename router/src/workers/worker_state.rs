@@ -73,6 +73,8 @@ impl ReportOutcome {
 pub(super) struct WorkerState {
     /// Learned from the worker's own reports. It starts with the curve that the family had.
     pub(super) prefill: PrefillModel,
+    /// True once `prefill` has learned from a measurement.
+    pub(super) has_measured_prefill: bool,
     load: Option<LatestLoad>,
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
@@ -92,6 +94,7 @@ impl WorkerState {
     pub(super) fn new(prefill: PrefillModel) -> Self {
         Self {
             prefill,
+            has_measured_prefill: false,
             load: None,
             blocks_max: None,
             block_bytes: None,
