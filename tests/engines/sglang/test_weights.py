@@ -66,6 +66,7 @@ def test_a_change_separates_the_engine_whatever_follows(engine, change, tmp_path
         ({}, "FlushCacheReqInput", {}),
         ({}, "UpdateWeightVersionReqInput", {"new_version": "default"}),
         ({}, "RpcReqInput", {"method": "save_sharded_model"}),
+        ({}, "CheckWeightsReqInput", {"action": "raw_checksum"}),
         (SAVER, "ReleaseMemoryOccupationReqInput", {"tags": ["kv_cache"]}),
         (SAVER | {"enable_weights_cpu_backup": True}, "ReleaseMemoryOccupationReqInput", {}),
     ],

@@ -213,7 +213,7 @@ class WeightChanges:
             return bool(request.tags) and "weights" not in request.tags
         if kind == "CheckWeightsReqInput":
             # These actions only read the weights. Another one, `reset_tensors`, overwrites them.
-            return request.action in ("checksum", "compare", "snapshot")
+            return request.action in ("checksum", "compare", "raw_checksum", "snapshot")
         if kind == "RpcReqInput":
             # A remote call may run any method of the scheduler. SGLang's two methods for saving only read the weights.
             return request.method in ("save_remote_model", "save_sharded_model", *self._settings.harmless)
