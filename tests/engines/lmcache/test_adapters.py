@@ -215,6 +215,8 @@ def test_usage_includes_chunks_that_a_silent_store_keeps(adapter, node):
         ({"load_seconds": 1}, "load_seconds"),
         ({"lookup_timeout_ms": "soon"}, "lookup_timeout_ms"),
         ({"run": "training"}, "weight versions"),
+        ({"harmless": ["VLLM_TEAM_NAME"]}, 'remove "harmless"'),
+        ({"instance": "a"}, 'remove "instance"'),
         ({"addr": ["nowhere"]}, "nowhere"),
     ],
     ids=str,

@@ -26,7 +26,7 @@ class HearthL2Adapter(NativeConnectorL2Adapter):
         """Creates an adapter from the `adapter_params`.
 
         Raises:
-            ConfigError: See `Settings.read`, or `run` is set.
+            ConfigError: See `Settings.read` and `ChunkClient`.
         """
         self._chunks = ChunkClient(Settings.read(options))
         super().__init__(self._chunks, memory_tags=memory_tags(), type_name="hearth")

@@ -103,11 +103,15 @@ class ChunkClient:
         """Creates a client. It connects on first use, so that LMCache starts without waiting for the store.
 
         Raises:
-            ConfigError: `run` is set.
+            ConfigError: `run`, `harmless` or `instance` is set.
         """
         self._settings = settings
         if self._settings.run:
             raise ConfigError('LMCache does not report weight versions; remove "run" from adapter_params')
+        if self._settings.harmless:
+            raise ConfigError('LMCache does not report the settings of its engines; remove "harmless" from adapter_params')
+        if self._settings.instance:
+            raise ConfigError('the router places no requests on an LMCache server; remove "instance" from adapter_params')
         report_untested("LMCache", RELEASE, TESTED)
 
         layout = layout_of(f"revision {self._settings.revision}")
