@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -24,8 +23,6 @@ use crate::output;
 const PUT_BATCH_BYTES: usize = 32 << 20;
 /// Size of the first buffer for a block. It grows until the block fits.
 const BUFFER_BYTES_FIRST: usize = 1 << 20;
-/// Time limit of the lookup of `locate`, which may have to wait for a leader. It replaces `--deadline-ms` for that call.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lets a command address the blocks that engines have stored. If `--model` is the name under which engines serve a
 /// model, `layout` becomes that model's newest layout, and `hashes` become the prefix hashes of the blocks of the named
@@ -319,7 +316,7 @@ pub(crate) async fn locate(
 ) -> anyhow::Result<ExitStatus> {
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
     let freshness = if args.linearizable { Freshness::Linearizable } else { Freshness::Any };
-    let lookup = client.lookup_fresh(&chain, &freshness, Some(LOCATE_TIMEOUT)).await?;
+    let lookup = client.lookup_fresh(&chain, &freshness, None).await?;
     let source = lookup.source().expect("a lookup without an error has a source");
 
     let nodes = client.nodes().await?.nodes;

@@ -4,6 +4,7 @@ mod connect;
 mod doctor;
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use hearth_tests::{NodeOptions, TIMEOUT, hearth_command, http_get};
 use serde_json::Value;
@@ -91,6 +92,22 @@ async fn missing_blocks_have_their_own_exit_status() {
     assert!(hearth(&address, &["get", absent]).out.contains("not_stored"));
     let report = hearth(&address, &["get", absent, "-o", "json"]).json();
     assert_eq!(report["blocks"][0], serde_json::json!({"hash": absent, "miss": "not_stored"}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locate_waits_for_a_leader_as_long_as_its_deadline_allows() {
+    let mut cluster = start_nodes(3).await;
+    for node in &mut cluster.nodes[1..] {
+        node.kill().expect("the node runs");
+    }
+    let address = cluster.nodes[0].control_address();
+    let hash = "00112233445566778899aabbccddeeff";
+
+    // The first node gets a third of the deadline, which is more than the whole default deadline.
+    let started = Instant::now();
+    let run = hearth(&address, &["--deadline-ms=18000", "locate", "--linearizable", hash]);
+    assert_eq!(run.code, Some(1), "{}", run.all_text());
+    assert!(started.elapsed() > Duration::from_secs(5), "{}", run.all_text());
 }
 
 #[tokio::test(flavor = "multi_thread")]
