@@ -43,7 +43,7 @@ use crate::config::Config;
 use crate::findings::NodeObserver;
 use crate::peers::OwnRails;
 use crate::replication::drain::PutAdmission;
-use crate::replication::purge::{DISK_TIER_FOLDER, Purger};
+use crate::replication::purge::{DISK_TIER_FOLDER, Purger, read_mark};
 use crate::replication::{ClusterHost, Pool};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority. It is short,
@@ -101,6 +101,13 @@ pub enum NodeError {
     /// The block store cannot be opened.
     #[error("cannot open the block store: {0}")]
     Store(#[from] hearth_store::OpenError),
+    /// The file that records the finished purges exists, but cannot be read.
+    #[error(
+        "cannot read {}: {source}; check its permissions and the disk. If the file is lost, replace it by an empty \
+         one, and the node erases all blocks outside the default namespace",
+        path.display()
+    )]
+    PurgeRecord { path: PathBuf, source: std::io::Error },
     /// The blocks of another cluster's tenants cannot be removed.
     #[error("cannot remove the blocks of the previous cluster: {0}")]
     Erase(#[from] hearth_store::EraseError),
@@ -196,6 +203,9 @@ impl Node {
         let frontend = Frontend::start(&config, tls.clone(), http, &threads, &mut tasks, &stop)?;
 
         let mut data_dir = open_data_dir(&config, &endpoints)?;
+        let mark_path = data_dir.path("purged.json");
+        let mark = read_mark(&mark_path)
+            .map_err(|source| NodeError::PurgeRecord { path: mark_path.clone(), source })?;
         let store = open_store(&config, &data_dir).await?;
         let (_, arena_range) = store.arena();
         let own_rails =
@@ -205,8 +215,7 @@ impl Node {
             find_member(&config, &mut data_dir, &addresses, tls.as_ref(), &mut listeners.control, &frontend)
                 .await?;
         let cluster = open_cluster(&config, &mut data_dir, member, addresses.clone(), tls).await?;
-        let purger =
-            Purger::open(cluster.clone(), store.clone(), data_dir.path("purged.json"), member).await?;
+        let purger = Purger::open(cluster.clone(), store.clone(), mark_path, mark, member).await?;
         let pool = create_pool(&config, &cluster, &store, own_rails.clone());
         let observer = Arc::new(NodeObserver::new(
             cluster.clone(),

@@ -53,13 +53,20 @@ pub(crate) enum PutSender {
 
 /// The content of `purged.json`.
 #[derive(Clone, Copy, Default, Deserialize, Serialize)]
-struct PurgeMark {
+pub(crate) struct PurgeMark {
     /// Identifies the cluster that the blocks belong to.
     formed_at_ms: u64,
     /// The last purge whose blocks were removed.
     removed_id: u64,
     /// The last purge whose bytes were erased too.
     erased_id: u64,
+}
+
+/// What a node finds in `purged.json` when it starts.
+pub(crate) enum StoredMark {
+    Missing,
+    Damaged(serde_json::Error),
+    Valid(PurgeMark),
 }
 
 /// The purges of one node.
@@ -84,21 +91,21 @@ struct ErasePass {
 }
 
 impl Purger {
-    /// Creates the purger from the file at `path`, which records the cluster that the stored blocks belong to and how far
-    /// they are purged.
+    /// Creates the purger. `stored_mark` is the content of the file at `path`, which records the cluster that the stored
+    /// blocks belong to and how far they are purged.
     ///
-    /// If the file names another cluster or cannot be read, this removes all blocks outside the default namespace,
-    /// because their namespace ids may belong to other tenants in this cluster (INV-TENANT).
+    /// If the file names another cluster or is damaged, this removes all blocks outside the default namespace, because
+    /// their namespace ids may belong to other tenants in this cluster (INV-TENANT).
     pub(crate) async fn open(
         cluster: Cluster,
         store: Store,
         path: PathBuf,
+        stored_mark: StoredMark,
         member: Member,
     ) -> Result<Arc<Self>, EraseError> {
         let formed_at_ms = member.epoch.formed_at_ms();
-        let stored_mark = read_mark(&path);
         let own_mark = match stored_mark {
-            Ok(Some(mark)) if mark.formed_at_ms == formed_at_ms => Some(mark),
+            StoredMark::Valid(mark) if mark.formed_at_ms == formed_at_ms => Some(mark),
             _ => None,
         };
         let empty_mark = PurgeMark { formed_at_ms, ..PurgeMark::default() };
@@ -112,17 +119,17 @@ impl Purger {
             progress: Mutex::default(),
         });
 
-        if let Ok(None) = stored_mark {
+        if let StoredMark::Missing = stored_mark {
             // The file records to which cluster the blocks belong, even before the first purge.
             purger.save(|mark| mark.removed_id = 0).await;
         } else if own_mark.is_none() {
             match stored_mark {
                 // The blocks may be from another cluster, and must not reach this one's tenants (INV-TENANT).
-                Err(error) => tracing::warn!(
+                StoredMark::Damaged(error) => tracing::warn!(
                     %error,
-                    "purged.json cannot be read: only the blocks of the default namespace are kept"
+                    "purged.json is damaged: only the blocks of the default namespace are kept"
                 ),
-                Ok(_) => tracing::warn!(
+                _ => tracing::warn!(
                     "the blocks are from another cluster: only those of the default namespace are kept"
                 ),
             }
@@ -366,12 +373,17 @@ impl Purger {
     }
 }
 
-/// Reads the mark in a file. Returns `None` if the file is missing, and an error if it is unreadable or damaged.
-fn read_mark(path: &Path) -> std::io::Result<Option<PurgeMark>> {
-    match std::fs::read(path) {
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
+/// Reads the mark in a file. Returns an error only if the file exists and its bytes cannot be read. Such a fault may be
+/// transient, so it must not count as damage, for which the node erases blocks.
+pub(crate) fn read_mark(path: &Path) -> std::io::Result<StoredMark> {
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(StoredMark::Missing),
+        Err(error) => return Err(error),
+    };
+    match serde_json::from_slice(&bytes) {
+        Ok(mark) => Ok(StoredMark::Valid(mark)),
+        Err(error) => Ok(StoredMark::Damaged(error)),
     }
 }
 

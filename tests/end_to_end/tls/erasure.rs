@@ -81,6 +81,39 @@ async fn a_node_with_a_damaged_record_of_purges_erases_the_blocks_of_tenants() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_cannot_read_its_record_of_purges_does_not_start_and_keeps_the_blocks_of_tenants() {
+    let authority = CertificateAuthority::new().expect("keys");
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let mut node = start_alone(folder.path(), certificate.path()).await;
+    let tls = format!("--tls-dir={}", certificate.path().display());
+    hearth_ok(&node.control_address(), &[&tls, "namespace", "put", "alice"]);
+    let of_tenant = authority.issue_to_tenant("alice").expect("a certificate is issued");
+    let client = Client::connect(config(&node, Some(of_tenant.path()))).await.expect("the node answers");
+    let blocks = chain(0, 20);
+    put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    node.kill().expect("the node runs");
+
+    // Reading a folder as a file fails even for root, which permissions would not stop.
+    let record = node.data_dir().join("purged.json");
+    let saved_record = folder.path().join("saved.json");
+    std::fs::rename(&record, &saved_record).expect("the node has written its record");
+    std::fs::create_dir(&record).expect("the folder is writable");
+    node.launch().expect("the process starts");
+    let status = node.wait_exit(TIMEOUT).await.expect("the node ends");
+    assert_eq!(status.code(), Some(1), "{}", node.log_tail());
+    assert!(node.read_log().contains(&format!("cannot read {}", record.display())), "{}", node.log_tail());
+
+    std::fs::remove_dir(&record).expect("the folder is empty");
+    std::fs::rename(&saved_record, &record).expect("the folder is writable");
+    node.launch().expect("the node starts");
+    wait_until("the tenant reads its blocks", async || {
+        get_all(&client, &blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len() == 20
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_erase_them() {
     let authority = CertificateAuthority::new().expect("keys");
     let folder = tempfile::tempdir().expect("a folder");
