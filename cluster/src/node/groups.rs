@@ -86,6 +86,15 @@ struct MetadataStorage {
     sync: WalSync,
 }
 
+/// The result of [`LocalGroups::save_relayed_control`].
+#[derive(Clone, Copy)]
+pub(crate) enum SaveOutcome {
+    Saved,
+    Failed,
+    /// The folder is closed, or groups are starting or stopping.
+    NotAttempted,
+}
+
 impl LocalGroups {
     /// Creates the object without starting a group.
     pub(super) fn new(
@@ -236,25 +245,28 @@ impl LocalGroups {
     }
 
     /// Saves the control state in the metadata folder, so that a storage node still knows its cluster after a restart.
-    ///
-    /// Returns false if no write was attempted, because the folder is closed or groups are starting or stopping. The
-    /// caller then tries again later. A failed write is only logged, and the result is true.
-    pub(crate) async fn save_relayed_control(&self) -> bool {
+    /// A failed write is logged.
+    pub(crate) async fn save_relayed_control(&self) -> SaveOutcome {
         let storage = match self.storage.try_lock() {
             Ok(storage) => storage.clone(),
-            Err(_) => return false,
+            Err(_) => return SaveOutcome::NotAttempted,
         };
-        let Some(storage) = storage else { return false };
+        let Some(storage) = storage else { return SaveOutcome::NotAttempted };
 
         let copies = self.control.copies().clone();
         let task = spawn_blocking(move || {
             let state = copies.encode()?;
             storage.database.save_relayed_control(state.bytes)
         });
-        if let Ok(Err(error)) = task.await {
-            tracing::warn!(%error, "cannot save the control state; after a restart this node may need --join");
+        match task.await {
+            Ok(Ok(())) => SaveOutcome::Saved,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot save the control state; after a restart this node may need --join");
+                SaveOutcome::Failed
+            }
+            // The task has panicked, or the runtime is shutting down.
+            Err(_) => SaveOutcome::Failed,
         }
-        true
     }
 
     /// Whether the folder has the control group of an earlier process.

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::control::{ControlState, ControlView};
 use self::groups::OpenFolder;
-pub(crate) use self::groups::{GroupSet, LocalGroups};
+pub(crate) use self::groups::{GroupSet, LocalGroups, SaveOutcome};
 pub(crate) use self::leaders::{Leaders, RelayedLeader, leader_from_wire, not_leader};
 pub(crate) use self::proposals::{
     ProposalGate, ProposalStream, Proposer, outdated_build, pause_before_retry, removal_risk,

@@ -12,7 +12,7 @@ use tonic::{Code, Streaming};
 
 use crate::config::{PROPOSE_RETRY_MS, Tuning};
 use crate::membership::Introductions;
-use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, RelayedLeader};
+use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, RelayedLeader, SaveOutcome};
 use crate::raft::{MemberContact, Peers};
 use crate::roles::staleness_from_wire;
 
@@ -39,7 +39,7 @@ pub(crate) struct Follower {
     introductions: Arc<Introductions>,
     /// The directory node to which queries go. `None` after none of them has answered.
     followed: watch::Sender<Option<NodeId>>,
-    last_save: Option<ControlSave>,
+    saves: ControlSaves,
     /// Number of streams that this node has tried to open since the last message.
     attempts_without_message: usize,
     /// Directory nodes that are skipped until all have been tried.
@@ -48,11 +48,13 @@ pub(crate) struct Follower {
     is_rebalancing: bool,
 }
 
-/// One attempt to write the relayed control state to the disk. The write may have failed.
-struct ControlSave {
-    /// The last log entry that the saved state reflects.
-    index: u64,
-    saved_at: Instant,
+/// The writes of the relayed control state to the disk so far.
+#[derive(Default)]
+struct ControlSaves {
+    /// The last log entry that the saved state reflects; zero before the first successful write.
+    saved_index: u64,
+    /// The end of the last write, which may have failed.
+    attempted_at: Option<Instant>,
 }
 
 impl Follower {
@@ -70,7 +72,7 @@ impl Follower {
             peers: parts.peers.clone(),
             introductions,
             followed,
-            last_save: None,
+            saves: ControlSaves::default(),
             attempts_without_message: 0,
             tried: Vec::new(),
             is_rebalancing: false,
@@ -295,23 +297,52 @@ impl Follower {
     }
 
     /// Writes the control state that directory nodes have relayed to the disk, so that this node has it after a restart.
-    /// Does nothing if the state is unchanged since the last write, or if that write was less than [`SAVE_INTERVAL`] ago.
-    /// A failed write counts too, so it is repeated only after the state has changed.
+    /// Does nothing if the state is saved already, or if the last attempt was less than [`SAVE_INTERVAL`] ago.
     async fn save_control(&mut self) {
         let index = self.control.copies().relayed_index();
-        let has_state = index > 0;
-        if !has_state {
-            return;
+        if self.saves.is_due(index, Instant::now()) {
+            let outcome = self.groups.save_relayed_control().await;
+            self.saves.record(index, outcome, Instant::now());
         }
-        if let Some(last_save) = &self.last_save
-            && (last_save.index == index || last_save.saved_at.elapsed() < SAVE_INTERVAL)
-        {
-            return;
-        }
+    }
+}
 
-        let was_attempted = self.groups.save_relayed_control().await;
-        if was_attempted {
-            self.last_save = Some(ControlSave { index, saved_at: Instant::now() });
+impl ControlSaves {
+    /// Whether the state that reflects the log up to `index` should be written now.
+    fn is_due(&self, index: u64, now: Instant) -> bool {
+        let has_state = index > 0;
+        let is_too_soon = self.attempted_at.is_some_and(|at| now.duration_since(at) < SAVE_INTERVAL);
+        has_state && index != self.saved_index && !is_too_soon
+    }
+
+    /// Records the outcome of saving the state that reflects the log up to `index`.
+    fn record(&mut self, index: u64, outcome: SaveOutcome, now: Instant) {
+        match outcome {
+            SaveOutcome::Saved => {
+                self.saved_index = index;
+                self.attempted_at = Some(now);
+            }
+            // The state stays unsaved, so the write is repeated after the interval (INV-RECOVER).
+            SaveOutcome::Failed => self.attempted_at = Some(now),
+            SaveOutcome::NotAttempted => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_save_is_repeated_although_the_state_is_unchanged() {
+        let mut saves = ControlSaves::default();
+        let start = Instant::now();
+        saves.record(7, SaveOutcome::Failed, start);
+        assert!(!saves.is_due(7, start + SAVE_INTERVAL / 2));
+        assert!(saves.is_due(7, start + SAVE_INTERVAL), "INV-RECOVER");
+
+        saves.record(7, SaveOutcome::Saved, start + SAVE_INTERVAL);
+        assert!(!saves.is_due(7, start + 2 * SAVE_INTERVAL));
+        assert!(saves.is_due(8, start + 2 * SAVE_INTERVAL));
     }
 }
