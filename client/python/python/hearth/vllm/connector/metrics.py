@@ -17,7 +17,7 @@ COUNTERS = {
     "saved_blocks": "Blocks saved to Hearth, including those that were stored already.",
     "saved_bytes": "Bytes of the saved blocks.",
     "save_failed_blocks": "Blocks that Hearth did not store in time.",
-    "save_skipped_blocks": "Blocks that were not saved because the staging memory was full while their request ran.",
+    "save_skipped_blocks": "Blocks that vLLM released before every worker had staging memory to save its part of them.",
 }
 TOKEN_BYTES = "token_bytes"
 """The name of a gauge that is reported once, in the first step. The gateway converts Hearth's capacity to tokens with it."""
