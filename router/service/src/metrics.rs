@@ -80,7 +80,7 @@ pub fn describe_metrics() {
     describe_gauge!("hearth_router_blocks", "Distinct blocks in the index of a partition");
     describe_gauge!(
         "hearth_router_worker_blocks",
-        "Blocks held by the workers of a partition, counted once for each worker"
+        "Blocks held by the workers of a partition, counted once for each worker and each of its publishers that reports the block"
     );
     describe_gauge!("hearth_router_index_bytes", "Memory used by the prefix index of a partition, in bytes");
     describe_gauge!(
