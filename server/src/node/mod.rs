@@ -499,7 +499,7 @@ async fn open_cluster(
         cluster_id: member.cluster_id,
         cluster_name: data_dir.identity().cluster_name.clone(),
         epoch: member.epoch,
-        seeds: [&config.join[..], &data_dir.identity().last_members].concat(),
+        seeds: config.join.clone(),
         expected_nodes: config.expected_nodes.unwrap_or(1),
         directory_groups: config.directory_groups,
         name: data_dir.identity().name.clone(),
