@@ -15,6 +15,7 @@ ARCH := $(shell uname -m)
 CARGO_FLAGS := --locked -j$(JOBS)
 # Tests and the demo use cargo's dev profile; `make build` uses the release profile (see Cargo.toml).
 DEBUG_DIR := $(CARGO_TARGET_DIR)/debug
+RELEASE_DIR := $(CARGO_TARGET_DIR)/release
 # Folder for the wheel, and for the tools that build, check and test the Python package.
 PYTHON_DIR := $(CACHE_DIR)/python
 # Folder for the tools that build the artifacts of a release.
@@ -29,8 +30,7 @@ help:
 	@echo "make check         runs what CI runs: demo, test, lint, and the tests of the adapters (7 GB)"
 	@echo "make check-all     also runs real engines, emulated machines and Kubernetes (hours, root)"
 	@echo "make docs          writes the generated pages of docs/reference"
-	@echo "make build         builds hearthd, hearth and hearth-bench"
-	@echo "make gateway       builds hearth-gateway"
+	@echo "make build         builds all programs with optimisation, for the commands of docs/benchmarks.md"
 	@echo "make dist          builds the wheel, the Debian package, the tarball and the image in dist/"
 	@echo "make gpu-bundle    packs the check of a GPU host, for a machine without network or Rust"
 	@echo "make bench-agents  compares Hearth with LMCache and Mooncake on real engines (8 GB, 40 minutes)"
@@ -54,15 +54,24 @@ dist-environment:
 
 # Programs and packages
 
-.PHONY: build gateway kernel wheel dist gpu-bundle
-# Selects packages, because the rest of the workspace enables planted bugs and the simulations.
+.PHONY: build bench-python kernel wheel dist gpu-bundle
+# Cargo unifies features within one command, and hearth-chaos enables planted bugs. So the first command builds the packages
+# of a release and the fake GPU driver, and the second one only the programs of hearth-chaos.
 build: setup
-	cargo build --release $(CARGO_FLAGS) -p hearth-server -p hearth-cli -p hearth-bench
-	@echo "hearthd, hearth and hearth-bench are in $(CARGO_TARGET_DIR)/release"
+	cargo build --release $(CARGO_FLAGS) \
+		-p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-fake-cuda
+	cargo build --release $(CARGO_FLAGS) --workspace --features hearth-chaos/scale \
+		--bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale
+	@echo 'To use the programs, run: export PATH="$(RELEASE_DIR):$$PATH"'
 
-# Apart from the others, because its dependencies change their features.
-gateway: setup
-	cargo build --release $(CARGO_FLAGS) -p hearth-gateway
+# Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.
+bench-python: build peers-environment
+	@scripts/setup.sh mooncake
+	rm -rf "$(RELEASE_DIR)/python"
+	cp -r client/python/python "$(RELEASE_DIR)/python"
+	cp "$(RELEASE_DIR)/lib_hearth.so" "$(RELEASE_DIR)/python/hearth/_hearth.abi3.so"
+	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(RELEASE_DIR)/python" \
+		"$(PYTHON_DIR)/venv/bin/python" -B client/python/bench/move_blocks.py
 
 # Compiles the GPU kernel. The result is committed, so that neither a build nor a user needs CUDA's compiler.
 kernel: python-environment
@@ -164,7 +173,7 @@ lint-dependencies: setup
 # Checks
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
-CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-lab check-deploy check-dist check-arm64
+CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-benchmarks check-lab check-deploy check-dist check-arm64
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -180,6 +189,7 @@ check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
 check-guides: test-guides
+check-benchmarks: test-benchmark-commands
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes
 check-dist: dist

@@ -9,7 +9,7 @@
 #   emulator    also programs that run those of another architecture
 #   deploy      also programs that test the packages, the alerts and the console
 #   guides      also programs that the commands of the guides use
-# WITH_PEERS=1 also installs fio, which hearth-bench compares with the store.
+# WITH_PEERS=1 also installs fio and Redis, with which hearth-bench compares Hearth.
 set -euo pipefail
 
 log() { printf 'setup: %s\n' "$*"; }
@@ -48,6 +48,7 @@ have_libclang || required+=(libclang-dev)
 command -v python3 >/dev/null || required+=(python3)
 if [ -n "${WITH_PEERS:-}" ]; then
   command -v fio >/dev/null || required+=(fio)
+  command -v redis-server >/dev/null || required+=(redis-server)
 fi
 python="${PYTHON:-python3}"
 headers='import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")'

@@ -137,18 +137,22 @@ test-agents: sglang-environment
 
 # The commands of the guides
 
-GUIDE_TESTS = cd tests/guides && $(PYTHON_TEST_ENV) CACHE_DIR="$(CACHE_DIR)" $(KEEP_BYTECODE) \
-	./own_network.sh "$(PYTHON_DIR)/venv/bin/python" -m pytest
+IN_GUIDES := cd tests/guides && CACHE_DIR="$(CACHE_DIR)"
+GUIDE_TESTS = $(IN_GUIDES) $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) ./own_network.sh "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
-.PHONY: test-guides test-guides-without-engine
+.PHONY: test-guides test-guides-without-engine test-benchmark-commands
 test-guides-without-engine: python-package python-environment
-	$(GUIDE_TESTS) test_without_engine.py $(PYTEST_FLAGS)
+	$(GUIDE_TESTS) test_without_engine.py test_benchmark_commands.py -m "not needs_make_build" $(PYTEST_FLAGS)
 
 # The tests have no network, so the model of the demonstration is downloaded first.
 test-guides: sglang-environment lmcache-environment dynamo-environment peers-environment
 	@scripts/setup.sh guides
 	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
-	$(GUIDE_TESTS) $(PYTEST_FLAGS)
+	$(GUIDE_TESTS) test_with_engines.py test_without_engine.py $(PYTEST_FLAGS)
+
+# Checks the commands of docs/benchmarks.md and bench/results with the build that those pages name.
+test-benchmark-commands: build python-environment
+	$(IN_GUIDES) HEARTHD="$(RELEASE_DIR)/hearthd" "$(PYTHON_DIR)/venv/bin/python" -B -m pytest test_benchmark_commands.py $(PYTEST_FLAGS)
 
 # Packages, the chart, alerts and the console
 

@@ -227,8 +227,9 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
 
 /// Replaces this process with `hearth-bench-scale`. Returns only if that fails.
 fn exec_scale(options: &[OsString]) -> anyhow::Result<Verdict> {
-    let program = hearth_tests::sibling_binary("hearth-bench-scale")
-        .context("this benchmark is built only with `--features hearth-chaos/scale`")?;
+    let Ok(program) = hearth_tests::sibling_binary("hearth-bench-scale") else {
+        anyhow::bail!("this benchmark needs the program hearth-bench-scale; run `make build` in a clone");
+    };
     let mut command = std::process::Command::new(program);
     command.args(options);
     // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.
