@@ -54,14 +54,17 @@ dist-environment:
 
 # Programs and packages
 
+# The variables replace the RocksDB of `make setup`, which has little optimisation.
+BUILD_RELEASE = rocksdb="$$(JOBS=$(JOBS) scripts/rocksdb.sh --release)" && \
+	ROCKSDB_LIB_DIR="$$rocksdb" ROCKSDB_STATIC=1 cargo build --release $(CARGO_FLAGS)
+
 .PHONY: build bench-python kernel wheel dist gpu-bundle
 # Cargo unifies features within one command, and hearth-chaos enables planted bugs. So the first command builds the packages
 # of a release and the fake GPU driver, and the second one only the programs of hearth-chaos.
-build: setup
-	cargo build --release $(CARGO_FLAGS) \
-		-p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-fake-cuda
-	cargo build --release $(CARGO_FLAGS) --workspace --features hearth-chaos/scale \
-		--bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale
+build:
+	@scripts/setup.sh
+	$(BUILD_RELEASE) -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-fake-cuda
+	$(BUILD_RELEASE) --workspace --features hearth-chaos/scale --bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale
 	@echo 'To use the programs, run: export PATH="$(RELEASE_DIR):$$PATH"'
 
 # Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.

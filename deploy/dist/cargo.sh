@@ -23,7 +23,7 @@ cat >"$compiler" <<END
 exec python3 -m ziglang c++ -target $architecture-linux-gnu.2.28 -g0 "\$@"
 END
 chmod +x "$compiler"
-ROCKSDB_LIB_DIR="$(CXX="$compiler" scripts/rocksdb.sh --print)"
+ROCKSDB_LIB_DIR="$(CXX="$compiler" scripts/rocksdb.sh --release)"
 export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 
 exec cargo-zigbuild "$command" --locked -j"${JOBS:-2}" --profile dist --target "$target.2.28" "$@"
