@@ -13,12 +13,19 @@ use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayRepor
 
 use crate::Verdict;
 
-/// Number of generated sessions for a demo of one or two minutes.
-const SESSIONS_DEFAULT: usize = 8;
+/// Number of generated sessions for a demo of less than a minute.
+const SESSIONS_DEFAULT: usize = 4;
 /// Number of requests of a trace for a demo of one or two minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
 /// Time that a node has for a clean stop after the replay, before the demo fails.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The end of a successful demo's output.
+const NEXT_STEPS: &str = "\
+What to try next:
+  - Connect vLLM and prove its first hit, with or without a GPU: docs/quickstart.md
+  - See real engines with and without Hearth, in a clone (8 GB): make agents
+  - Replay your own trace or larger blocks: hearth-bench demo --help, or make demo DEMO_FLAGS=--help";
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayClusterArgs {
@@ -86,7 +93,35 @@ pub(crate) async fn run_demo(args: DemoArgs) -> anyhow::Result<Verdict> {
     if check.is_ok() && replay.check {
         check = report.check();
     }
+    if check.is_ok() {
+        print_conclusion(&report);
+    }
     Ok(report_check(check))
+}
+
+/// Prints what a successful demo has shown, and what the user can try next.
+#[allow(clippy::print_stdout)]
+fn print_conclusion(report: &ReplayReport) {
+    let requests = report.total.requests;
+    let node_count = report.workers.len();
+    let hit_percent = report.hit_rate_tokens_percent;
+    let bound_percent = report.bound_tokens_percent;
+    let read_gb = report.total.bytes_read as f64 / 1e9;
+
+    println!("\nWhat this demo has shown:");
+    println!(
+        "  - {node_count} node(s) served {requests} requests as one cache. Each session used the nodes in turn."
+    );
+    println!(
+        "  - Hearth had {hit_percent:.1}% of the prompt tokens, which an engine would not have to compute."
+    );
+    println!("    An infinite cache would have had {bound_percent:.1}%.");
+    println!("  - Every byte of the {read_gb:.1} GB read was correct, and no call failed.");
+    println!("No model ran: the blocks were generated, and all processes shared this host.");
+    if cfg!(debug_assertions) {
+        println!("This build is only partly optimised. To measure rates and latencies, use `make build`.");
+    }
+    println!("\n{NEXT_STEPS}");
 }
 
 /// Creates the folder `out`, and fills in the options that the user has not given: a workload that is small enough for a
@@ -97,9 +132,7 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     replay.json.get_or_insert_with(|| out.join("replay.json"));
 
     if replay.trace.is_none() {
-        if !replay.quick {
-            replay.agents.get_or_insert(SESSIONS_DEFAULT);
-        }
+        replay.agents.get_or_insert(SESSIONS_DEFAULT);
     } else if replay.sessions.is_none() && replay.requests.is_none() {
         eprintln!(
             "replaying the first {TRACE_REQUESTS_DEFAULT} requests; use --requests or --sessions to change this"

@@ -56,10 +56,13 @@ async fn wait_exit(child: &mut Child) -> ExitStatus {
 }
 
 #[test]
-fn a_successful_demo_leaves_only_its_report() {
+fn a_successful_demo_prints_a_conclusion_and_leaves_only_its_report() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (output, error) = run(folder.path(), &["--requests", "12", "--deadline-ms", "60000"]);
     assert_eq!(output.status.code(), Some(0), "{error}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(printed.contains("3 node(s) served 12 requests"), "{printed}");
+    assert!(printed.contains("What to try next"), "{printed}");
     assert!(
         folder.path().join("report/replay.svg").is_file()
             && folder.path().join("report/replay.json").is_file()
@@ -73,6 +76,8 @@ fn a_demo_without_hits_fails_with_the_reason() {
     let (output, error) = run(folder.path(), &["--requests", "12", "--nodes", "1", "--deadline-ms", "1"]);
     assert_eq!(output.status.code(), Some(5), "{error}");
     assert!(error.contains("hearth-bench: "), "{error}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(!printed.contains("What this demo has shown"), "{printed}");
     assert_eq!((leftover_files(folder.path()), processes_of(folder.path())), (Vec::new(), 0));
 }
 
