@@ -197,7 +197,7 @@ check-benchmarks: test-benchmark-commands
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes
 check-dist: dist
-	$(MAKE) test-dist test-gpu-bundle
+	$(MAKE) test-dist test-quickstart test-gpu-bundle
 check-arm64: test-arm64
 	$(MAKE) dist ARCH=aarch64
 	$(MAKE) test-dist ARCH=aarch64

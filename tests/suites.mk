@@ -140,7 +140,7 @@ test-agents: sglang-environment
 IN_GUIDES := cd tests/guides && CACHE_DIR="$(CACHE_DIR)"
 GUIDE_TESTS = $(IN_GUIDES) $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) ./own_network.sh "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
-.PHONY: test-guides test-guides-without-engine test-benchmark-commands
+.PHONY: test-guides test-guides-without-engine test-quickstart test-benchmark-commands
 test-guides-without-engine: python-package python-environment
 	$(GUIDE_TESTS) test_without_engine.py test_benchmark_commands.py -m "not needs_make_build" $(PYTEST_FLAGS)
 
@@ -149,6 +149,13 @@ test-guides: sglang-environment lmcache-environment dynamo-environment peers-env
 	@scripts/setup.sh guides
 	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
 	$(GUIDE_TESTS) test_with_engines.py test_without_engine.py $(PYTEST_FLAGS)
+
+# Follows the quickstart with the wheel of `make dist`, and downloads what the page names (6 GB). The engine needs its cache
+# of bytecode to start as fast as a user's.
+test-quickstart: python-environment
+	@scripts/setup.sh python-dev vllm
+	$(IN_GUIDES) DIST="$(CURDIR)/dist" env -u PYTHONDONTWRITEBYTECODE "$(PYTHON_DIR)/venv/bin/python" -B -m pytest \
+		test_with_wheel.py $(PYTEST_FLAGS)
 
 # Checks the commands of docs/benchmarks.md and bench/results with the build that those pages name.
 test-benchmark-commands: build python-environment

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from pages import ROOT
-from substitutions import MODEL_FOLDER, QUICKSTART
-from terminals import Terminals, is_listening
+from substitutions import MODEL_FOLDER, QUICKSTART, VARIABLES
+from terminals import Terminals
 
 CACHE_DIR = Path(os.environ["CACHE_DIR"])
 """The folder with the environments that the Makefile installs."""
@@ -17,11 +17,19 @@ CACHE_DIR = Path(os.environ["CACHE_DIR"])
 @pytest.fixture
 def terminals(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
     """Terminals in an empty folder, with the Python environment that the test's mark `environment` names."""
-    for port in (7400, 8000):
-        assert not is_listening(port), f"the guides need the port {port}; stop the program that uses it"
-    (environment,) = request.node.get_closest_marker("environment").args
+    (name,) = request.node.get_closest_marker("environment").args
+    environment = CACHE_DIR / name
+    # The other environments use packages of vLLM's, and SGLang compiles with its `ninja`.
+    programs = [Path(os.environ["HEARTHD"]).parent, environment / "venv/bin", CACHE_DIR / "vllm/venv/bin"]
+    variables = {
+        **VARIABLES,
+        "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
+        "PYTHONPATH": os.pathsep.join([os.environ["PYTHONPATH"], str(ROOT / "bench/agents")]),
+        "TORCH_EXTENSIONS_DIR": str(environment / "extensions"),
+        "VLLM_CACHE_ROOT": str(environment / "cache"),
+    }
     # The folder has a short name, because the path of the node's socket is limited to 108 bytes.
-    terminals = Terminals(tmp_path_factory.mktemp("guide"), CACHE_DIR / environment)
+    terminals = Terminals(tmp_path_factory.mktemp("guide"), variables)
     yield terminals
     terminals.close()
 

@@ -2,13 +2,14 @@
 
 from pages import ROOT, Guide, Substitution
 
-# The tests use the programs and the package of the current build. `make test-dist` builds and installs the wheel.
-NO_BUILD = Substitution("make JOBS=$(nproc) dist\npip install dist/hearth_kv-*.whl", "python -c 'import hearth'")
+# These tests use the programs and the package of the current build. test_with_wheel.py installs the wheel.
+NO_WHEEL = Substitution("pip install hearth_kv-*.whl", "python -c 'import hearth'")
 NO_DOWNLOAD = Substitution("pip install matplotlib", "python -c 'import matplotlib'")
 
 # The fixture `model` writes this folder. Each byte of a text is one token.
 MODEL_FOLDER = "tiny-model"
 TINY_MODEL = Substitution("Qwen/Qwen3-8B", MODEL_FOLDER)
+TINY_QUICKSTART_MODEL = Substitution("Qwen/Qwen2.5-1.5B-Instruct", MODEL_FOLDER)
 
 # In float32, an answer does not depend on which part of its prompt was cached.
 VLLM_CPU_FLAGS = "--dtype float32 --enforce-eager --block-size 32 --max-model-len 4096 --max-num-seqs 4"
@@ -30,7 +31,7 @@ LONG_DEADLINES = Substitution(") && eval", f" | sed -e '{RAISE_HEARTH_DEADLINES}
 
 OWN_DISCOVERY_FOLDER = Substitution("/tmp/dynamo", "$PWD/dynamo-discovery")
 
-# The variables of all commands, which keep the engines small and offline.
+# The variables of the substituted commands, which keep the engines small and offline.
 VARIABLES = {
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
@@ -42,7 +43,7 @@ VARIABLES = {
     "VLLM_NO_USAGE_STATS": "1",
 }
 
-QUICKSTART = Guide("docs/quickstart.md", (NO_BUILD, TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=4)
+QUICKSTART = Guide("docs/quickstart.md", (NO_WHEEL, TINY_QUICKSTART_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=5)
 PYTHON = Guide("client/python/README.md")
 VLLM = Guide("docs/integrations/vllm.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_DEADLINES))

@@ -12,9 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from pages import ROOT
-from substitutions import VARIABLES
-
 START_SECONDS_MAX = 600
 STOP_SECONDS_MAX = 120
 RUN_SECONDS_MAX = 1_800
@@ -67,25 +64,16 @@ class Terminal:
 class Terminals:
     """The open terminals of one reader. They share a folder and a Python environment, but no shell variables."""
 
-    def __init__(self, folder: Path, environment: Path) -> None:
-        """`environment` is the folder that contains the `venv` of an engine."""
+    def __init__(self, folder: Path, variables: dict[str, str]) -> None:
+        """`variables` select the Python environment. Fails if the ports of the guides are in use."""
+        for port in (7400, 8000):
+            assert not is_listening(port), f"the guides need the port {port}; stop the program that uses it"
         self.folder = folder
         self._open: list[Terminal] = []
         self._count = 0
         # The settings of a developer's own cluster must not reach the commands.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("HEARTH_")}
-        # The other environments use packages of vLLM's, and SGLang compiles with its `ninja`.
-        programs = [Path(os.environ["HEARTHD"]).parent, environment / "venv/bin", environment.with_name("vllm") / "venv/bin"]
-        self._variables = {
-            **inherited,
-            **VARIABLES,
-            "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
-            "PYTHONPATH": os.pathsep.join([os.environ["PYTHONPATH"], str(ROOT / "bench/agents")]),
-            "HEARTH_DATA_DIR": str(folder / "node"),
-            "HEARTH_SOCKET_DIR": str(folder),
-            "TORCH_EXTENSIONS_DIR": str(environment / "extensions"),
-            "VLLM_CACHE_ROOT": str(environment / "cache"),
-        }
+        self._variables = {**inherited, **variables, "HEARTH_DATA_DIR": str(folder / "node"), "HEARTH_SOCKET_DIR": str(folder)}
 
     def start(self, block: str) -> Terminal:
         """Runs a block that keeps running, in a new terminal."""

@@ -23,18 +23,23 @@ VERIFY_OUTPUT = ("loaded 2048 tokens", "the answers are equal")
 
 @pytest.mark.environment("vllm")
 @pytest.mark.usefixtures("node", "model")
-def test_quickstart_a_restarted_engine_loads_its_prompt(terminals: Terminals):
-    _install, _start_node, _show_status, start_engine, verify, resume = QUICKSTART.read_blocks()
+def test_quickstart_an_engine_loads_a_prompt_after_a_reset_and_after_a_restart(terminals: Terminals):
+    # These are the commands for a GPU. test_with_wheel.py runs those for a CPU.
+    *_, start_engine, _install_for_cpu, _start_on_cpu, verify, store, resume = QUICKSTART.read_blocks()
     engine = terminals.start(start_engine)
     terminals.wait_for_url("http://localhost:8000/health")
-    (value,) = re.findall(r"--resume (\S+)", terminals.run(verify))
-    assert count_node_hits(terminals) == 0
+    QUICKSTART.check_output(terminals.run(verify), *VERIFY_OUTPUT)
+    check_loaded_from_hearth(terminals, VERIFY_TOKENS)
+
+    hits_after_reset = count_node_hits(terminals)
+    (value,) = re.findall(r"--resume (\S+)", terminals.run(store))
+    assert count_node_hits(terminals) == hits_after_reset
 
     terminals.stop(engine)
     terminals.start(start_engine)
     terminals.wait_for_url("http://localhost:8000/health")
     QUICKSTART.check_output(terminals.run(resume.replace("VALUE", value)), *VERIFY_OUTPUT)
-    check_loaded_from_hearth(terminals, VERIFY_TOKENS)
+    assert count_node_hits(terminals) > hits_after_reset
 
 
 @pytest.mark.environment("vllm")
