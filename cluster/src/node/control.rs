@@ -119,7 +119,7 @@ impl ControlState {
     /// all subscribers.
     ///
     /// # Errors
-    /// `InvalidData` if the bytes are damaged. The copy is unchanged then.
+    /// `InvalidData` if the bytes are damaged, `Unsupported` if only a newer build can use them. The copy is unchanged then.
     pub(crate) fn install_relayed(&self, state: &[u8]) -> io::Result<()> {
         self.copies.install(state)?;
         self.events.state_replaced();

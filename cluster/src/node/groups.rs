@@ -538,9 +538,13 @@ impl OpenFolder {
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
-        // A directory node sends the state again if it is lost.
-        if let Err(error) = relayed {
-            tracing::warn!(%error, "the saved control state is unreadable");
+        match relayed {
+            Ok(()) => {}
+            Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
+                return Err(StartError::NewerCommands { detail: error.to_string() });
+            }
+            // A directory node sends the state again if it is lost.
+            Err(error) => tracing::warn!(%error, "the saved control state is unreadable"),
         }
 
         let epoch = storage.database.epoch()?;

@@ -99,10 +99,14 @@ impl ReplicatedState {
         Self { applied, membership, required_version, restored_index, ..Self::new(group) }
     }
 
-    /// Records that an entry was applied, and advances [`Self::nodes_revision`] if the entry may have changed a node or
-    /// the members. `command` is `None` for the entries of Raft itself.
+    /// Records that an entry was applied, and which version the state requires from now on. Advances
+    /// [`Self::nodes_revision`] if the entry may have changed a node or the members. `command` is `None` for the entries
+    /// of Raft itself.
     pub(super) fn set_applied(&mut self, log_id: LogId, command: Option<&v1::Command>) {
         self.applied = Some(log_id);
+        if let Some(command) = command {
+            self.required_version = self.required_version.max(command.version);
+        }
 
         // Only the frequent commands are listed. Every other entry counts as a change of the nodes.
         let body = command.and_then(|command| command.body.as_ref());

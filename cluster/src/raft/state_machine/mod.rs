@@ -194,7 +194,6 @@ impl StateMachine {
         replicated.is_applying = true;
         let mut outcome = v1::Outcome::default();
         if let Some(command) = &command {
-            replicated.required_version = replicated.required_version.max(command.version);
             outcome = replicated.state.apply(command);
         }
         replicated.set_applied(log_id, command.as_ref());

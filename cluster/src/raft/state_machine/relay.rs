@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{decode_command, invalid_data};
 use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::types::{Entry, LogId, StoredMembership, decode, encode};
-use crate::state::ApplyEffects;
+use crate::state::{ApplyEffects, command};
 
 /// Size of the applied entries that a directory node keeps. A node that lags further receives the whole state.
 const APPLIED_BYTES_MAX: usize = 8 << 20;
@@ -144,9 +144,18 @@ impl ControlCopies {
     /// Replaces the relayed copy by the result of [`Self::encode`].
     ///
     /// # Errors
-    /// `InvalidData` if the bytes are damaged. The copy is unchanged then.
+    /// `InvalidData` if the bytes are damaged, `Unsupported` if only a newer build can use them. The copy is unchanged then.
     pub(crate) fn install(&self, bytes: &[u8]) -> io::Result<()> {
         let ControlImage { applied, membership, required_version, records } = decode(bytes)?;
+        // This build would silently drop the fields of the records that it does not know (INV-WIRE).
+        let known_version = command::VERSION;
+        if required_version > known_version {
+            let detail = format!(
+                "the control state needs command version {required_version}, this build knows {known_version}"
+            );
+            return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
+        }
+
         let mut copy = ReplicatedState::restoring(GroupId::CONTROL, applied, membership, required_version);
         for (key, value) in &records {
             copy.state.restore(key, value).map_err(invalid_data)?;
@@ -187,5 +196,59 @@ impl ControlCopies {
         copy.set_applied(log_id, applied_command.as_ref());
         self.relayed_index.store(log_id.index, Ordering::Release);
         Ok(copy.state.take_effects())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::v1;
+    use openraft::testing::log_id;
+    use prost::Message;
+    use v1::command::Body;
+
+    use super::*;
+    use crate::raft::types::{CommandBytes, Proposal, TypeConfig};
+
+    fn empty_copies() -> ControlCopies {
+        ControlCopies::new(Arc::new(RwLock::new(ReplicatedState::new(GroupId::CONTROL))))
+    }
+
+    fn entry(index: u64, command: &v1::Command) -> Vec<u8> {
+        let proposal = Proposal { stamp_ms: 1, command: CommandBytes(command.encode_to_vec().into()) };
+        encode(&Entry::new(log_id::<TypeConfig>(1, 1, index), EntryPayload::Normal(proposal))).unwrap()
+    }
+
+    fn command_of_version(version: u32) -> v1::Command {
+        v1::Command { version, ..command::new(Body::AdvanceTime(v1::AdvanceTime {})) }
+    }
+
+    fn image_of(copies: &ControlCopies) -> ControlImage {
+        decode(&copies.encode().unwrap().bytes).unwrap()
+    }
+
+    #[test]
+    fn relayed_entries_raise_the_required_version() {
+        let copies = empty_copies();
+        for (index, version, required_version) in [(1, 1, 1), (2, 2, 2), (3, 1, 2)] {
+            copies.apply(&entry(index, &command_of_version(version))).unwrap();
+            assert_eq!(image_of(&copies).required_version, required_version, "after entry {index}");
+        }
+    }
+
+    #[test]
+    fn the_control_state_of_a_newer_build_is_refused() {
+        let sender = empty_copies();
+        sender.apply(&entry(1, &command_of_version(1))).unwrap();
+        let mut image = image_of(&sender);
+        let receiver = empty_copies();
+
+        image.required_version = command::VERSION + 1;
+        let error = receiver.install(&encode(&image).unwrap()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "{error}");
+        assert_eq!(receiver.relayed_index(), 0);
+
+        image.required_version = command::VERSION;
+        receiver.install(&encode(&image).unwrap()).unwrap();
+        assert_eq!(receiver.relayed_index(), 1);
     }
 }

@@ -142,8 +142,13 @@ impl Follower {
 
         self.tried.push(node);
         self.attempts_without_message += 1;
-        if let Err(error) = self.follow(node, &address).await {
-            tracing::debug!(%node, %error, "this node no longer follows a directory node");
+        match self.follow(node, &address).await {
+            Ok(()) => {}
+            // No other directory node can help, so the operator has to act.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                tracing::error!(%node, %error, "this node cannot follow its cluster; start a newer build");
+            }
+            Err(error) => tracing::debug!(%node, %error, "this node no longer follows a directory node"),
         }
     }
 
