@@ -4,7 +4,7 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
 
 use super::types::{LogId, StoredMembership};
-use crate::state::State;
+use crate::state::{State, command};
 
 /// The members of a group as a node knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl ReplicatedState {
     pub(super) fn set_applied(&mut self, log_id: LogId, command: Option<&v1::Command>) {
         self.applied = Some(log_id);
         if let Some(command) = command {
-            self.required_version = self.required_version.max(command.version);
+            self.required_version = self.required_version.max(command::required_version(command));
         }
 
         // Only the frequent commands are listed. Every other entry counts as a change of the nodes.

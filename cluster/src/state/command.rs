@@ -29,6 +29,17 @@ pub(crate) fn new(body: Body) -> v1::Command {
     v1::Command { version: FIRST_VERSION, stamp_ms: 0, body: Some(body) }
 }
 
+/// Returns the version that a build must know in order to apply a command.
+///
+/// The command that finalizes a version needs that version. It cannot state so itself, because a leader refuses commands
+/// of a version until that version is finalized.
+pub(crate) fn required_version(command: &v1::Command) -> u32 {
+    match &command.body {
+        Some(Body::FinalizeVersion(finalize)) => command.version.max(finalize.version),
+        _ => command.version,
+    }
+}
+
 /// Splits concatenated block keys. Returns `None` if there are too many, or if the last one is incomplete.
 pub(crate) fn unpack_keys(bytes: &[u8]) -> Option<Vec<BlockKey>> {
     let (keys, rest) = bytes.as_chunks::<32>();

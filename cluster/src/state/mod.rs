@@ -62,8 +62,9 @@ impl State {
 
     /// Applies one committed command. Applying it again changes nothing (INV-IDEMPOTENT).
     pub(crate) fn apply(&mut self, command: &v1::Command) -> v1::Outcome {
-        if command.version > command::VERSION {
-            return outcome::future_version(command.version);
+        let required_version = command::required_version(command);
+        if required_version > command::VERSION {
+            return outcome::future_version(required_version);
         }
         let Some(body) = &command.body else {
             return outcome::refused(v1::RefusalReason::Malformed, "the command has no body");

@@ -42,10 +42,15 @@ impl VersionCheck<'_> {
 
         // In the log, a later version would stop every replica that does not know it.
         let version_max = finalized.clamp(command::FIRST_VERSION, self.own_version);
-        if command.version <= version_max {
-            return None;
+        if command.version > version_max {
+            return Some(self.explain_newer_version(command.version, finalized));
         }
-        Some(self.explain_newer_version(command.version, finalized))
+        // The check of the nodes does not cover this leader before the bootstrap, or after its removal.
+        let required_version = command::required_version(command);
+        if required_version > self.own_version {
+            return Some(self.explain_newer_version(required_version, finalized));
+        }
+        None
     }
 
     /// Returns the refusal of a command whose version is too new, with the step that would allow the command.
@@ -101,4 +106,18 @@ pub(crate) fn outdated_build(known: u32, finalized: u32) -> Option<String> {
         return None;
     }
     Some(format!("the cluster is at version {finalized} and this node knows {known}: start a newer build"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_without_nodes_does_not_finalize_an_unknown_version() {
+        let control = Control::default();
+        let check = VersionCheck { control: &control, node: NodeId(1), own_version: 1 };
+        let finalize = command::new(Body::FinalizeVersion(v1::FinalizeVersion { version: 2 }));
+        let refusal = check.refusal(&finalize).expect("the command would stop the leader");
+        assert_eq!(refusal.reason(), RefusalReason::NotFounded);
+    }
 }

@@ -164,11 +164,14 @@ impl LocalKnowledge {
     fn check_proposal(&self, proposal: &Proposal) -> Result<(), ImplausibleMessage> {
         self.check_time(proposal.stamp_ms)?;
         // Keys and deltas are neither copied nor read: they share the memory of the message.
-        match v1::Command::decode(proposal.command.0.clone()) {
-            Ok(decoded) if decoded.version <= command::VERSION => Ok(()),
-            Ok(decoded) => Err(ImplausibleMessage::Version(decoded.version)),
-            Err(_) => Err(ImplausibleMessage::Content("an unreadable command")),
+        let Ok(decoded) = v1::Command::decode(proposal.command.0.clone()) else {
+            return Err(ImplausibleMessage::Content("an unreadable command"));
+        };
+        let required_version = command::required_version(&decoded);
+        if required_version > command::VERSION {
+            return Err(ImplausibleMessage::Version(required_version));
         }
+        Ok(())
     }
 
     /// Checks the term and index of an entry that the sender reports as committed. The entry must be plausible, and fit

@@ -66,6 +66,11 @@ impl Forger {
             let body = Some(v1::command::Body::AdvanceTime(v1::AdvanceTime {}));
             v1::Command { version, stamp_ms: 0, body }.encode_to_vec()
         };
+        let finalization = v1::Command {
+            version: 1,
+            stamp_ms: 0,
+            body: Some(v1::command::Body::FinalizeVersion(v1::FinalizeVersion { version: 99 })),
+        };
         let term = vote.leader_id.term;
         let earlier = |index| LogId::new(last.leader_id, index);
         let blank = Entry::new_blank;
@@ -75,6 +80,7 @@ impl Forger {
             ("the last term", commit(log_id::<TypeConfig>(u64::MAX, 1, next.index), EntryPayload::Blank)),
             ("an unreadable command", normal(0, vec![0xff; 3])),
             ("an unknown version", normal(0, command(99))),
+            ("the finalization of an unknown version", normal(0, finalization.encode_to_vec())),
             ("the end of time", normal(u64::MAX, command(3))),
             ("no voters", commit(next, EntryPayload::Membership(Membership::default()))),
             ("a decreasing term", append(&vote, Some(next), vec![blank(earlier(next.index + 1))], None)),

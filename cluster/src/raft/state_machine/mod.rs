@@ -231,10 +231,10 @@ impl StateMachine {
 fn decode_command(group: GroupId, proposal: &Proposal) -> io::Result<v1::Command> {
     let command = v1::Command::decode(proposal.command.0.clone()).map_err(invalid_data)?;
     // Skipping a command that newer builds apply would make this replica differ from the others (INV-WIRE).
-    if command.version > command::VERSION {
+    let required_version = command::required_version(&command);
+    if required_version > command::VERSION {
         let detail = format!(
-            "the log of group {group} contains a command of version {}, this build knows {}",
-            command.version,
+            "the log of group {group} contains a command of version {required_version}, this build knows {}; start a newer build",
             command::VERSION
         );
         return Err(io::Error::new(io::ErrorKind::Unsupported, detail));

@@ -236,6 +236,17 @@ mod tests {
     }
 
     #[test]
+    fn a_finalization_requires_its_version() {
+        let finalize = |version| command::new(Body::FinalizeVersion(v1::FinalizeVersion { version }));
+        let copies = empty_copies();
+        let error = copies.apply(&entry(1, &finalize(command::VERSION + 1))).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "{error}");
+
+        copies.apply(&entry(1, &finalize(command::VERSION))).unwrap();
+        assert_eq!(image_of(&copies).required_version, command::VERSION);
+    }
+
+    #[test]
     fn the_control_state_of_a_newer_build_is_refused() {
         let sender = empty_copies();
         sender.apply(&entry(1, &command_of_version(1))).unwrap();

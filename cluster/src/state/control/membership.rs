@@ -5,7 +5,6 @@ use hearth_proto::{NodeId, limits, v1};
 use v1::{NodeState, RefusalReason};
 
 use super::{Control, is_retired, is_serving};
-use crate::state::command;
 use crate::state::outcome::{self, refused};
 
 /// Number of namespace ids that a recovery skips. It is far more than the lost log entries can plausibly have issued.
@@ -174,9 +173,6 @@ impl Control {
         if finalize.version <= cluster.finalized_version {
             return outcome::done(false);
         }
-        if finalize.version > command::VERSION {
-            return outcome::future_version(finalize.version);
-        }
         cluster.finalized_version = finalize.version;
         outcome::done(true)
     }
@@ -200,8 +196,8 @@ mod tests {
     use v1::outcome::Kind;
 
     use super::*;
-    use crate::state::State;
     use crate::state::tests::{admit, apply, as_control, control, down, refusal, register};
+    use crate::state::{State, command};
 
     fn drain(state: &mut State, node_id: u64, undo: bool) -> Kind {
         apply(state, 9, Body::DrainNode(v1::DrainNode { node_id, undo }))
