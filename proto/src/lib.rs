@@ -36,6 +36,8 @@ mod retention;
 mod text;
 mod urgency;
 
+use std::sync::LazyLock;
+
 pub use block::{BlockDelta, BlockId, BlockKey, PrefixHash, RemoteDurability};
 pub use directory::{DirectoryGroups, DirectoryGroupsError, Fingerprint};
 pub use error::{Classified, ErrorKind};
@@ -48,6 +50,18 @@ pub use prefetch::{prefetch, prefetch_address};
 pub use retention::{AckLevel, CopyPurpose, Priority, Retention, Tier};
 pub use text::{hex, json, size};
 pub use urgency::Urgency;
+
+/// Whether this process acts as the next release, for the test of rolling upgrades. It then offers one frame version and
+/// one command version more than this release defines.
+///
+/// That needs the feature `next-release`, which the programs of a release never have, and the environment variable
+/// `HEARTH_TEST_NEXT_RELEASE`.
+#[inline]
+pub fn is_next_release() -> bool {
+    static IS_REQUESTED: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os("HEARTH_TEST_NEXT_RELEASE").is_some());
+    cfg!(feature = "next-release") && *IS_REQUESTED
+}
 
 /// Protobuf messages and gRPC services of nodes, package `hearth.v1`.
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]

@@ -200,7 +200,7 @@ impl Default for Tuning {
             voter_lost_after_ms: VOTER_LOST_AFTER_MS,
             remove_down_after_ms: u64::MAX,
             state_check_ms: STATE_CHECK_MS,
-            command_version: command::VERSION,
+            command_version: command::newest_version(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{BlockKey, v1};
+use hearth_proto::{BlockKey, is_next_release, v1};
 use v1::command::Body;
 
 /// Largest command that a leader accepts into the log.
@@ -16,17 +16,27 @@ const _: () = assert!(
 /// The command version that every cluster allows.
 pub(crate) const FIRST_VERSION: u32 = 1;
 
-/// The newest command version that this build applies.
+/// The newest command version of this release.
+const RELEASE_VERSION: u32 = FIRST_VERSION;
+
+/// Returns the newest command version that this process applies.
 ///
-/// The tests of this crate also know a version 2, with which they check rolling upgrades. Its commands have the same
-/// effects as those of version 1.
-pub(crate) const VERSION: u32 = if cfg!(test) { 2 } else { FIRST_VERSION };
+/// The tests of this crate, and a process that acts as the next release, know one version more. Its commands have the
+/// same effects as those of this release.
+pub(crate) fn newest_version() -> u32 {
+    if cfg!(test) || is_next_release() { RELEASE_VERSION + 1 } else { RELEASE_VERSION }
+}
 
 /// Creates a command. The leader adds the stamp.
 ///
 /// A command has the oldest version that can express it, so that a cluster keeps working during an upgrade.
 pub(crate) fn new(body: Body) -> v1::Command {
-    v1::Command { version: FIRST_VERSION, stamp_ms: 0, body: Some(body) }
+    let version = match body {
+        // Stands for a new feature, so that the test of upgrades has a command that old builds must not receive.
+        Body::PutPolicy(_) if is_next_release() => newest_version(),
+        _ => FIRST_VERSION,
+    };
+    v1::Command { version, stamp_ms: 0, body: Some(body) }
 }
 
 /// Returns the version that a build must know in order to apply a command.

@@ -63,7 +63,7 @@ impl State {
     /// Applies one committed command. Applying it again changes nothing (INV-IDEMPOTENT).
     pub(crate) fn apply(&mut self, command: &v1::Command) -> v1::Outcome {
         let required_version = command::required_version(command);
-        if required_version > command::VERSION {
+        if required_version > command::newest_version() {
             return outcome::future_version(required_version);
         }
         let Some(body) = &command.body else {

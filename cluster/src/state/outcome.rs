@@ -15,7 +15,7 @@ pub(super) fn refused(reason: v1::RefusalReason, detail: impl Into<String>) -> v
 }
 
 pub(super) fn future_version(version: u32) -> v1::Outcome {
-    let known = command::VERSION;
+    let known = command::newest_version();
     refused(
         v1::RefusalReason::FutureVersion,
         format!("the command has version {version}, this build knows {known}"),

@@ -134,7 +134,7 @@ fn a_node_cannot_hide_or_stop_another_one() {
             node_id: 2,
             boot_id: vec![boot; 16].into(),
             control_address: address_of.addresses.control.clone(),
-            command_version: command::VERSION,
+            command_version: command::newest_version(),
             start_count,
             ..Default::default()
         })
@@ -215,7 +215,8 @@ fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
     let (client, connections) = (ClusterClient::new(channel(leader)), Arc::new(AtomicUsize::new(0)));
     let uuid = |number: u128| bytes::Bytes::from(number.to_le_bytes().to_vec());
     let join = async |number, control_address| {
-        let (node_uuid, name, command_version) = (uuid(number), format!("fake-{number}"), command::VERSION);
+        let (node_uuid, name, command_version) =
+            (uuid(number), format!("fake-{number}"), command::newest_version());
         let request = v1::JoinClusterRequest {
             node_uuid,
             name,

@@ -324,14 +324,14 @@ fn a_member_reports_its_stopped_group() {
     let mut members = [harness::start_alone(steady(), hearth_proto::DirectoryGroups::ONE)];
     let leading = leader_of(&members, GroupId::DIRECTORY);
     // A command that only a newer build can apply, committed despite the version check.
-    let future = v1::Command { version: crate::state::command::VERSION + 1, ..Default::default() };
+    let future = v1::Command { version: crate::state::command::newest_version() + 1, ..Default::default() };
     members[leading].block_on(async |cluster| {
         let directory = cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap();
         tokio::time::timeout(LIMIT, directory.propose(&future)).await.expect("an answer in time")
     });
     let stopped = members[leading].member_result();
     assert!(
-        matches!(&stopped, Err(MemberError::Stopped { detail }) if detail.contains(&format!("version {}", crate::state::command::VERSION + 1))),
+        matches!(&stopped, Err(MemberError::Stopped { detail }) if detail.contains(&format!("version {}", crate::state::command::newest_version() + 1))),
         "{stopped:?}"
     );
     let cluster = members[leading].cluster();

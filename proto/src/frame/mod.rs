@@ -42,15 +42,21 @@ pub use status::BlockStatus;
 
 /// The first four bytes of every frame: `HRTF`.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"HRTF");
-/// The newest frame version that this build supports.
+/// The newest frame version that this release defines.
 pub const VERSION: u16 = 1;
 /// The oldest frame version that this build supports.
 pub const VERSION_MIN: u16 = 1;
 
-/// Returns the newest version that this build and a peer support, or `None` if they have none in common.
-pub const fn negotiate(peer_min: u16, peer_max: u16) -> Option<u16> {
-    let newest = if peer_max < VERSION { peer_max } else { VERSION };
-    let oldest = if peer_min > VERSION_MIN { peer_min } else { VERSION_MIN };
+/// Returns the newest version that this process offers in a handshake. That is [`VERSION`], unless the process acts as
+/// the next release, whose version adds no frames.
+pub fn newest_version() -> u16 {
+    if crate::is_next_release() { VERSION + 1 } else { VERSION }
+}
+
+/// Returns the newest version that this process and a peer support, or `None` if they have none in common.
+pub fn negotiate(peer_min: u16, peer_max: u16) -> Option<u16> {
+    let newest = peer_max.min(newest_version());
+    let oldest = peer_min.max(VERSION_MIN);
     if oldest <= newest { Some(newest) } else { None }
 }
 

@@ -84,7 +84,7 @@ pub async fn request_join(
         control_address: request.addresses.control,
         data_address: request.addresses.data,
         expected_cluster_id: expected.map(|id| id.0.to_vec()).unwrap_or_default().into(),
-        command_version: command::VERSION,
+        command_version: command::newest_version(),
         storage_only: request.storage_only,
         zone: request.zone,
     };

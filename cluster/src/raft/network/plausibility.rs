@@ -168,7 +168,7 @@ impl LocalKnowledge {
             return Err(ImplausibleMessage::Content("an unreadable command"));
         };
         let required_version = command::required_version(&decoded);
-        if required_version > command::VERSION {
+        if required_version > command::newest_version() {
             return Err(ImplausibleMessage::Version(required_version));
         }
         Ok(())

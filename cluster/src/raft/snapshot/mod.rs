@@ -286,10 +286,10 @@ impl SnapshotReader {
         }
 
         let required_version = reader.read_u32()?;
-        if required_version > command::VERSION {
+        if required_version > command::newest_version() {
             let detail = format!(
                 "the snapshot needs command version {required_version}, this build knows {}",
-                command::VERSION
+                command::newest_version()
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }

@@ -232,10 +232,10 @@ fn decode_command(group: GroupId, proposal: &Proposal) -> io::Result<v1::Command
     let command = v1::Command::decode(proposal.command.0.clone()).map_err(invalid_data)?;
     // Skipping a command that newer builds apply would make this replica differ from the others (INV-WIRE).
     let required_version = command::required_version(&command);
-    if required_version > command::VERSION {
+    if required_version > command::newest_version() {
         let detail = format!(
             "the log of group {group} contains a command of version {required_version}, this build knows {}; start a newer build",
-            command::VERSION
+            command::newest_version()
         );
         return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
     }

@@ -148,7 +148,7 @@ impl ControlCopies {
     pub(crate) fn install(&self, bytes: &[u8]) -> io::Result<()> {
         let ControlImage { applied, membership, required_version, records } = decode(bytes)?;
         // This build would silently drop the fields of the records that it does not know (INV-WIRE).
-        let known_version = command::VERSION;
+        let known_version = command::newest_version();
         if required_version > known_version {
             let detail = format!(
                 "the control state needs command version {required_version}, this build knows {known_version}"
@@ -239,11 +239,11 @@ mod tests {
     fn a_finalization_requires_its_version() {
         let finalize = |version| command::new(Body::FinalizeVersion(v1::FinalizeVersion { version }));
         let copies = empty_copies();
-        let error = copies.apply(&entry(1, &finalize(command::VERSION + 1))).unwrap_err();
+        let error = copies.apply(&entry(1, &finalize(command::newest_version() + 1))).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::Unsupported, "{error}");
 
-        copies.apply(&entry(1, &finalize(command::VERSION))).unwrap();
-        assert_eq!(image_of(&copies).required_version, command::VERSION);
+        copies.apply(&entry(1, &finalize(command::newest_version()))).unwrap();
+        assert_eq!(image_of(&copies).required_version, command::newest_version());
     }
 
     #[test]
@@ -253,12 +253,12 @@ mod tests {
         let mut image = image_of(&sender);
         let receiver = empty_copies();
 
-        image.required_version = command::VERSION + 1;
+        image.required_version = command::newest_version() + 1;
         let error = receiver.install(&encode(&image).unwrap()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::Unsupported, "{error}");
         assert_eq!(receiver.relayed_index(), 0);
 
-        image.required_version = command::VERSION;
+        image.required_version = command::newest_version();
         receiver.install(&encode(&image).unwrap()).unwrap();
         assert_eq!(receiver.relayed_index(), 1);
     }

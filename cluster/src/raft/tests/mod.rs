@@ -251,11 +251,12 @@ async fn a_damaged_snapshot_is_refused_and_changes_nothing() {
 async fn an_unknown_command_version_stops_the_state_machine() {
     let dir = tempfile::tempdir().unwrap();
     let (_log, mut machine) = open(&dir, GroupId::DIRECTORY);
-    let future = v1::Command { version: command::VERSION + 1, ..Default::default() };
+    let future = v1::Command { version: command::newest_version() + 1, ..Default::default() };
     let payload = EntryPayload::Normal(proposal(&future));
     let entry = Entry::new(log_id::<TypeConfig>(1, 1, 1), payload);
     let error = machine.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap_err();
-    let versions = format!("version {}, this build knows {}", command::VERSION + 1, command::VERSION);
+    let versions =
+        format!("version {}, this build knows {}", command::newest_version() + 1, command::newest_version());
     assert!(error.to_string().contains(&versions), "{error}");
     assert!(matches!(&machine.replicated().read().state, State::Directory(_)));
 }
@@ -274,12 +275,16 @@ async fn a_snapshot_of_a_newer_build_is_refused_and_kept() {
     let rate = SnapshotRate::new(Arc::default(), Instant::now());
     let file = std::fs::File::create(&path).unwrap();
     let writer =
-        SnapshotWriter::create(file, GroupId::DIRECTORY, command::VERSION + 1, &local.meta, rate).unwrap();
+        SnapshotWriter::create(file, GroupId::DIRECTORY, command::newest_version() + 1, &local.meta, rate)
+            .unwrap();
     writer.finish().unwrap();
     let refused = verify(&SnapshotFile::open(path.clone()).unwrap(), GroupId::DIRECTORY).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
-    let versions =
-        format!("needs command version {}, this build knows {}", command::VERSION + 1, command::VERSION);
+    let versions = format!(
+        "needs command version {}, this build knows {}",
+        command::newest_version() + 1,
+        command::newest_version()
+    );
     assert!(refused.to_string().contains(&versions), "{refused}");
     let image = crash_image(&dir);
     let database = Database::open(image.path(), IDENTITY).unwrap();

@@ -335,7 +335,10 @@ mod tests {
         assert_eq!((finalize(&mut state, 2), finalize(&mut state, 2)), (done(true), done(false)));
         assert_eq!(finalize(&mut state, 1), done(false));
         assert_eq!(as_control(&state).finalized_version(), 2);
-        assert_eq!(refusal(&finalize(&mut state, command::VERSION + 1)), RefusalReason::FutureVersion);
+        assert_eq!(
+            refusal(&finalize(&mut state, command::newest_version() + 1)),
+            RefusalReason::FutureVersion
+        );
         assert_eq!(refusal(&register(&mut state, 2, 9)), RefusalReason::Version);
         let records = state.encode();
         let mut restored = State::new(GroupId::CONTROL);

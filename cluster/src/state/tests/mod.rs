@@ -200,9 +200,9 @@ fn retired_boot_ids_are_bounded() {
 fn invalid_commands_change_nothing() {
     for group in [GroupId::CONTROL, GroupId::DIRECTORY] {
         let mut state = State::new(group);
-        let future = v1::Command { version: command::VERSION + 1, ..Default::default() };
+        let future = v1::Command { version: command::newest_version() + 1, ..Default::default() };
         assert_eq!(refusal(&state.apply(&future).kind.unwrap()), RefusalReason::FutureVersion);
-        let empty = v1::Command { version: command::VERSION, ..Default::default() };
+        let empty = v1::Command { version: command::newest_version(), ..Default::default() };
         assert_eq!(refusal(&state.apply(&empty).kind.unwrap()), RefusalReason::Malformed);
         assert!(state.encode().is_empty());
     }

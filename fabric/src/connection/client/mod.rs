@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::frame::{
-    BlockStatus, Body, GetInto, Hello, HelloAck, RequestTrace, TierBits, TracedOperation, VERSION,
-    VERSION_MIN,
+    BlockStatus, Body, GetInto, Hello, HelloAck, RequestTrace, TierBits, TracedOperation, VERSION_MIN,
+    newest_version,
 };
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 use hearth_proto::{BlockKey, ClusterId, Incarnation, Retention, TraceParent, Urgency};
@@ -296,7 +296,7 @@ async fn handshake(
     let stall = options.timeouts.stall;
     let hello = Hello {
         version_min: VERSION_MIN,
-        version_max: VERSION,
+        version_max: newest_version(),
         cluster_id: options.cluster.unwrap_or_default(),
     };
     let mut batch = WriteBatch::<&[u8]>::new();
@@ -313,7 +313,7 @@ async fn handshake(
         _ => return Err(ConnectError::Handshake(ConnectionError::Unexpected)),
     };
 
-    if !(VERSION_MIN..=VERSION).contains(&ack.version) {
+    if !(VERSION_MIN..=newest_version()).contains(&ack.version) {
         return Err(ConnectError::Handshake(ConnectionError::Unexpected));
     }
     if options.cluster.is_some_and(|wanted| wanted != ack.cluster_id) {
