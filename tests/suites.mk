@@ -161,6 +161,25 @@ test-quickstart: python-environment
 test-benchmark-commands: build python-environment
 	$(IN_GUIDES) HEARTHD="$(RELEASE_DIR)/hearthd" "$(PYTHON_DIR)/venv/bin/python" -B -m pytest test_benchmark_commands.py $(PYTEST_FLAGS)
 
+# Compatibility between releases
+
+RELEASE_TESTS = cd tests/release && BINARIES="$(DEBUG_DIR)" $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1
+
+.PHONY: test-release test-dist-release golden
+# Reads the golden files of all releases, and upgrades a cluster under load. The development build stands for the release.
+test-release: python-package python-environment
+	$(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+
+# Runs the tests of test-release with the wheel in dist/ as the release. A wheel for another ARCH runs in an emulator.
+test-dist-release: python-package python-environment dist-environment
+	$(RELEASE_TESTS) DIST="$(CURDIR)/dist" "$(CURDIR)/deploy/dist/emulate.sh" $(ARCH) "$(DIST_DIR)" \
+		"$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+
+# Writes the golden files of the version in Cargo.toml, and fails if they exist.
+golden: python-package python-environment
+	$(RELEASE_TESTS) PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/client/python/tests" "$(PYTHON_DIR)/venv/bin/python" write_golden.py
+	cargo test $(CARGO_FLAGS) --workspace --lib write_golden_snapshots -- --ignored
+
 # Packages, the chart, alerts and the console
 
 DEPLOY_DIR := $(CACHE_DIR)/deploy
@@ -180,7 +199,7 @@ test-deploy: deploy-environment
 	$(DEPLOY_TESTS)
 
 # Tests the artifacts of `make dist`. Those for another ARCH run in an emulator.
-test-dist: deploy-environment dist-environment
+test-dist: deploy-environment dist-environment test-dist-release
 	export DIST="$(CURDIR)/dist" && $(DEPLOY_TESTS) test_artifacts.py
 
 # qemu-user cannot map an arena of 1 TiB or install a seccomp filter, and the host's C compiler writes the stub for the host.

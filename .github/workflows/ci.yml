@@ -17,8 +17,8 @@ jobs:
       matrix:
         targets:
           - lint
-          - demo test test-python test-guides-without-engine
+          - demo test test-python test-release test-guides-without-engine
           - test-adapters
     steps:
       - uses: actions/checkout@v4
-      - run: make --keep-going JOBS=$(nproc) ${{ matrix.targets }}
+      - run: make --keep-going JOBS="$(nproc)" ${{ matrix.targets }}

@@ -121,6 +121,12 @@ mod tests {
     }
 
     #[test]
+    fn layout_ids_are_stable_across_versions() {
+        let golden = "4885be8d3b8f7231eaedd04aa4aebf5fb36fa3901f21754022797eb4053bcc46";
+        assert_eq!(layout().id().to_string(), golden);
+    }
+
+    #[test]
     fn every_layout_field_changes_the_id() {
         let base = layout();
         let changed: Vec<Layout> = vec![

@@ -1,5 +1,7 @@
 //! openraft's test suite on the log store and the state machine, and tests of behaviour that the suite does not cover.
 
+mod golden;
+
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -1,0 +1,131 @@
+"""Writes the golden files of a new release: the data folders of two real nodes, and the names that it promises to keep.
+
+`make golden` runs it. It never replaces the files of a release. Later changes may add to the contents that are defined here,
+if `test_golden.py` expects the additions only from later releases.
+"""
+
+import hashlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import tomllib
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+
+from names import ROOT, current_names
+from programs import DEADLINE_MS, Build, Node
+
+import hearth
+
+GOLDEN = Path(__file__).resolve().parent / "golden"
+LAYOUT = hearth.Layout("golden", "r1", "bf16", 16, (1, 2), (2, 3), (4, 2, 16, 8), "page_first")
+PART_COUNT = 2
+ENGINE = {"instance_id": "a", "model_name": "golden", "block_size": 16, "endpoint": "tcp://127.0.0.1:1"}
+
+
+@dataclass(frozen=True)
+class Block:
+    """A block that the folders contain. It is the last part of a segment, so that its key also depends on the parts."""
+
+    key: bytes
+    content: bytes
+
+
+def noise(size_bytes: int) -> bytes:
+    """Returns bytes that cannot be compressed."""
+    return hashlib.shake_128(str(size_bytes).encode()).digest(size_bytes)
+
+
+# The directory node compresses blocks, and the storage node does not.
+COMPRESSED = Block(b"compressed", b"keys and values " * 10_000 + noise(1_000))
+INCOMPRESSIBLE = Block(b"incompressible", noise(5_000))
+UNCOMPRESSED = Block(b"uncompressed", noise(4_096))
+BEFORE_CRASH = Block(b"before a crash", noise(100))
+BLOCKS = [COMPRESSED, INCOMPRESSIBLE, UNCOMPRESSED, BEFORE_CRASH]
+PURGED = Block(b"purged block", noise(200))
+
+
+def connect(node: Node) -> hearth.Client:
+    """Returns a client for the blocks of the folders."""
+    return hearth.Client(node.addr, layout=LAYOUT, deadline_ms=DEADLINE_MS).with_parts(PART_COUNT, PART_COUNT - 1)
+
+
+def put(node: Node, block: Block) -> None:
+    with connect(node) as client:
+        assert all(client.put_from([block.key], [block.content], priority=80, durable=True))
+
+
+def write_metadata(build: Build, directory: Node) -> None:
+    """Runs the commands of an operator and an engine, so that the Raft logs have many kinds of commands."""
+    commands = [
+        "policy set --transfer-rate=1GiB --ramp=7",
+        "namespace put team-a --quota=3GiB --pin-quota=1GiB --priority=60 --ttl=90 --replicas=2",
+        "namespace put deleted",
+        "namespace delete deleted",
+        "node drain storage",
+        "node undrain storage",
+    ]
+    for command in commands:
+        build.cli(directory.addr_flag, *command.split())
+
+    headers = {"content-type": "application/json"}
+    urllib.request.urlopen(urllib.request.Request(f"{directory.url}/register", json.dumps(ENGINE).encode(), headers)).close()
+    with connect(directory) as client:
+        layout = {"models": ["golden"], "kind": "test", "purge_tag": LAYOUT.id[:4].hex(), "block_tokens": 16}
+        assert client.report_engine({"process": "1", "models": ["golden"], "layout": layout, "traits": "{}"})
+        assert all(client.pin([COMPRESSED.key], ttl_ms=3_600_000))
+        assert client.claim([b"claimed block"], b"an engine", ttl_ms=60_000).statuses == ["claimed"]
+
+
+def write_folders(build: Build, folder: Path) -> None:
+    """Leaves the data folders `directory` and `storage` of a small cluster in `folder`."""
+    # The folders record these addresses, and a restored node calls them. No test listens there.
+    directory = Node(folder, "directory", [7500, 7501, 7502])
+    storage = Node(folder, "storage", [7510, 7511, 7512])
+    directory.flags += ["--cluster-name=golden", "--compression=lz4"]
+    storage.flags += [f"--join={directory.addr}", "--storage-only=true", "--zone=b"]
+    try:
+        directory.start(build)
+        storage.start(build)
+        # The later blocks have the purged layout too, so a build that repeats the purge loses them.
+        put(directory, PURGED)
+        build.cli(directory.addr_flag, "purge", f"--layout={LAYOUT.id.hex()}")
+        put(directory, COMPRESSED)
+        put(directory, INCOMPRESSIBLE)
+        write_metadata(build, directory)
+        put(storage, UNCOMPRESSED)
+
+        # At a start, RocksDB moves its data to tables. What follows is only in its write-ahead logs.
+        for node in (storage, directory):
+            node.stop()
+            node.start(build)
+        put(directory, BEFORE_CRASH)
+    finally:
+        storage.kill()
+        directory.kill()
+
+
+def main() -> None:
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    output = GOLDEN / version
+    if output.exists():
+        sys.exit(f"golden: {output} exists, and the files of a release never change; raise the version in Cargo.toml")
+
+    os.environ["HEARTH_SOCKET_DIR"] = "off"
+    with tempfile.TemporaryDirectory() as folder:
+        write_folders(Build(Path(os.environ["BINARIES"])), Path(folder))
+        output.mkdir(parents=True)
+        # Slabs are mostly zeros, which tar skips only if the file has holes.
+        for slab in Path(folder).glob("*/blocks/blocks.slab"):
+            subprocess.run(["fallocate", "--dig-holes", slab], check=True)
+        # RocksDB's files `LOG` are only diagnostic.
+        options = ["--sparse", "--exclude=LOG*", "--owner=0", "--group=0", "--sort=name"]
+        subprocess.run(["tar", "-czf", output / "folders.tar.gz", *options, "directory", "storage"], cwd=folder, check=True)
+    (output / "names.txt").write_text("".join(f"{name}\n" for name in sorted(current_names())))
+
+
+if __name__ == "__main__":
+    main()
