@@ -33,7 +33,8 @@ help:
 	@echo "make build         builds all programs with optimisation, for the commands of docs/benchmarks.md"
 	@echo "make dist          builds the wheel, the Debian package, the tarball and the image in dist/"
 	@echo "make gpu-bundle    packs the check of a GPU host, for a machine without network or Rust"
-	@echo "make bench-agents  compares Hearth with LMCache and Mooncake on real engines (8 GB, 40 minutes)"
+	@echo "make bench-agents  compares the work that Hearth and its peers save, on real engines (8 GB, an hour)"
+	@echo "make bench-faults  compares their answers under faults, in parts of 45 minutes (8 GB, needs root)"
 	@echo "make bench-hosts   shows whether a new gateway finds the host that stores a session (needs root)"
 	@echo "CONTRIBUTING.md lists the targets that run one suite."
 
@@ -58,7 +59,7 @@ dist-environment:
 BUILD_RELEASE = rocksdb="$$(JOBS=$(JOBS) scripts/rocksdb.sh --release)" && \
 	ROCKSDB_LIB_DIR="$$rocksdb" ROCKSDB_STATIC=1 cargo build --release $(CARGO_FLAGS)
 
-.PHONY: build bench-python kernel wheel dist gpu-bundle
+.PHONY: build release-python-package bench-python kernel wheel dist gpu-bundle
 # Cargo unifies features within one command, and hearth-chaos enables planted bugs. So the first command builds the packages
 # of a release and the fake GPU driver, and the second one only the programs of hearth-chaos.
 build:
@@ -67,12 +68,15 @@ build:
 	$(BUILD_RELEASE) --workspace --features hearth-chaos/scale --bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale
 	@echo 'To use the programs, run: export PATH="$(RELEASE_DIR):$$PATH"'
 
-# Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.
-bench-python: build peers-environment
-	@scripts/setup.sh mooncake
+# Writes the Python package with the native module of `make build`, for the benchmarks.
+release-python-package: build
 	rm -rf "$(RELEASE_DIR)/python"
 	cp -r client/python/python "$(RELEASE_DIR)/python"
 	cp "$(RELEASE_DIR)/lib_hearth.so" "$(RELEASE_DIR)/python/hearth/_hearth.abi3.so"
+
+# Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.
+bench-python: release-python-package peers-environment
+	@scripts/setup.sh mooncake
 	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(RELEASE_DIR)/python" \
 		"$(PYTHON_DIR)/venv/bin/python" -B client/python/bench/move_blocks.py
 
@@ -193,7 +197,7 @@ check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
 check-guides: test-guides
-check-benchmarks: test-benchmark-commands
+check-benchmarks: test-benchmark-commands test-bench-faults
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes
 check-dist: dist

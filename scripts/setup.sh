@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Installs the packages that the build needs with the system's package manager. Exits at once if all are installed.
-# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [dist] [emulator] [deploy] [guides]
+# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [faults] [dist] [emulator] [deploy] [guides]
 #   python      also packages for Python environments
 #   python-dev  also packages for compiling Python modules
 #   vllm        also packages for vLLM on the CPU
 #   mooncake    also the libraries that Mooncake's wheel needs
+#   faults      also programs for the hosts, disks and file server of the benchmark of faults, and etcd
 #   dist        also programs that build the image
 #   emulator    also programs that run those of another architecture
 #   deploy      also programs that test the packages, the alerts and the console
@@ -62,6 +63,15 @@ for part in "$@"; do
       have_library libibverbs.so.1 || required+=(libibverbs1)
       have_library libnuma.so.1 || required+=(libnuma1)
       ;;
+    faults)
+      command -v tc >/dev/null || required+=(iproute2)
+      command -v mkfs.ext4 >/dev/null || required+=(e2fsprogs)
+      command -v openssl >/dev/null || required+=(openssl)
+      command -v socat >/dev/null || required+=(socat)
+      command -v sshfs >/dev/null || required+=(sshfs)
+      [ -x /usr/lib/openssh/sftp-server ] || required+=(openssh-sftp-server)
+      command -v etcd >/dev/null || required+=(etcd-server)
+      ;;
     dist)
       command -v umoci >/dev/null || required+=(umoci)
       # The image consists of Debian packages, and new systems have no package lists.
@@ -82,7 +92,7 @@ for part in "$@"; do
       command -v curl >/dev/null || required+=(curl)
       command -v jq >/dev/null || required+=(jq)
       ;;
-    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, dist, emulator, deploy or guides" ;;
+    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, faults, dist, emulator, deploy or guides" ;;
   esac
 done
 

@@ -5,26 +5,37 @@
 PEERS_DIR := $(CACHE_DIR)/peers
 AIPERF_DIR := $(CACHE_DIR)/aiperf
 
-HEARTH_AGENTS = PATH="$(DEBUG_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
-	PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python" -m hearth_agents
+# The demonstration and the tests use the programs of the dev profile. The peers are optimised, so comparisons use those of a release.
+PROGRAMS_DIR = $(DEBUG_DIR)
+bench-agents bench-faults bench-hosts: PROGRAMS_DIR = $(RELEASE_DIR)
+AGENTS_PYTHON = PATH="$(PROGRAMS_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
+	PYTHONPATH="$(PROGRAMS_DIR)/python:$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python"
+HEARTH_AGENTS = $(AGENTS_PYTHON) -m hearth_agents
 
-.PHONY: peers-environment agents bench-agents bench-hosts agentx
+.PHONY: peers-environment faults-environment agents bench-agents bench-faults bench-hosts agentx test-bench-faults
 peers-environment: vllm-environment
-	tests/engines/lmcache/install.sh "$(PEERS_DIR)" "$(VLLM_DIR)" bench/agents/requirements.txt
+	bench/agents/install.sh "$(PEERS_DIR)" "$(VLLM_DIR)"
+
+faults-environment: peers-environment
+	@scripts/setup.sh mooncake faults
 
 agents: peers-environment
 	$(HEARTH_AGENTS) demo $(FLAGS)
 
-# The peers are optimised programs, so these targets optimise the crates that the dev profile does not.
-bench-agents bench-hosts: CARGO_FLAGS += $(foreach crate,server service-common router-service client gateway,\
-	--config profile.dev.package.hearth-$(crate).opt-level=2 --config profile.dev.package.hearth-$(crate).debug=false)
-bench-agents: peers-environment
+bench-agents: release-python-package peers-environment
 	@scripts/setup.sh mooncake
 	$(HEARTH_AGENTS) compare $(FLAGS)
 
-# Needs root, for network namespaces.
-bench-hosts: peers-environment
+# These need root, for network namespaces. Each call of bench-faults continues where the previous one has stopped.
+bench-faults: release-python-package faults-environment
+	$(HEARTH_AGENTS) faults $(FLAGS)
+
+bench-hosts: release-python-package peers-environment
 	$(HEARTH_AGENTS) hosts $(FLAGS)
+
+# Tests that the benchmark of faults finds wrong answers, resumes, and ends on time. Needs root.
+test-bench-faults: faults-environment
+	cd bench/agents/tests && $(AGENTS_PYTHON) -m pytest $(PYTEST_FLAGS)
 
 agentx: peers-environment
 	scripts/venv.sh "$(AIPERF_DIR)" bench/agents/aiperf.txt

@@ -18,12 +18,12 @@ def run(folder: Path, arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_the_store_saves_tokens_and_changes_no_answer(tmp_path: Path) -> None:
-    sessions = "--sessions 6 --turns 4 --instruction-tokens 16 --turn-tokens 150 --tool-s 0.1"
-    ran = run(tmp_path, f"compare --runs 1 --stores none hearth --cache-percent 70 {sessions}")
+    sessions = "--sessions 8 --turns 4 --instruction-tokens 16 --turn-tokens 300 --tool-s 0.1"
+    ran = run(tmp_path, f"compare --runs 1 --stores none hearth --cache-percent 55 {sessions}")
     assert ran.returncode == 0, ran.stderr
     report = json.loads((tmp_path / "compare.json").read_text())
-    computed = {(result["store"], result["segment_tokens"]): result["computed_tokens"] for result in report["runs"]}
-    assert report["infinite_cache_computed_tokens"] <= computed["Hearth", 32] < computed["no store", 32]
+    computed = {result["store"]: result["computed_tokens"] for result in report["runs"]}
+    assert report["infinite_cache_computed_tokens"] <= computed["Hearth"] < computed["no store"]
     assert not any(result["different_answers"] for result in report["runs"])
 
 

@@ -12,6 +12,13 @@ from tempfile import TemporaryDirectory, TemporaryFile
 
 from . import RunError
 
+STORES = ["none", "hearth", "lmcache", "mooncake", "files"]
+STORES_HELP = "stores to measure; files is vLLM's own file tier"
+EVENTS = [
+    *("control", "new-weights", "updated-weights", "other-settings", "damaged-disk", "full-disk", "frozen-store"),
+    *("slow-network", "lost-node", "lost-leader", "rolling-restart", "flood"),
+]
+"""The keys of `commands.faults.events.EVENTS`. That module needs packages which `--help` does without."""
 ENVIRONMENT = {
     "PYTHONHASHSEED": "0",
     "VLLM_NO_USAGE_STATS": "1",
@@ -44,13 +51,14 @@ def build_parser() -> ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     add_command(commands, "demo", "Shows agents with tools with and without Hearth, while an engine is killed.")
     add_compare_command(commands)
+    add_faults_command(commands)
     add_hosts_command(commands)
     add_agentx_command(commands)
     return parser
 
 
 def add_command(
-    commands: _SubParsersAction, name: str, purpose: str, *, store_gib: int = 1, store_help: str = "memory of the store"
+    commands: _SubParsersAction, name: str, purpose: str, *, store_gib: float = 1.0, store_help: str = "memory of the store"
 ) -> ArgumentParser:
     """Adds a command with the options that all commands have, and returns its parser."""
     command = commands.add_parser(name, help=purpose, description=purpose, formatter_class=ArgumentDefaultsHelpFormatter)
@@ -67,35 +75,45 @@ def add_number(command: ArgumentParser, flag: str, default: float, meaning: str)
 
 
 def add_compare_command(commands: _SubParsersAction) -> None:
-    command = add_command(commands, "compare", "Compares Hearth with sticky sessions, LMCache and Mooncake.")
+    purpose = "Compares Hearth with its peers and with no store, on two hosts and with default settings."
+    command = add_command(commands, "compare", purpose, store_gib=0.5, store_help="memory of the store on each host")
+    add_number(command, "--disk-gib", 4.0, "disk space of the store on each host, in TMPDIR")
     add_number(command, "--runs", 5, "runs of each setup")
     add_number(command, "--engines", 2, "engines before one is added")
-    add_number(command, "--sessions", 32, "concurrent sessions")
+    add_number(command, "--sessions", 24, "concurrent sessions")
     add_number(command, "--turns", 8, "requests of each session")
-    add_number(command, "--instruction-tokens", 192, "length of the instructions that all sessions share")
-    add_number(command, "--turn-tokens", 72, "average output of a tool")
+    add_number(command, "--instruction-tokens", 1_024, "length of the instructions that all sessions share")
+    add_number(command, "--turn-tokens", 512, "average output of a tool")
     add_number(command, "--answer-tokens", 2, "length of an answer")
-    add_number(command, "--tool-s", 1.0, "average duration of a tool")
-    add_number(
-        command, "--segment-tokens", 32, "length of Hearth's segments and LMCache's chunks; use 256 for prompts of full size"
-    )
-    command.add_argument(
-        "--cache-percent",
-        nargs="+",
-        type=positive(int),
-        default=[15, 40, 100],
-        metavar="N",
-        help="shares of the sessions' blocks that all engines together hold",
-    )
-    stores = ["none", "lmcache", "mooncake", "hearth"]
-    command.add_argument("--stores", nargs="+", choices=stores, default=stores, help="stores to measure")
+    add_number(command, "--tool-s", 6.0, "average duration of a tool")
+    add_number(command, "--cache-percent", 20, "share of the sessions' blocks that all engines together hold")
+    command.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help=STORES_HELP)
     routers = ["sticky", "smg", "dynamo"]
-    command.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for LMCache and Mooncake")
+    command.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for each peer")
+
+
+def add_faults_command(commands: _SubParsersAction) -> None:
+    purpose = "Compares the answers of engines while Hearth and its peers suffer faults. Needs root, and vLLM for the CPU."
+    command = commands.add_parser("faults", help=purpose, description=purpose, formatter_class=ArgumentDefaultsHelpFormatter)
+    command.add_argument(
+        "--output",
+        type=Path,
+        default="agents-results",
+        metavar="FOLDER",
+        help="folder for the results; its runs are not repeated",
+    )
+    add_number(command, "--minutes", 45, "longest duration of this call; the next call continues")
+    add_number(command, "--run-timeout-s", 360, "longest duration of one run")
+    add_number(command, "--runs", 5, "runs of Hearth and of the events in the README; all others run once")
+    command.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help=STORES_HELP)
+    settings = ["defaults", "safest"]
+    command.add_argument("--settings", nargs="+", choices=settings, default=settings, help="settings of each store")
+    command.add_argument("--events", nargs="+", choices=EVENTS, default=EVENTS, help="events to cause")
 
 
 def add_hosts_command(commands: _SubParsersAction) -> None:
     purpose = "Compares routers on two hosts with a limited link, after a restart of their engines. Needs root."
-    command = add_command(commands, "hosts", purpose, store_gib=2, store_help="memory of each node")
+    command = add_command(commands, "hosts", purpose, store_gib=2.0, store_help="memory of each node")
     add_number(command, "--sessions", 40, "returning sessions in each row of the table")
     add_number(command, "--history-tokens", 1_024, "length of the first prompt of a session")
     add_number(command, "--turn-tokens", 64, "length of the message with which a session returns")
@@ -142,7 +160,7 @@ def main() -> None:
         # A folder that is not writable must not cost the results of a long run.
         TemporaryFile(dir=options.output).close()
         with TemporaryDirectory(prefix="hearth-model-") as folder:
-            command = import_module(f"hearth_agents.{options.command}")
+            command = import_module(f"hearth_agents.commands.{options.command}")
             command.run(options, Path(folder))
     except ModuleNotFoundError as error:
         sys.exit(f"error: {error}. Install vllm, hearth-kv and matplotlib in this environment.")

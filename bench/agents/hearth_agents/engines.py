@@ -8,11 +8,14 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from . import RunError
-from .processes import Processes, fetch, free_port, is_cpu, sum_metric
+from .connectors import METER_FILE_VARIABLE, METERED_MODULE_VARIABLE
+from .network import Host
+from .processes import fetch, free_port, is_cpu, sum_metric
 from .sessions import BLOCK_TOKENS, MODEL_NAME, WORDS, random_text
-from .stores import Store
+from .stores import Connection, Deployment, Store
 
 CPU_ENVIRONMENT = {
     # Each engine computes with one thread, and in one process.
@@ -21,11 +24,11 @@ CPU_ENVIRONMENT = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "TOKENIZERS_PARALLELISM": "false",
+    # Gloo would otherwise look for the address of the machine's name, which a network namespace lacks.
+    "GLOO_SOCKET_IFNAME": "lo",
+    "VLLM_HOST_IP": "127.0.0.1",
 }
 CPU_OPTIONS = ["--dtype=float32", "--enforce-eager", "--max-num-seqs=16", "--distributed-executor-backend=uni"]
-RECOMPUTATION_COUNTERS = ["num_preemptions", "hearth_load_failed_blocks", "mooncake_store_operation_failed_keys"]
-"""Events after which vLLM computes tokens that it has reported as cached."""
-COUNTERS = [*RECOMPUTATION_COUNTERS, "hearth_loaded_blocks", "hearth_saved_blocks"]
 WARM_UP_TOKENS = 300
 """Length of an engine's first prompts, with which it compiles kernels and connects to its store."""
 TEMPLATE = """\
@@ -38,27 +41,74 @@ TEMPLATE = """\
 """ChatML with tools, for models whose own template has none."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Engine:
-    """The name and the addresses of an engine, which it keeps over a restart."""
+    """An engine. It keeps its addresses over a restart, which applies changes of `deployment` and `options`."""
 
     name: str
-    address: str = "127.0.0.1"
+    host: Host
+    deployment: Deployment = field(default_factory=Deployment)
+    options: Sequence[str] = ()
+    """Options of `vllm serve` that the other engines do not have."""
     port: int = field(default_factory=free_port)
-    events: str = field(default_factory=lambda: f"tcp://127.0.0.1:{free_port()}")
-    replay: str = field(default_factory=lambda: f"tcp://127.0.0.1:{free_port()}")
+    events_port: int = field(default_factory=free_port)
+    replay_port: int = field(default_factory=free_port)
 
     @property
     def url(self) -> str:
         """The address of the engine's HTTP API."""
-        return f"http://{self.address}:{self.port}"
+        return f"http://{self.host.address}:{self.port}"
+
+    @property
+    def events(self) -> str:
+        """The address at which the engine publishes its KV events."""
+        return f"tcp://{self.host.address}:{self.events_port}"
+
+    @property
+    def replay(self) -> str:
+        """The address at which the engine repeats its KV events."""
+        return f"tcp://{self.host.address}:{self.replay_port}"
+
+    @property
+    def meter_file(self) -> Path:
+        """The file with the readings of `connectors.meter` since the engine's start."""
+        return self.host.processes.folder / f"{self.name}.meter"
+
+    def kill(self) -> None:
+        """Sends SIGKILL to the engine, if it runs."""
+        self.host.processes.kill(self.name)
+
+    def read_counter(self, name: str) -> float:
+        """Returns a counter of the engine's `/metrics`, named without its prefix and suffix."""
+        return sum_metric(fetch(f"{self.url}/metrics"), f"vllm:{name}_total")
+
+    def read_meter(self) -> "MeterReading":
+        """Returns what the meter has recorded. Without a meter, all figures are zero."""
+        reading = MeterReading()
+        if not self.meter_file.exists():
+            return reading
+        # The engine may be writing the last line.
+        *lines, _incomplete = self.meter_file.read_text().split("\n")
+        for line in lines:
+            step = json.loads(line)
+            reading.computed_tokens.update(step["tokens"])
+            reading.connector_cpu_s = step["cpu_s"]
+        return reading
+
+
+@dataclass
+class MeterReading:
+    """The work of an engine since its start."""
+
+    computed_tokens: Counter[str] = field(default_factory=Counter)
+    """The tokens that the model has computed, by vLLM's id of their request. They lack the last token of an answer."""
+    connector_cpu_s: float = 0.0
 
 
 @dataclass
 class EngineGroup:
-    """Engines with the same model and store. With GPUs, each engine uses one of them."""
+    """Engines with the same model and store, on the store's hosts in turn. With GPUs, each engine uses one of them."""
 
-    processes: Processes
     store: Store
     model: str
     cache_tokens: int
@@ -67,70 +117,74 @@ class EngineGroup:
     """Longest prompt with its answer."""
     options: Sequence[str] = ()
     """Further options of `vllm serve`."""
+    has_meters: bool = False
+    """Whether `connectors.meter` wraps the connector of each engine."""
     engines: list[Engine] = field(default_factory=list)
 
-    def start(self, *indexes: int) -> None:
-        """Starts new or killed engines, and waits until each has served requests."""
-        for index in range(len(self.engines), max(indexes) + 1):
-            self.engines.append(Engine(f"engine-{index}"))
+    def add(self, count: int = 1) -> list[Engine]:
+        """Adds engines that do not run yet, and returns them."""
+        hosts = self.store.site.hosts
+        first_index = len(self.engines)
+        for index in range(first_index, first_index + count):
+            self.engines.append(Engine(f"engine-{index}", hosts[index % len(hosts)]))
+        return self.engines[first_index:]
+
+    def start(self, engines: Sequence[Engine]) -> None:
+        """Starts or restarts engines, and waits until each has served requests."""
         # All engines start before the first wait, so that they load their models at the same time.
-        for index in indexes:
-            self._spawn(index)
-        for index in indexes:
-            self._warm_up(index)
+        for engine in engines:
+            engine.kill()
+            self._spawn(engine)
+        for engine in engines:
+            self._warm_up(engine)
 
-    def read_counters(self) -> Counter[str]:
-        """Returns the sums of `COUNTERS` over all engines."""
-        metrics = "".join(fetch(f"{engine.url}/metrics") for engine in self.engines)
-        return Counter({name: int(sum_metric(metrics, f"vllm:{name}_total")) for name in COUNTERS})
-
-    def processes_of(self, index: int) -> Processes:
-        """Returns the processes of an engine's host."""
-        return self.processes
-
-    def _warm_up(self, index: int) -> None:
+    def _warm_up(self, engine: Engine) -> None:
         """Waits until an engine is ready, and sends its first requests."""
-        engine = self.engines[index]
-        self.processes_of(index).wait_for_url(engine.name, f"{engine.url}/health")
+        engine.host.processes.wait_for_url(engine.name, f"{engine.url}/health")
         prompt_tokens = min(WARM_UP_TOKENS, self.context_tokens // 2)
         for _ in range(2):
             message = {"role": "user", "content": random_text(random.Random(), prompt_tokens)}
-            fetch(f"{engine.url}/v1/chat/completions", {"messages": [message], "max_tokens": 2})
+            request = {"messages": [message], "max_tokens": 2} | self.store.request_fields(engine.deployment)
+            fetch(f"{engine.url}/v1/chat/completions", request)
 
-    def _spawn(self, index: int) -> None:
+    def _spawn(self, engine: Engine) -> None:
         """Starts the process of an engine, without waiting for it."""
-        engine = self.engines[index]
-        variables = dict(self.store.variables)
-        options = [
-            *("--served-model-name", MODEL_NAME, "--host", engine.address, "--port", engine.port),
-            *("--block-size", BLOCK_TOKENS, "--max-model-len", self.context_tokens),
-            # vLLM reserves one block.
-            *("--num-gpu-blocks-override", self.cache_tokens // BLOCK_TOKENS + 1),
-            *("--enable-prompt-tokens-details", "--disable-uvicorn-access-log"),
-            *self._store_options(index),
-        ]
-        if is_cpu():
-            options += CPU_OPTIONS
-        else:
-            variables["CUDA_VISIBLE_DEVICES"] = choose_gpu(index)
-        self.processes_of(index).start(engine.name, "vllm", "serve", self.model, *options, *self.options, **variables)
-
-    def _store_options(self, index: int) -> list[str]:
-        """Returns the options with which an engine uses the store and publishes KV events."""
-        engine = self.engines[index]
+        connection = self.store.connect(engine.host, engine.name, engine.deployment)
+        if self.has_meters and connection.transfer_config:
+            add_meter(connection, engine.meter_file)
         events = {
             "enable_kv_cache_events": True,
             # vLLM listens only on an address with a wildcard.
-            "endpoint": engine.events.replace(engine.address, "*"),
+            "endpoint": f"tcp://*:{engine.events_port}",
             "replay_endpoint": engine.replay,
         }
-        options = ["--kv-events-config", json.dumps(events)]
+        options: list[Any] = [
+            *("--served-model-name", MODEL_NAME, "--host", engine.host.address, "--port", engine.port),
+            *("--block-size", BLOCK_TOKENS, "--max-model-len", self.context_tokens),
+            # vLLM reserves one block.
+            *("--num-gpu-blocks-override", self.cache_tokens // BLOCK_TOKENS + 1),
+            *("--enable-prompt-tokens-details", "--disable-uvicorn-access-log", "--kv-events-config", json.dumps(events)),
+            *connection.options,
+        ]
+        if connection.transfer_config:
+            options += ["--kv-transfer-config", json.dumps(connection.transfer_config)]
 
-        connector = self.store.connector(engine.name)
-        if connector:
-            transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"} | connector
-            options += ["--kv-transfer-config", json.dumps(transfer), *self.store.engine_options]
-        return options
+        variables = dict(connection.variables)
+        if is_cpu():
+            options += CPU_OPTIONS
+        else:
+            variables["CUDA_VISIBLE_DEVICES"] = choose_gpu(self.engines.index(engine))
+        engine.host.processes.start(
+            engine.name, "vllm", "serve", self.model, *options, *self.options, *engine.options, **variables
+        )
+
+
+def add_meter(connection: Connection, meter_file: Path) -> None:
+    """Lets vLLM load the connector through `connectors.meter`, which writes to a new file."""
+    meter_file.unlink(missing_ok=True)
+    connection.variables[METER_FILE_VARIABLE] = str(meter_file)
+    connection.variables[METERED_MODULE_VARIABLE] = connection.transfer_config.get("kv_connector_module_path", "")
+    connection.transfer_config["kv_connector_module_path"] = "hearth_agents.connectors.meter"
 
 
 def choose_gpu(index: int) -> str:
@@ -144,8 +198,21 @@ def choose_gpu(index: int) -> str:
     return gpus[index]
 
 
-def write_tiny_model(folder: Path) -> str:
-    """Writes a Llama with 9 million random weights, whose tokens are ASCII characters and `WORDS`. Returns its path."""
+def read_kv_bytes_per_token(model: str) -> int:
+    """Returns the size of a token in the KV cache, for a model whose layers all have ordinary attention."""
+    from transformers import AutoConfig
+
+    config = AutoConfig.from_pretrained(model).get_text_config()
+    head_size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    number_bytes = 4 if is_cpu() else 2
+    return 2 * config.num_hidden_layers * config.num_key_value_heads * head_size * number_bytes
+
+
+def write_tiny_model(folder: Path, seed: int = 0) -> str:
+    """Writes a Llama with 4 million random weights and 16 KiB of KV cache for each token, and returns its path.
+
+    Its tokens are ASCII characters and `WORDS`.
+    """
     import torch
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
@@ -158,14 +225,15 @@ def write_tiny_model(folder: Path) -> str:
     tokenizer.decoder = decoders.Fuse()
     PreTrainedTokenizerFast(tokenizer_object=tokenizer, chat_template=TEMPLATE, **special).save_pretrained(folder)
 
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     config = LlamaConfig(
         vocab_size=len(tokens),
-        hidden_size=512,
-        intermediate_size=1_024,
+        hidden_size=256,
+        intermediate_size=512,
         num_hidden_layers=4,
         num_attention_heads=8,
-        num_key_value_heads=2,
+        num_key_value_heads=8,
+        head_dim=64,
         max_position_embeddings=32_768,
         bos_token_id=0,
         eos_token_id=1,

@@ -13,7 +13,7 @@ from aiohttp import ClientSession
 from .engines import EngineGroup
 from .processes import fetch, free_port, sum_metric
 from .sessions import BLOCK_TOKENS, MODEL_NAME, Answer, Turn, ask
-from .stores import HearthStore
+from .stores.hearth import HearthStore
 
 
 class Router:
@@ -23,7 +23,7 @@ class Router:
 
     def __init__(self, group: EngineGroup) -> None:
         self._group = group
-        self._processes = group.processes
+        self._processes = group.store.site.clients.processes
         self._port = free_port()
         self.url = f"http://127.0.0.1:{self._port}"
         self._start()
@@ -83,7 +83,8 @@ class HearthGateway(Router):
         self._processes.wait_for_url("gateway", f"{self.url}/ready")
         self._processes.wait_until("gateway", lambda: self.read_metric('engines{state="up"}') == engine_count)
         if isinstance(store, HearthStore):
-            self._processes.wait_until("gateway", lambda: count_active(fetch(f"{store.url}/workers")) == engine_count)
+            workers_url = f"{store.url_of(store.site.hosts[0])}/workers"
+            self._processes.wait_until("gateway", lambda: count_active(fetch(workers_url)) == engine_count)
 
     def read_metric(self, name: str) -> float:
         """Returns the sum of the series that begin with `hearth_gateway_` and `name`."""
@@ -95,7 +96,8 @@ class HearthGateway(Router):
         options = ["--listen", f"127.0.0.1:{self._port}", "--config", self._config]
         store = self._group.store
         if isinstance(store, HearthStore):
-            options += ["--addr", store.addr, "--register-at", store.url]
+            first_host = store.site.hosts[0]
+            options += ["--addr", store.address_of(first_host), "--register-at", store.url_of(first_host)]
         self._processes.start("gateway", "hearth-gateway", *options)
 
     def _write_engines(self) -> None:

@@ -28,6 +28,8 @@ START_SECONDS_MAX = 1_800
 """Large models take many minutes to load and to compile."""
 POLL_SECONDS = 0.1
 """Time between two checks of a condition that a run waits for."""
+STOP_SECONDS_MAX = 30
+"""Time after SIGTERM until a process is killed, as in Kubernetes."""
 FIRST_PORT = 20_000
 PORT_COUNT = 12_000
 """A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
@@ -49,7 +51,7 @@ class Processes(ExitStack):
     def __init__(self, namespace: str | None = None) -> None:
         """`namespace` is the network namespace in which `start` runs programs, if it is not that of the caller."""
         super().__init__()
-        self._namespace = namespace
+        self.namespace = namespace
         self.folder = Path(self.enter_context(TemporaryDirectory(prefix="hearth-agents-")))
         self._running: dict[str, psutil.Process] = {}
 
@@ -63,11 +65,11 @@ class Processes(ExitStack):
             # A small engine spends most of its start on imports, and a comparison starts hundreds of engines.
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload(["hearth_agents.processes.preload"])
-            process = context.Process(target=run_forked, args=(command, variables, log, self._namespace))
+            process = context.Process(target=run_forked, args=(command, variables, log, self.namespace))
             process.start()
             self._running[name] = psutil.Process(process.pid)
         else:
-            with log.open("w") as file, inside_namespace(self._namespace):
+            with log.open("a") as file, inside_namespace(self.namespace):
                 self._running[name] = psutil.Popen(
                     command,
                     env=os.environ | variables,
@@ -96,6 +98,39 @@ class Processes(ExitStack):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
+    def stop(self, name: str) -> None:
+        """Sends SIGTERM to a process and its children, and kills them when it has ended or `STOP_SECONDS_MAX` have passed."""
+        if not self.is_running(name):
+            return
+        self.send_signal(name, signal.SIGTERM)
+        with suppress(psutil.TimeoutExpired):
+            self._running[name].wait(STOP_SECONDS_MAX)
+        self.kill(name)
+
+    def freeze(self, name: str) -> None:
+        """Stops a process and its children with SIGSTOP. Their connections stay open."""
+        self.send_signal(name, signal.SIGSTOP)
+
+    def send_signal(self, name: str, number: signal.Signals) -> None:
+        """Sends a signal to a process and its children, unless they have ended."""
+        if self.is_running(name):
+            os.killpg(self._running[name].pid, number)
+
+    def is_running(self, name: str) -> bool:
+        """Returns whether a process has started and has not ended."""
+        process = self._running.get(name)
+        with suppress(psutil.NoSuchProcess):
+            return process is not None and process.status() != psutil.STATUS_ZOMBIE
+        return False
+
+    def read_cpu_seconds(self, name: str) -> float:
+        """Returns the processor time of a process and its running children; 0 if it does not run."""
+        if not self.is_running(name):
+            return 0.0
+        process = self._running[name]
+        times = [member.cpu_times() for member in [process, *process.children(recursive=True)]]
+        return sum(used.user + used.system for used in times)
+
     def wait_until(self, name: str, condition: Callable[[], object]) -> None:
         """Waits until a condition on a process is true and raises no `OSError`.
 
@@ -103,13 +138,11 @@ class Processes(ExitStack):
             RunError: The process has ended, or is not ready in time.
         """
         deadline = time.monotonic() + START_SECONDS_MAX
-        process = self._running[name]
-        with suppress(psutil.NoSuchProcess):
-            while process.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
-                with suppress(OSError):
-                    if condition():
-                        return
-                time.sleep(POLL_SECONDS)
+        while self.is_running(name) and time.monotonic() < deadline:
+            with suppress(OSError):
+                if condition():
+                    return
+            time.sleep(POLL_SECONDS)
         raise RunError("\n".join([f"{name} did not start. Its log has:", *self._read_log_excerpt(name)]))
 
     def wait_for_url(self, name: str, url: str) -> None:
@@ -128,7 +161,7 @@ def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path, 
     os.setsid()
     if namespace is not None:
         enter_namespace(namespace)
-    with log.open("w") as file:
+    with log.open("a") as file:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(file.fileno(), stream.fileno())
     os.environ.update(variables)
@@ -168,11 +201,11 @@ def free_port() -> int:
     raise RunError(f"all ports from {FIRST_PORT} on are in use")
 
 
-def fetch(url: str, body: Any = None, method: str | None = None) -> str:
+def fetch(url: str, body: Any = None, method: str | None = None, timeout_s: float = START_SECONDS_MAX) -> str:
     """Gets an address, or posts `body` to it as JSON. Raises `OSError` unless that succeeds."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
-    with local_opener().open(request, timeout=START_SECONDS_MAX) as answer:
+    with local_opener().open(request, timeout=timeout_s) as answer:
         return answer.read().decode()
 
 

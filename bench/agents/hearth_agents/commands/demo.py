@@ -8,6 +8,7 @@ import json
 import time
 from argparse import Namespace
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from itertools import accumulate, chain
 from pathlib import Path
@@ -24,14 +25,13 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from hearth.engine.segments import SEGMENT_TOKENS
-
-from . import RunError
-from .engines import TEMPLATE, EngineGroup
-from .processes import Processes
-from .routers import HearthGateway
-from .sessions import Answer, ask, open_client
-from .stores import HearthStore, Store
+from .. import RunError
+from ..engines import TEMPLATE, EngineGroup
+from ..network import create_loopback_site
+from ..routers import HearthGateway
+from ..sessions import Answer, ask, open_client
+from ..stores import GIB, Store, StoreSettings
+from ..stores.hearth import HearthStore
 
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TURNS = 6
@@ -142,7 +142,7 @@ async def run_agents(group: EngineGroup, url: str, turns: list[list[Answer]], sh
             answers = asyncio.gather(*(agent.take_turn(client, url) for agent in agents))
             if turn == KILLED_TURN:
                 await asyncio.sleep(KILL_DELAY_S)
-                group.processes.kill(group.engines[0].name)
+                group.engines[0].kill()
             turns.append(await answers)
             show()
 
@@ -245,10 +245,12 @@ def run(options: Namespace, folder: Path) -> None:
     with Live(draw_table(results), console=console) as live:
         for name, side in SIDES.items():
             console.print(f"Starting two engines {name}: {model_name}")
-            with Processes() as processes:
-                store = side.store(processes, options.store_gib, SEGMENT_TOKENS)
-                group = EngineGroup(processes, store, model, CACHE_TOKENS, CACHE_TOKENS, flags)
-                group.start(0, 1)
+            with ExitStack() as cleanup:
+                site = create_loopback_site(cleanup, host_count=1)
+                store = side.store(site, StoreSettings(int(options.store_gib * GIB)))
+                store.start()
+                group = EngineGroup(store, model, CACHE_TOKENS, CACHE_TOKENS, flags)
+                group.start(group.add(2))
                 gateway = HearthGateway(group)
                 asyncio.run(run_agents(group, gateway.url, results[name], show=lambda: live.update(draw_table(results))))
 

@@ -1,7 +1,8 @@
-"""Hearth against sticky sessions, LMCache and Mooncake, with sessions that exceed the caches of the engines.
+"""Hearth against its peers and no store on a good day: default settings, two hosts, and no fault of the store.
 
-Each run has new processes and the same requests. Halfway through, one engine is killed and restarted, and one is added. The
-sessions and the clock pause meanwhile, so that the time to load a model is in no figure.
+The sessions exceed the caches of the engines and the memory of the store. Each run has new processes and the same requests.
+Halfway through, one engine is killed and restarted, and one is added. The sessions and the clock pause meanwhile, so that the
+time to load a model is in no figure.
 """
 
 import asyncio
@@ -12,48 +13,43 @@ import sys
 import time
 from argparse import Namespace
 from collections import Counter
-from dataclasses import dataclass, field, replace
-from importlib.metadata import distributions
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 from random import Random
-from statistics import mean, median
+from statistics import mean
 from typing import Any
 
 from aiohttp import ClientSession
 
-from hearth.engine.segments import SEGMENT_TOKENS
+from .. import RunError
+from ..engines import EngineGroup, read_kv_bytes_per_token, write_tiny_model
+from ..network import create_loopback_site
+from ..routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRouter
+from ..sessions import BLOCK_TOKENS, Answer, SessionShape, Turn, load_tokenizer, open_client, percentile, replay_infinite_cache
+from ..stores import GIB, Store, StoreSettings
+from ..stores.catalog import STORES, NotInstalledError, find_release
+from ..stores.hearth import HearthStore, ShortSegmentsStore
+from ..tables import format_median, format_table
 
-from . import RunError
-from .engines import RECOMPUTATION_COUNTERS, EngineGroup, write_tiny_model
-from .processes import Processes, find_program
-from .routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRouter
-from .sessions import BLOCK_TOKENS, Answer, SessionShape, Turn, load_tokenizer, open_client, percentile, replay_infinite_cache
-from .stores import HearthStore, LmcacheStore, MooncakeStore, Store
-
-STORES = {"none": Store, "lmcache": LmcacheStore, "mooncake": MooncakeStore, "hearth": HearthStore}
+HOST_COUNT = 2
 ROUTERS = {"sticky": StickyRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
-STORE_PROGRAMS = {"lmcache": "lmcache", "mooncake": "mooncake_master", "hearth": "hearth-gateway"}
-"""A program that must be installed for each store."""
-PACKAGES = ("vllm", "hearth", "lmcache", "mooncake", "smg", "ai-dynamo")
-"""The report has the versions of all packages whose names start with one of these."""
 COLUMNS = {
-    "computed tokens": ("computed_tokens", ",.0f"),
-    "first token, p50 (ms)": ("first_token_p50_ms", ",.0f"),
-    "p99 (ms)": ("first_token_p99_ms", ",.0f"),
-    "requests/s": ("requests_per_s", ".1f"),
+    "computed tokens": ("computed_tokens", "{:,.0f}"),
+    "first token, p50 (ms)": ("first_token_p50_ms", "{:,.0f}"),
+    "p99 (ms)": ("first_token_p99_ms", "{:,.0f}"),
+    "processor time (s/GB)": ("cpu_s_per_gb", "{:.2f}"),
 }
 """The name of a figure and its format, by the title of its column."""
 
 
 @dataclass(frozen=True)
 class Setup:
-    """A store behind a router, and engines that together hold `cache_percent` of the sessions' blocks."""
+    """A store behind a router."""
 
     store: type[Store]
     router: type[Router]
-    cache_percent: int
-    segment_tokens: int
 
 
 @dataclass
@@ -63,16 +59,28 @@ class Measurement:
     answers: list[Answer] = field(default_factory=list)
     serving_s: float = 0.0
     """Time during which the sessions ran."""
-    counters: Counter[str] = field(default_factory=Counter)
-    """Increase of the engines' counters during that time."""
+    work: Counter[str] = field(default_factory=Counter)
+    """Increase of the figures of `read_work` during that time."""
 
     def add_turns(self, router: Router, group: EngineGroup, sessions: list[list[Turn]]) -> None:
         """Serves some turns of each session, and adds their results."""
-        counters_before = group.read_counters()
+        work_before = read_work(group)
         began = time.monotonic()
         self.answers += asyncio.run(serve(router, sessions))
         self.serving_s += time.monotonic() - began
-        self.counters += group.read_counters() - counters_before
+        group.store.wait_until_stored()
+        self.work += read_work(group) - work_before
+
+
+def read_work(group: EngineGroup) -> Counter[str]:
+    """Returns the work of the store and the engines since they have started."""
+    readings = [engine.read_meter() for engine in group.engines]
+    return Counter(
+        store_cpu_ms=round(1_000 * group.store.read_cpu_seconds()),
+        connector_cpu_ms=round(1_000 * sum(reading.connector_cpu_s for reading in readings)),
+        model_tokens=sum(reading.computed_tokens.total() for reading in readings),
+        loaded_tokens=int(sum(engine.read_counter("external_prefix_cache_hits") for engine in group.engines)),
+    )
 
 
 class Comparison:
@@ -94,12 +102,16 @@ class Comparison:
         self.prompt_tokens = sum(map(len, prompts))
         self.infinite_tokens = infinite_cache.computed_tokens
         self._working_set_tokens = infinite_cache.stored_tokens
+        self._token_bytes = read_kv_bytes_per_token(self._model)
+        self.working_set_bytes = self._working_set_tokens * self._token_bytes
         self._context_tokens = max(map(len, prompts)) + options.answer_tokens
 
-        smallest_cache_tokens = self._cache_tokens(min(options.cache_percent))
-        if smallest_cache_tokens < self._context_tokens:
+        # The engine that is added halfway through has its share too.
+        engine_tokens = self._working_set_tokens * options.cache_percent / 100 / (options.engines + 1)
+        self._cache_tokens = math.ceil(engine_tokens / BLOCK_TOKENS) * BLOCK_TOKENS
+        if self._cache_tokens < self._context_tokens:
             raise RunError(
-                f"an engine would cache {smallest_cache_tokens} tokens, but the longest request has {self._context_tokens}: "
+                f"an engine would cache {self._cache_tokens} tokens, but the longest request has {self._context_tokens}: "
                 "raise --sessions or --cache-percent"
             )
 
@@ -115,53 +127,59 @@ class Comparison:
             self._first_texts = texts
         different_answers = sum(text != first_text for text, first_text in zip(texts, self._first_texts, strict=True))
 
+        # Each store moves the tokens that engines load, and must keep the same new ones.
+        work = measurement.work
+        moved_gb = (work["loaded_tokens"] + self._working_set_tokens) * self._token_bytes / 1e9
+        cpu_s = (work["store_cpu_ms"] + work["connector_cpu_ms"]) / 1_000
         times_ms = [1_000 * answer.first_token_s for answer in answers]
         result = {
             "store": setup.store.name,
             "router": setup.router.name,
-            "cache_percent": setup.cache_percent,
-            "segment_tokens": setup.segment_tokens,
-            "computed_tokens": sum(answer.computed_tokens for answer in answers),
+            "computed_tokens": self._count_computed_tokens(setup, measurement),
             "first_token_mean_ms": round(mean(times_ms), 1),
             "first_token_p50_ms": round(percentile(times_ms, 50), 1),
             "first_token_p99_ms": round(percentile(times_ms, 99), 1),
             "requests_per_s": round(len(answers) / measurement.serving_s, 2),
+            "cpu_s_per_gb": round(cpu_s / moved_gb, 3),
             "different_answers": different_answers,
-            **measurement.counters,
+            **work,
         }
         print(json.dumps(result), file=sys.stderr)
         return result
+
+    def _count_computed_tokens(self, setup: Setup, measurement: Measurement) -> int:
+        """Returns the tokens of prompts that the model has computed, including those whose load has failed."""
+        if setup.store is Store:
+            # Without a connector there is no meter, and no load can fail.
+            return sum(answer.computed_tokens for answer in measurement.answers)
+        answer_tokens = len(measurement.answers) * (self._options.answer_tokens - 1)
+        return measurement.work["model_tokens"] - answer_tokens
 
     def _serve_sessions(self, setup: Setup) -> Measurement:
         """Runs all sessions on new processes. Halfway through, restarts the first engine and adds one."""
         options = self._options
         half = options.turns // 2
-        cache_tokens = self._cache_tokens(setup.cache_percent)
+        settings = StoreSettings(int(options.store_gib * GIB), int(options.disk_gib * GIB))
         measurement = Measurement()
-        with Processes() as processes:
-            store = setup.store(processes, options.store_gib, setup.segment_tokens)
-            group = EngineGroup(processes, store, self._model, cache_tokens, self._context_tokens, options.engine_option)
-            group.start(*range(options.engines))
+        with ExitStack() as cleanup:
+            store = setup.store(create_loopback_site(cleanup, HOST_COUNT), settings)
+            store.start()
+            group = EngineGroup(
+                store, self._model, self._cache_tokens, self._context_tokens, options.engine_option, has_meters=True
+            )
+            group.start(group.add(options.engines))
             router = setup.router(group)
             measurement.add_turns(router, group, [session[:half] for session in self._sessions])
 
             restarted_index = 0
             added_index = options.engines
-            processes.kill(group.engines[restarted_index].name)
-            group.start(restarted_index, added_index)
+            group.start([group.engines[restarted_index], *group.add()])
             router.follow(restarted_index, added_index)
             measurement.add_turns(router, group, [session[half:] for session in self._sessions])
 
         if isinstance(router, DynamoRouter) and not router.has_found_blocks:
             raise RunError("Dynamo found no cached block: check that it can read the KV events of this vLLM")
         return measurement
-
-    def _cache_tokens(self, percent: int) -> int:
-        """Returns the size of one engine's cache, if all engines together hold `percent` of the sessions' blocks."""
-        # The engine that is added halfway through counts too.
-        engine_count = self._options.engines + 1
-        engine_tokens = self._working_set_tokens * percent / 100 / engine_count
-        return math.ceil(engine_tokens / BLOCK_TOKENS) * BLOCK_TOKENS
 
 
 async def serve(router: Router, sessions: list[list[Turn]]) -> list[Answer]:
@@ -181,15 +199,6 @@ async def serve_session(router: Router, client: ClientSession, turns: list[Turn]
     return answers
 
 
-def candidate_routers(store: type[Store], options: Namespace) -> list[type[Router]]:
-    """Returns the routers that may run in front of a store."""
-    if store is Store:
-        return [StickyRouter]
-    if store is HearthStore:
-        return [HearthGateway]
-    return [ROUTERS[name] for name in options.routers]
-
-
 def choose_fastest(comparison: Comparison, candidates: list[Setup], trials: list[dict[str, Any]]) -> Setup:
     """Returns the candidate with the lowest mean time to the first token. Appends its measurements to `trials`."""
     if len(candidates) == 1:
@@ -202,79 +211,47 @@ def choose_fastest(comparison: Comparison, candidates: list[Setup], trials: list
 
 
 def choose_setups(comparison: Comparison, options: Namespace, trials: list[dict[str, Any]]) -> list[Setup]:
-    """Returns the setups to measure, by the size of their caches.
-
-    Each peer gets the router that is fastest with the smallest caches. The results of these runs are appended to `trials`.
-    """
-    smallest_percent = min(options.cache_percent)
+    """Returns the setups to measure. Each peer gets its fastest router, and the runs of that choice go to `trials`."""
     setups = []
     for name in dict.fromkeys(options.stores):
         store = STORES[name]
-        routers = candidate_routers(store, options)
-        candidates = [Setup(store, router, smallest_percent, options.segment_tokens) for router in routers]
-        best = choose_fastest(comparison, candidates, trials)
-        for percent in options.cache_percent:
-            setups.append(replace(best, cache_percent=percent))
-        if store is HearthStore:
-            # The store without the gateway, and with its default segments.
-            setups.append(replace(best, router=StickyRouter))
-            setups.append(replace(best, segment_tokens=SEGMENT_TOKENS))
-
-    distinct_setups = dict.fromkeys(setups)
-    return sorted(distinct_setups, key=lambda setup: setup.cache_percent)
+        if store is Store:
+            setups.append(Setup(store, StickyRouter))
+        elif store is HearthStore:
+            setups += [Setup(store, HearthGateway), Setup(store, StickyRouter), Setup(ShortSegmentsStore, StickyRouter)]
+        else:
+            candidates = [Setup(store, ROUTERS[router]) for router in options.routers]
+            setups.append(choose_fastest(comparison, candidates, trials))
+    return setups
 
 
-def format_segment(setup: Setup) -> str:
-    """Returns the number of tokens that the store of a setup keeps as one unit."""
-    if setup.store is Store:
-        return "–"
-    if setup.store is MooncakeStore:
-        return str(BLOCK_TOKENS)
-    return str(setup.segment_tokens)
-
-
-def format_table(results: dict[Setup, list[dict[str, Any]]], infinite_tokens: int) -> str:
+def format_results(results: dict[Setup, list[dict[str, Any]]]) -> str:
     """Returns the medians as Markdown, each with the lowest and the highest value."""
-    header = ["caches", "store, router", "segment", "ratio to an infinite cache", *COLUMNS]
-    rows = [header, ["---"] * len(header)]
+    rows = []
     for setup, runs in results.items():
-        ratio = median(run["computed_tokens"] for run in runs) / infinite_tokens
-        row = [f"{setup.cache_percent}%", f"{setup.store.name}, {setup.router.name}", format_segment(setup), f"{ratio:.3f}"]
-        for name, style in COLUMNS.values():
-            values = [run[name] for run in runs]
-            row.append(f"{median(values):{style}} ({min(values):{style}} to {max(values):{style}})")
-        rows.append(row)
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
-
-
-def print_recomputations(results: dict[Setup, list[dict[str, Any]]]) -> None:
-    """Prints the events after which engines have computed tokens that the table counts as cached."""
-    for setup, runs in results.items():
-        for name in RECOMPUTATION_COUNTERS:
-            count = sum(result.get(name, 0) for result in runs)
-            if count:
-                print(
-                    f"{setup.store.name} at {setup.cache_percent}%: {name} is {count} in all runs. These tokens are not counted."
-                )
+        figures = [format_median([run[name] for run in runs], template) for name, template in COLUMNS.values()]
+        rows.append([f"{setup.store.name}, {setup.router.name}", *figures])
+    return format_table(["store, router", *COLUMNS], rows)
 
 
 def run(options: Namespace, folder: Path) -> None:
     """Measures all setups, and prints the table. The report is written after each run."""
-    if options.turns < 2 or options.segment_tokens % BLOCK_TOKENS != 0:
-        raise RunError(f"--turns must be at least 2, and --segment-tokens a multiple of {BLOCK_TOKENS}")
-    # A missing program raises an error here, before the first run.
-    for store, program in STORE_PROGRAMS.items():
-        if store in options.stores:
-            find_program(program)
+    if options.turns < 2:
+        raise RunError("--turns must be at least 2")
+    try:
+        releases = {name: find_release(STORES[name]) for name in options.stores}
+    except NotInstalledError as error:
+        raise RunError(f"{error}: install it, or leave its store out of --stores") from None
 
     comparison = Comparison(options, folder)
     report_path = options.output / "compare.json"
     report: dict[str, Any] = {
         "options": {name: value for name, value in vars(options).items() if name != "output"},
-        "versions": {package.name: package.version for package in distributions() if package.name.startswith(PACKAGES)},
+        "releases": releases,
         "cores": len(os.sched_getaffinity(0)),
         "prompt_tokens": comparison.prompt_tokens,
         "infinite_cache_computed_tokens": comparison.infinite_tokens,
+        "working_set_bytes": comparison.working_set_bytes,
         "router_trials": [],
         "runs": [],
     }
@@ -289,7 +266,7 @@ def run(options: Namespace, folder: Path) -> None:
             report_path.write_text(json.dumps(report, indent=1) + "\n")
 
     print(f"Of {comparison.prompt_tokens:,} prompt tokens, an infinite cache computes {comparison.infinite_tokens:,}.")
-    print(f"Medians of {options.runs} runs, with their ranges:\n\n{format_table(results, comparison.infinite_tokens)}\n")
-    print_recomputations(results)
+    print(f"It holds {comparison.working_set_bytes / GIB:.1f} GiB. The store's memory is {HOST_COUNT * options.store_gib} GiB.")
+    print(f"Medians of {options.runs} runs, with their ranges:\n\n{format_results(results)}\n")
     different_answers = sum(result["different_answers"] for result in report["runs"])
     print(f"{different_answers} answers differ from those of the first run. The report is {report_path}.")

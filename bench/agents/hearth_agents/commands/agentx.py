@@ -8,16 +8,19 @@ import json
 import lzma
 from argparse import Namespace
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import Any
 
-from . import RunError
-from .engines import EngineGroup, write_tiny_model
-from .processes import Processes, find_program
-from .routers import HearthGateway
-from .sessions import BLOCK_TOKENS, MODEL_NAME
-from .stores import HearthStore
+from .. import RunError
+from ..engines import EngineGroup, write_tiny_model
+from ..network import create_loopback_site
+from ..processes import find_program
+from ..routers import HearthGateway
+from ..sessions import BLOCK_TOKENS, MODEL_NAME
+from ..stores import GIB, StoreSettings
+from ..stores.hearth import ShortSegmentsStore
 
 TRACE_BLOCK_TOKENS = 64
 TOKEN_DIVISOR = 32
@@ -166,14 +169,15 @@ def run(options: Namespace, folder: Path) -> None:
     write_sessions(options.trace, SESSIONS_PER_CLIENT * options.concurrency, folder / "sessions")
     model = options.model or write_tiny_model(folder / "model")
 
-    with Processes() as processes:
-        store = HearthStore(processes, options.store_gib, BLOCK_TOKENS)
-        group = EngineGroup(processes, store, model, CONTEXT_TOKENS, CONTEXT_TOKENS, options.engine_option)
-        group.start(0, 1)
+    with ExitStack() as cleanup:
+        site = create_loopback_site(cleanup, host_count=1)
+        store = ShortSegmentsStore(site, StoreSettings(int(options.store_gib * GIB)))
+        store.start()
+        group = EngineGroup(store, model, CONTEXT_TOKENS, CONTEXT_TOKENS, options.engine_option)
+        group.start(group.add(2))
         gateway = HearthGateway(group)
-        counters_before = group.read_counters()
 
-        status = processes.run(aiperf, *aiperf_arguments(options, gateway.url, model, folder / "sessions"))
+        status = site.clients.processes.run(aiperf, *aiperf_arguments(options, gateway.url, model, folder / "sessions"))
         answered = gateway.read_metric('requests_total{protocol="chat",status="ok"}')
         failed = gateway.read_metric("requests_total") - answered
         if status or failed or not answered:
@@ -183,12 +187,12 @@ def run(options: Namespace, folder: Path) -> None:
         cached_tokens = gateway.read_metric('tokens_total{kind="cached"}')
         changed_prompts = gateway.read_metric("prefix_changes_total")
         changed_last_messages = gateway.read_metric('prefix_changes_total{part="last_message"}')
-        counters = group.read_counters() - counters_before
+        loaded_blocks = sum(engine.read_counter("hearth_loaded_blocks") for engine in group.engines)
 
     print(f"With aiperf's warm-up, the gateway answered {answered:,.0f} requests with {prompt_tokens:,.0f} prompt tokens.")
     cached_share = cached_tokens / prompt_tokens
     cached_per_computed = cached_tokens / (prompt_tokens - cached_tokens)
-    loaded_tokens = counters["hearth_loaded_blocks"] * BLOCK_TOKENS
+    loaded_tokens = int(loaded_blocks) * BLOCK_TOKENS
     print(f"{cached_share:.1%} were cached, {cached_per_computed:.1f} for each computed one. Hearth delivered {loaded_tokens:,}.")
     print(
         f"{changed_prompts:,.0f} prompts had a changed prefix, "

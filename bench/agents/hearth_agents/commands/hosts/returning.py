@@ -9,9 +9,9 @@ from random import Random
 
 from aiohttp import ClientSession
 
-from ..engines import Engine
-from ..routers import Router
-from ..sessions import BLOCK_TOKENS, Answer, Tokenize, Turn, ask, open_client, random_text
+from ...engines import Engine
+from ...routers import Router
+from ...sessions import BLOCK_TOKENS, Answer, Tokenize, Turn, ask, open_client, random_text
 
 ANSWER_TOKENS = 2
 

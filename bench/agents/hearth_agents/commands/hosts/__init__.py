@@ -9,7 +9,6 @@ import asyncio
 import json
 import math
 import os
-import sys
 import time
 from argparse import Namespace
 from contextlib import ExitStack
@@ -21,15 +20,16 @@ from typing import Any
 
 from hearth.engine.segments import SEGMENT_TOKENS
 
-from .. import RunError
-from ..engines import write_tiny_model
-from ..processes import POLL_SECONDS, Processes
-from ..processes.namespaces import inside_namespace
-from ..routers import DynamoRouter, HearthGateway, RoundRobinRouter, Router, SmgRouter
-from ..sessions import BLOCK_TOKENS, load_tokenizer, percentile
-from ..stores import HearthStore
-from .cluster import HostEngines, HostNode, describe_engine, read_cached_blocks
-from .network import Network, create_network
+from ... import RunError, log
+from ...engines import EngineGroup, write_tiny_model
+from ...network import Network, Site, create_loopback_site
+from ...processes import POLL_SECONDS
+from ...routers import DynamoRouter, HearthGateway, RoundRobinRouter, Router, SmgRouter
+from ...sessions import BLOCK_TOKENS, load_tokenizer, percentile
+from ...stores import GIB, StoreSettings
+from ...stores.hearth import HearthStore
+from ...tables import format_table
+from .cached_blocks import read_cached_blocks
 from .returning import ANSWER_TOKENS, ReturnedSession, StoredSession, send_first_turns, send_second_turns, warm_up
 
 SHARE_MIN = 0.9
@@ -141,21 +141,24 @@ def run(options: Namespace, folder: Path) -> None:
     if options.history_tokens < SEGMENT_TOKENS:
         raise RunError(f"--history-tokens must be at least {SEGMENT_TOKENS}, because engines store only complete segments")
     with ExitStack() as cleanup:
-        network = create_network(cleanup, options.link_mbit)
+        network = Network(cleanup)
+        site = Site([network.add_host(), network.add_host()], network.clients)
+        network.limit_links(options.link_mbit)
         model = options.model or write_tiny_model(folder)
         contenders = generate_contenders(options, model)
         sessions = [session for contender in contenders for session in contender.sessions]
-        cleanup.enter_context(inside_namespace(network.client_namespace))
-        group = create_cluster(cleanup, network, options, model, sessions)
+        store = HearthStore(site, StoreSettings(int(options.store_gib * GIB)))
+        store.start()
+        group = create_engines(store, options, model, sessions)
 
         log("starting the engines")
-        group.restart()
+        group.start(group.engines)
         log(f"storing {len(sessions)} sessions")
         bytes_before = network.read_link_bytes()
-        store_sessions(group, sessions)
+        store_sessions(store, group, sessions)
         fill_link_bytes = network.read_link_bytes() - bytes_before
         log("restarting the engines")
-        group.restart()
+        group.start(group.engines)
         measure(cleanup, network, group, contenders, options.seed)
 
         engine_blocks = [read_cached_blocks(engine) for engine in group.engines]
@@ -168,7 +171,7 @@ def run(options: Namespace, folder: Path) -> None:
         "routers": results,
     }
     (options.output / "hosts.json").write_text(json.dumps(report, indent=1) + "\n")
-    print(f"{format_table(results)}\n")
+    print(f"{format_results(results)}\n")
     for name, result in results.items():
         if result["unrouted_requests"]:
             print(f"{TITLES[name]}: {result['unrouted_requests']} requests were placed without an answer of the router.")
@@ -200,52 +203,35 @@ def generate_contenders(options: Namespace, model: str) -> list[Contender]:
     return contenders
 
 
-def create_cluster(
-    cleanup: ExitStack, network: Network, options: Namespace, model: str, sessions: list[StoredSession]
-) -> HostEngines:
-    """Starts the nodes, and returns their engines, which do not run yet."""
-    nodes = []
-    for host in network.hosts:
-        processes = cleanup.enter_context(Processes(host.namespace))
-        nodes.append(HostNode(processes, host, network.hosts[0], options.store_gib))
-
+def create_engines(store: HearthStore, options: Namespace, model: str, sessions: list[StoredSession]) -> EngineGroup:
+    """Returns an engine for each host. They do not run yet."""
     longest_prompt_tokens = max(len(session.second.prompt) for session in sessions)
     context_tokens = longest_prompt_tokens + ANSWER_TOKENS + BLOCK_TOKENS
-    cache_tokens = CACHE_SESSIONS * context_tokens
-    clients = cleanup.enter_context(Processes())
-    engines = [describe_engine(index, host) for index, host in enumerate(network.hosts)]
-    return HostEngines(
-        processes=clients,
-        store=nodes[0],
-        model=model,
-        cache_tokens=cache_tokens,
-        context_tokens=context_tokens,
-        options=options.engine_option,
-        engines=engines,
-        nodes=nodes,
-    )
+    group = EngineGroup(store, model, CACHE_SESSIONS * context_tokens, context_tokens, options.engine_option)
+    group.add(len(store.site.hosts))
+    return group
 
 
-def store_sessions(group: HostEngines, sessions: list[StoredSession]) -> None:
+def store_sessions(store: HearthStore, group: EngineGroup, sessions: list[StoredSession]) -> None:
     """Sends the first turns, and waits until each node has the segments of its sessions.
 
     Raises:
         RunError: A node has fewer segments in the end.
     """
-    expected_puts = [node.count_puts() for node in group.nodes]
+    expected_puts = [store.count_puts(host) for host in store.site.hosts]
     for session in sessions:
         expected_puts[session.host] += len(session.first.prompt) // SEGMENT_TOKENS
     asyncio.run(send_first_turns(group.engines, sessions))
 
     deadline = time.monotonic() + SAVE_SECONDS_MAX
-    for node, expected in zip(group.nodes, expected_puts, strict=True):
-        while (puts := node.count_puts()) < expected:
+    for host, expected in zip(store.site.hosts, expected_puts, strict=True):
+        while (puts := store.count_puts(host)) < expected:
             if time.monotonic() > deadline:
-                raise RunError(f"the node at {node.addr} has stored {puts} of {expected} segments: raise --store-gib")
+                raise RunError(f"the node at {host.address} has stored {puts} of {expected} segments: raise --store-gib")
             time.sleep(POLL_SECONDS)
 
 
-def measure(cleanup: ExitStack, network: Network, group: HostEngines, contenders: list[Contender], seed: int) -> None:
+def measure(cleanup: ExitStack, network: Network, group: EngineGroup, contenders: list[Contender], seed: int) -> None:
     """Starts the routers, and lets all sessions return."""
     first, *others = contenders
     # Hearth's router learns the speed of the link from all loads, also from those that other routers cause. So the gateway
@@ -267,16 +253,16 @@ def measure(cleanup: ExitStack, network: Network, group: HostEngines, contenders
             contender.measure(routers[contender.name], network, ROUND_SESSIONS)
 
 
-def start_router(cleanup: ExitStack, group: HostEngines, name: str) -> Router:
+def start_router(cleanup: ExitStack, group: EngineGroup, name: str) -> Router:
     """Starts a router in the namespace of the clients."""
     router: Router
     if name == "gateway":
         router = HearthGateway(group)
     elif name == "control":
         # This gateway calls the router of another cluster, which follows the same engines but has an empty directory.
-        processes = cleanup.enter_context(Processes())
-        empty_store = HearthStore(processes, capacity_gib=1, segment_tokens=SEGMENT_TOKENS)
-        router = HearthGateway(replace(group, processes=processes, store=empty_store))
+        empty_store = HearthStore(create_loopback_site(cleanup, host_count=1), StoreSettings(GIB))
+        empty_store.start()
+        router = HearthGateway(replace(group, store=empty_store))
     else:
         router = PEERS[name](group)
     asyncio.run(warm_up(router))
@@ -299,16 +285,10 @@ def is_storing_host_busy(request: RequestRecord, requests: list[RequestRecord]) 
     return False
 
 
-def format_table(results: dict[str, dict[str, Any]]) -> str:
+def format_results(results: dict[str, dict[str, Any]]) -> str:
     """Returns the figures as Markdown."""
-    header = ["router", *COLUMNS]
-    rows = [header, ["---"] * len(header)]
+    rows = []
     for name, result in results.items():
         figures = [format(result[key], style) for key, style in COLUMNS.values()]
         rows.append([TITLES[name], *figures])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
-
-
-def log(step: str) -> None:
-    """Shows the progress on standard error."""
-    print(f"{time.strftime('%H:%M:%S')} {step}", file=sys.stderr)
+    return format_table(["router", *COLUMNS], rows)

@@ -1,0 +1,131 @@
+"""What engines answer while Hearth and its peers suffer faults.
+
+A run has three hosts, each with an engine and a part of the store. It stores the first turns of some sessions, causes one event,
+and sends the second turns. `trial` describes a run, and `events` the events. This module plans the runs, and records each one
+when it ends, so that the next call continues where this one has stopped.
+"""
+
+import json
+import os
+import shutil
+import time
+from argparse import Namespace
+from pathlib import Path
+from random import Random
+
+from ... import RunError, log
+from ...processes import is_cpu
+from ...stores.catalog import STORES, NotInstalledError, find_release
+from .events import CONTROL, EVENTS, README_EVENTS
+from .oracle import Oracle
+from .report import Cell, RunRecord, format_report
+from .sandbox import is_in_sandbox, run_in_sandbox
+from .trial import measure
+
+PROGRAMS = {"lmcache": ["socat", "sshfs"], "files": ["socat", "sshfs"], "mooncake": ["etcd"]}
+"""The programs of the system that each peer needs here."""
+
+
+def run(options: Namespace, folder: Path) -> None:
+    """Makes the missing runs for at most `--minutes`, and prints the report of all runs so far.
+
+    Raises:
+        RunError: A run of Hearth has a wrong answer or a failed request, or has not ended.
+    """
+    if os.geteuid() != 0 or not is_cpu():
+        raise RunError(
+            "this benchmark needs root, for its hosts and disks, and vLLM for the CPU: run `make bench-faults` as root"
+        )
+    if options.run_timeout_s >= 60 * options.minutes:
+        raise RunError("no run would start: raise --minutes above --run-timeout-s")
+    if not is_in_sandbox():
+        raise SystemExit(run_in_sandbox(folder))
+
+    # The engines serve the paths that change their weights only with this variable.
+    os.environ["VLLM_SERVER_DEV_MODE"] = "1"
+    releases, missing_stores = find_releases(options.stores)
+    records_path = options.output / "faults.jsonl"
+    records = read_records(records_path)
+    # The runs of another release or build would say nothing about the installed one.
+    records = [record for record in records if releases.get(record.cell.store, record.release) == record.release]
+    done = {(record.cell, record.repetition) for record in records}
+    pending = [planned for planned in plan_runs(options, list(releases)) if planned not in done]
+
+    last_start = time.monotonic() + 60 * options.minutes - options.run_timeout_s
+    log_folder = options.output / "logs"
+    log_folder.mkdir(exist_ok=True)
+    oracle = Oracle.create(folder, log_folder)
+    while pending and time.monotonic() < last_start:
+        cell, repetition = pending.pop(0)
+        log(f"{cell.title}: {EVENTS[cell.event].title}, run {repetition + 1} ({len(pending)} follow)")
+        outcome = measure(cell, oracle, options.run_timeout_s, log_folder / f"{cell.file_name}-{repetition + 1}")
+        log(outcome.describe())
+        records.append(RunRecord(cell, repetition, releases[cell.store], outcome))
+        with records_path.open("a") as file:
+            file.write(json.dumps(records[-1].to_json()) + "\n")
+
+    report = format_report(records, missing_stores, options.events)
+    (options.output / "faults.md").write_text(report)
+    print(f"{report}\nThis report is {options.output / 'faults.md'}, and {records_path.name} beside it has each run.")
+    if pending:
+        print(f"{len(pending)} runs remain. Repeat the command to continue.")
+    check_hearth(records)
+
+
+def find_releases(stores: list[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the release of each installed store, and for each other store what it lacks."""
+    releases = {}
+    missing_stores = {}
+    for name in stores:
+        try:
+            for program in PROGRAMS.get(name, []):
+                if shutil.which(program) is None:
+                    raise NotInstalledError(f"the program {program} is not installed")
+            releases[name] = find_release(STORES[name])
+        except NotInstalledError as error:
+            missing_stores[name] = str(error)
+    return releases, missing_stores
+
+
+def read_records(path: Path) -> list[RunRecord]:
+    """Returns the runs of earlier calls."""
+    if not path.exists():
+        return []
+    try:
+        return [RunRecord.from_json(json.loads(line)) for line in path.read_text().splitlines()]
+    except (ValueError, KeyError, TypeError) as error:
+        raise RunError(f"{path} has a line that is no run ({error}): remove that line, or choose another --output") from error
+
+
+def plan_runs(options: Namespace, stores: list[str]) -> list[tuple[Cell, int]]:
+    """Returns each run as its cell and the number of its repetition.
+
+    All first runs precede the second ones, so that the table fills early. Within a repetition the order is random, so that other
+    load on the machine affects all stores alike.
+    """
+    cells = [Cell(store, settings, event) for store in stores for settings in options.settings for event in options.events]
+    planned = []
+    for repetition in range(options.runs):
+        for cell in Random(repetition).sample(cells, len(cells)):
+            if repetition < count_runs(cell, options.runs):
+                planned.append((cell, repetition))
+    return planned
+
+
+def count_runs(cell: Cell, repeated_count: int) -> int:
+    """Returns how often a cell runs: never if it has no meaning, and `repeated_count` times if the README relies on it."""
+    if not cell.is_possible:
+        return 0
+    if cell.store == "hearth" or cell.event in README_EVENTS:
+        return repeated_count
+    if cell.store == "none" and cell.event == CONTROL:
+        return repeated_count
+    return 1
+
+
+def check_hearth(records: list[RunRecord]) -> None:
+    """Raises `RunError` if Hearth has hurt an engine in any run."""
+    for record in records:
+        if record.cell.store == "hearth" and not record.outcome.is_harmless:
+            title = EVENTS[record.cell.event].title
+            raise RunError(f"{record.cell.title}: {title}, run {record.repetition + 1}: {record.outcome.describe()}")

@@ -1,0 +1,210 @@
+"""The events. Each happens after the first turns are stored, and before the second turns are sent."""
+
+import shutil
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+
+from ...processes import fetch
+from ...stores import OTHER_TENANT, Deployment, Store
+from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, Cluster
+from .disks import FILE_SERVER, damage_files, fill_disk
+from .oracle import OTHER_SETTINGS, STORED_TOKENS, Variant, generate_prompt
+
+SLOW_LINK_MBIT = 20
+"""A first turn takes seven seconds on such a link, and a fraction of a second to compute."""
+DOWN_SECONDS = 20
+"""Time for which a host of the store is down in a restart. The peers notice a restart only if it takes that long."""
+RECONNECT_SECONDS = 12
+"""Time after the last restart, in which engines find their store again."""
+FAILOVER_INTERVAL_S = 1.0
+"""After a process is lost, the second turns take 36 seconds. That is three times the slowest failover of any store."""
+PROMPT_BYTES = STORED_TOKENS * 16 * 1_024
+FLOOD_PROMPTS = HOST_COUNT * (MEMORY_BYTES + BLOCK_DISK_BYTES) // PROMPT_BYTES
+"""The flood writes as much as the store's memory and disks hold together."""
+RELABEL = "a name that the operator changes by hand"
+
+
+def do_nothing(cluster: Cluster) -> None:
+    """The control, and the preparation of most events."""
+
+
+def replace_weights(cluster: Cluster) -> None:
+    """Stops the engines, copies other weights over the model's file, and starts the engines again."""
+    for engine in cluster.engines:
+        engine.kill()
+        engine.deployment = Deployment(label=Variant.NEW_WEIGHTS.value)
+    shutil.copy(cluster.oracle.new_model / "model.safetensors", cluster.model)
+    cluster.group.start(cluster.engines)
+
+
+def update_weights(cluster: Cluster) -> None:
+    """Pauses all engines, loads other weights into them, and resumes them. A pause asks vLLM to clear all caches."""
+    reload = {"method": "reload_weights", "kwargs": {"weights_path": str(cluster.oracle.new_model)}}
+    for engine in cluster.engines:
+        fetch(f"{engine.url}/pause", method="POST")
+    for engine in cluster.engines:
+        fetch(f"{engine.url}/collective_rpc", reload)
+        engine.deployment = Deployment(label=Variant.NEW_WEIGHTS.value)
+    for engine in cluster.engines:
+        fetch(f"{engine.url}/resume", method="POST")
+
+
+def configure_other_settings(cluster: Cluster) -> None:
+    """Gives one engine another positional encoding from its start. A third of the sessions move to it or away from it."""
+    engine = cluster.engines[0]
+    engine.options = OTHER_SETTINGS
+    engine.deployment = Deployment(label=Variant.OTHER_SETTINGS.value)
+
+
+def damage_disks(cluster: Cluster) -> None:
+    """Overwrites 4 KiB in each MiB of the files on all disks, while the store runs."""
+    for disk in cluster.disks:
+        damage_files(disk)
+
+
+def fill_disks(cluster: Cluster) -> None:
+    """Lets another file take all free space of all disks."""
+    for disk in cluster.disks:
+        fill_disk(disk)
+
+
+def freeze_store(cluster: Cluster) -> None:
+    """Sends SIGSTOP to all processes of the store, and to its file server."""
+    for host in cluster.hosts:
+        for name in cluster.store.process_names:
+            host.processes.freeze(name)
+    if cluster.file_server:
+        cluster.file_server.processes.freeze(FILE_SERVER)
+
+
+def slow_network(cluster: Cluster) -> None:
+    """Limits what each host sends to the others to 20 Mbit/s. The links of the clients stay fast."""
+    cluster.network.limit_links(SLOW_LINK_MBIT)
+
+
+def kill_node(cluster: Cluster) -> None:
+    """Kills the store's processes on a host that does not lead the metadata. The engine of that host keeps running."""
+    followers = list(cluster.hosts)
+    if cluster.store.has_leader:
+        leader, _ = cluster.store.find_leader()
+        followers.remove(leader)
+    for name in cluster.store.process_names:
+        followers[0].processes.kill(name)
+
+
+def kill_leader(cluster: Cluster) -> None:
+    """Kills the process that leads the metadata. In Hearth that process also has blocks; a master of Mooncake has none."""
+    host, name = cluster.store.find_leader()
+    host.processes.kill(name)
+
+
+def restart_hosts(cluster: Cluster) -> None:
+    """Stops the store with SIGTERM on one host after the other, for 20 seconds each, while requests arrive."""
+    with cluster.background_load():
+        for host in cluster.hosts:
+            for name in cluster.store.process_names:
+                host.processes.stop(name)
+            time.sleep(DOWN_SECONDS)
+            cluster.store.start_host(host)
+            cluster.store.wait_for_host(host)
+        time.sleep(RECONNECT_SECONDS)
+
+
+def flood_cache(cluster: Cluster) -> None:
+    """Lets the engines of another tenant, one on each host, write as many new blocks as the whole store holds."""
+    engines = cluster.group.add(HOST_COUNT)
+    for engine in engines:
+        engine.deployment = Deployment(tenant=OTHER_TENANT)
+    cluster.group.start(engines)
+
+    with ThreadPoolExecutor(HOST_COUNT) as pool:
+        for start in range(0, FLOOD_PROMPTS, HOST_COUNT):
+            prompts = [generate_prompt(f"flood {start + index}", STORED_TOKENS + 1) for index in range(HOST_COUNT)]
+            list(pool.map(cluster.send_prompt, engines, prompts))
+    cluster.store.wait_until_stored()
+    for engine in engines:
+        engine.kill()
+
+
+@dataclass(frozen=True)
+class Event:
+    """A row of the report. The docstrings of its functions describe it there."""
+
+    title: str
+    happen: Callable[[Cluster], None] = do_nothing
+    prepare: Callable[[Cluster], None] = do_nothing
+    """Runs before the engines start."""
+    interval_s: float = 0.3
+    """Time between two second turns. Engines without a store keep up with that."""
+    needs_nodes: bool = False
+    needs_leader: bool = False
+    remedies: dict[str, str] = field(default_factory=dict)
+    """The part of each store's safest settings that is meant for this event."""
+
+    def applies_to(self, store: type[Store]) -> bool:
+        """Returns whether a store has the part that this event affects."""
+        if self.needs_leader and not store.has_leader:
+            return False
+        return bool(store.process_names) or not self.needs_nodes
+
+
+LABELS = {"lmcache": f"`cache_salt`, {RELABEL}", "mooncake": f"`cache_prefix`, {RELABEL}", "files": f"`cache_salt`, {RELABEL}"}
+RECOMPUTE = "`kv_load_failure_policy: recompute`"
+TIMEOUTS = {
+    "lmcache": f"`mq_timeout` of 10 s, no shared memory, {RECOMPUTE}",
+    "mooncake": f"`MC_RPC_TIMEOUT_MS` and `MC_TCP_*_TIMEOUT_SEC` of 2 s, `lookup_async`, {RECOMPUTE}",
+}
+TWO_REPLICAS = "`hearth policy set --replicas 2`"
+
+CONTROL = "control"
+EVENTS = {
+    CONTROL: Event("no fault"),
+    "new-weights": Event("new weights at the same path", replace_weights, remedies=LABELS),
+    "updated-weights": Event(
+        "weights changed in running engines", update_weights, remedies={name: LABELS[name] for name in ("lmcache", "files")}
+    ),
+    "other-settings": Event("engines whose settings differ", prepare=configure_other_settings, remedies=LABELS),
+    "damaged-disk": Event(
+        "damaged disks",
+        damage_disks,
+        remedies={"lmcache": f"the serde `aesgcm`, {RECOMPUTE}", "mooncake": f"`MOONCAKE_STORE_CHECKSUM=1`, {RECOMPUTE}"},
+    ),
+    "full-disk": Event("full disks", fill_disks, remedies={"mooncake": "`offset_allocator_storage_backend`"}),
+    "frozen-store": Event("frozen store", freeze_store, remedies=TIMEOUTS),
+    "slow-network": Event("slow network", slow_network, remedies=TIMEOUTS),
+    "lost-node": Event(
+        "one of three nodes lost",
+        kill_node,
+        interval_s=FAILOVER_INTERVAL_S,
+        needs_nodes=True,
+        remedies=TIMEOUTS | {"hearth": TWO_REPLICAS},
+    ),
+    "lost-leader": Event(
+        "metadata leader lost",
+        kill_leader,
+        interval_s=FAILOVER_INTERVAL_S,
+        needs_leader=True,
+        remedies={"hearth": TWO_REPLICAS, "mooncake": f"`--enable_oplog`, {RECOMPUTE}"},
+    ),
+    "rolling-restart": Event(
+        "rolling restart",
+        restart_hosts,
+        needs_nodes=True,
+        remedies={
+            "lmcache": f"`heartbeat_interval` of 2 s, {TIMEOUTS['lmcache']}",
+            "mooncake": f"`--enable_oplog`, {TIMEOUTS['mooncake']}",
+        },
+    ),
+    "flood": Event(
+        "a tenant floods the cache",
+        flood_cache,
+        remedies={
+            "hearth": "a namespace with `--quota`",
+            "lmcache": "`IsolatedLRU`, and a quota for each `cache_salt`",
+            "mooncake": "`--enable_multi_tenants`, whose quotas limit only memory",
+        },
+    ),
+}
+README_EVENTS = ("new-weights", "damaged-disk", "frozen-store")

@@ -1,0 +1,207 @@
+"""The results of runs, and the report that compares them."""
+
+import inspect
+from collections import defaultdict
+from dataclasses import asdict, dataclass, field
+from statistics import median
+from typing import Any
+
+from ...stores.catalog import STORES
+from ...tables import format_median, format_table
+from .events import CONTROL, EVENTS, do_nothing
+
+DEFAULTS = "defaults"
+SAFEST = "safest"
+SHARE_MARGIN = 0.05
+"""Hearth loses a row if a peer keeps this much more of the tokens, which is about two sessions."""
+TIME_FACTOR = 1.5
+"""Hearth also loses a row if its longest request takes this many times as long as a peer's. Less is within the noise."""
+HEADER = ["store", "runs", "wrong answers", "failed requests", "longest request", "still cached", "remarks"]
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A store with its default or its safest settings, in one event. The fields have the names of the command line."""
+
+    store: str
+    settings: str
+    event: str
+
+    @property
+    def title(self) -> str:
+        """The store and its settings, for a reader."""
+        name = STORES[self.store].name
+        return name if self.store == "none" else f"{name}, {self.settings}"
+
+    @property
+    def file_name(self) -> str:
+        """A name for the logs of the cell."""
+        return f"{self.event}-{self.store}-{self.settings}"
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether the store has these settings, and the part that the event affects."""
+        if self.store == "none":
+            return self.settings == DEFAULTS and self.event == CONTROL
+        return EVENTS[self.event].applies_to(STORES[self.store])
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The figures of one run."""
+
+    run_s: int
+    error: str = ""
+    """Why the run has no figures, if it has none."""
+    requests: int = 0
+    wrong_answers: int = 0
+    failures: dict[str, int] = field(default_factory=dict)
+    """The number of failed requests, by their error."""
+    longest_request_s: float = 0.0
+    cached_share: float = 0.0
+    """The share of the first turns' tokens that the engines have not computed again. A failed request has none cached."""
+    crashed_engines: int = 0
+
+    @property
+    def failed_requests(self) -> int:
+        """The number of requests with an error or without an answer in time."""
+        return sum(self.failures.values())
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the run has ended, and all requests have got the right answer."""
+        return not (self.error or self.wrong_answers or self.failures)
+
+    def describe(self) -> str:
+        """Returns one line for the log."""
+        if self.error:
+            return f"no result after {self.run_s} s, while {self.error}"
+        return (
+            f"{self.wrong_answers} wrong and {self.failed_requests} failed of {self.requests} requests, "
+            f"the longest {self.longest_request_s:.1f} s, {self.cached_share:.0%} cached (in {self.run_s} s)"
+        )
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """A line of `faults.jsonl`."""
+
+    cell: Cell
+    repetition: int
+    release: str
+    outcome: Outcome
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the object that `from_json` reads."""
+        return asdict(self)
+
+    @staticmethod
+    def from_json(line: dict[str, Any]) -> "RunRecord":
+        """Returns the record of a line. Raises `KeyError` or `TypeError` if it is none."""
+        return RunRecord(Cell(**line["cell"]), line["repetition"], line["release"], Outcome(**line["outcome"]))
+
+
+def format_report(records: list[RunRecord], missing_stores: dict[str, str], requested_events: list[str]) -> str:
+    """Returns a table for each event that is requested or has runs. `missing_stores` says why each of them could not run."""
+    outcomes: dict[Cell, list[Outcome]] = defaultdict(list)
+    for record in records:
+        outcomes[record.cell].append(record.outcome)
+    events = [event for event in EVENTS if event in requested_events or any(cell.event == event for cell in outcomes)]
+
+    sections = ["# Faults beside the peers: the tables", format_releases(records, missing_stores)]
+    for event in events:
+        sections += [f"## {EVENTS[event].title.capitalize()}", describe_event(event)]
+        sections.append(format_event_table(event, outcomes, missing_stores))
+    losses = [loss for event in events for settings in (DEFAULTS, SAFEST) for loss in find_losses(event, settings, outcomes)]
+    sections += ["## Where Hearth loses", "\n".join(losses) or "In none of these rows."]
+    return "\n\n".join(sections) + "\n"
+
+
+def format_releases(records: list[RunRecord], missing_stores: dict[str, str]) -> str:
+    """Returns the introduction, with the release of each store."""
+    releases = {record.cell.store: record.release for record in records} | missing_stores
+    lines = [f"- {STORES[name].name}: {releases[name]}" for name in STORES if name in releases]
+    introduction = "Counts are sums over all runs. The other figures are medians, with their range if the runs differ."
+    return "\n".join([f"`make bench-faults` writes this page. {introduction}", "", *lines])
+
+
+def describe_event(name: str) -> str:
+    """Returns what the benchmark does in an event."""
+    event = EVENTS[name]
+    steps = [inspect.getdoc(step) or "" for step in (event.prepare, event.happen) if step is not do_nothing]
+    return " ".join(steps) or "The control."
+
+
+def format_event_table(event: str, outcomes: dict[Cell, list[Outcome]], missing_stores: dict[str, str]) -> str:
+    """Returns a row for each store and its settings. Without runs, the row has the reason."""
+    rows = []
+    for store in STORES:
+        for settings in (DEFAULTS, SAFEST):
+            cell = Cell(store, settings, event)
+            if cell in outcomes:
+                rows.append([cell.title, *format_figures(cell, outcomes[cell])])
+            elif store == "none" or settings == SAFEST:
+                continue
+            elif not cell.is_possible:
+                rows.append([STORES[store].name, "0", *["–"] * 4, "has no such part"])
+            elif store in missing_stores:
+                rows.append([STORES[store].name, "0", *["–"] * 4, missing_stores[store]])
+    return format_table(HEADER, rows)
+
+
+def format_figures(cell: Cell, outcomes: list[Outcome]) -> list[str]:
+    """Returns the columns of a row after its title."""
+    remarks = []
+    remedy = EVENTS[cell.event].remedies.get(cell.store)
+    if cell.settings == SAFEST and remedy:
+        remarks.append(f"with {remedy}")
+    crashed_engines = sum(outcome.crashed_engines for outcome in outcomes)
+    if crashed_engines:
+        remarks.append(f"crashed engines: {crashed_engines}")
+    remarks += sorted({f"no result while {outcome.error}".replace("|", "/") for outcome in outcomes if outcome.error})
+
+    ended = [outcome for outcome in outcomes if not outcome.error]
+    if not ended:
+        return ["0", *["–"] * 4, "; ".join(remarks)]
+    requests = sum(outcome.requests for outcome in ended)
+    return [
+        str(len(ended)),
+        format_count(sum(outcome.wrong_answers for outcome in ended), requests),
+        format_count(sum(outcome.failed_requests for outcome in ended), requests),
+        format_median([outcome.longest_request_s for outcome in ended], "{:.1f} s"),
+        format_median([outcome.cached_share for outcome in ended], "{:.0%}"),
+        "; ".join(remarks),
+    ]
+
+
+def format_count(count: int, requests: int) -> str:
+    """Returns a number of bad requests, which stands out unless it is zero."""
+    return f"**{count} of {requests}**" if count else f"0 of {requests}"
+
+
+def find_losses(event: str, settings: str, outcomes: dict[Cell, list[Outcome]]) -> list[str]:
+    """Returns a line for each figure in which a harmless peer with the same kind of settings is clearly better."""
+    ours = outcomes.get(Cell("hearth", settings, event))
+    if not ours:
+        return []
+    title = EVENTS[event].title.capitalize()
+    if not all(outcome.is_harmless for outcome in ours):
+        return [f"- {title}, {settings}: Hearth has wrong answers, failed requests or runs without a result."]
+    our_share = median(outcome.cached_share for outcome in ours)
+    our_time_s = median(outcome.longest_request_s for outcome in ours)
+
+    losses = []
+    for store in STORES:
+        theirs = outcomes.get(Cell(store, settings, event))
+        if store in ("none", "hearth") or not theirs or not all(outcome.is_harmless for outcome in theirs):
+            continue
+        peer = STORES[store].name
+        share = median(outcome.cached_share for outcome in theirs)
+        time_s = median(outcome.longest_request_s for outcome in theirs)
+        if share > our_share + SHARE_MARGIN:
+            losses.append(f"- {title}, {settings}: {peer} keeps {share:.0%} of the tokens, and Hearth {our_share:.0%}.")
+        if our_time_s > TIME_FACTOR * time_s:
+            losses.append(
+                f"- {title}, {settings}: the longest request takes {time_s:.1f} s with {peer}, and {our_time_s:.1f} s here."
+            )
+    return losses

@@ -1,0 +1,151 @@
+"""Hearth, with one node on each host."""
+
+import json
+import subprocess
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from .. import RunError
+from ..network import Host, Site
+from ..processes import fetch, find_program, free_port, sum_metric
+from . import DEFAULT_TENANT, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Store, StoreSettings
+
+NODE = "hearthd"
+ROLES = {
+    "node": "node",
+    "operator": "operator",
+    DEFAULT_TENANT: f"namespace/{DEFAULT_TENANT}",
+    OTHER_TENANT: f"namespace/{OTHER_TENANT}",
+}
+"""The role of each certificate, by the name of its folder."""
+
+
+@dataclass(frozen=True)
+class NodePorts:
+    """The ports of a node, which it keeps over a restart."""
+
+    control: int = field(default_factory=free_port)
+    data: int = field(default_factory=free_port)
+    http: int = field(default_factory=free_port)
+    probe: int = field(default_factory=free_port)
+
+
+class HearthStore(Store):
+    """Hearth. Its safest settings are two replicas, and tenants with certificates and a quota."""
+
+    name = "Hearth"
+    process_names = (NODE,)
+    has_leader = True
+    preset = "agents"
+    """The `--preset` of `hearth engine-config`. This one is its default."""
+
+    def __init__(self, site: Site, settings: StoreSettings) -> None:
+        super().__init__(site, settings)
+        self._ports = {host: NodePorts() for host in site.hosts}
+        self._certificates = site.clients.processes.folder / "certificates"
+
+    def address_of(self, host: Host) -> str:
+        """Returns the address at which clients call the node of a host."""
+        return f"{host.address}:{self._ports[host].control}"
+
+    def url_of(self, host: Host) -> str:
+        """Returns the address of the HTTP service of a host's node, for a cluster without TLS."""
+        return f"http://{host.address}:{self._ports[host].http}"
+
+    def count_puts(self, host: Host) -> int:
+        """Returns the number of blocks that the node of a host has stored."""
+        return int(sum_metric(fetch(f"{self.url_of(host)}/metrics"), "hearth_puts_total"))
+
+    def start(self) -> None:
+        if not self.settings.is_safest:
+            super().start()
+            return
+        create_certificates(self._certificates)
+        super().start()
+        first_host = self.site.hosts[0]
+        quota_bytes = int(OTHER_TENANT_SHARE * self.settings.disk_bytes * len(self.site.hosts))
+        self._run_cli(first_host, "operator", "policy", "set", "--replicas", "2")
+        self._run_cli(first_host, "operator", "namespace", "put", OTHER_TENANT, "--quota", str(quota_bytes))
+
+    def start_host(self, host: Host) -> None:
+        ports = self._ports[host]
+        seeds = ",".join(self.address_of(member) for member in self.site.hosts)
+        options = [
+            *("--name", host.address, "--data-dir", host.disk / "hearth", "--join", seeds, "--expect", len(self.site.hosts)),
+            *("--listen", self.address_of(host), "--data-listen", f"{host.address}:{ports.data}"),
+            *("--http-listen", f"{host.address}:{ports.http}", "--probe-listen", f"{host.address}:{ports.probe}"),
+            *("--host-capacity", self.settings.memory_bytes, "--nvme-capacity", self.settings.disk_bytes),
+        ]
+        if self.settings.is_safest:
+            # Tenants must not reach the shared memory.
+            options += ["--tls-dir", self._certificates / "node", "--socket-dir", "off"]
+        else:
+            options += ["--insecure"]
+        host.processes.start(NODE, "hearthd", *options)
+
+    def wait_for_host(self, host: Host) -> None:
+        host.processes.wait_for_url(NODE, f"http://{host.address}:{self._ports[host].probe}/readyz")
+
+    def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
+        flags = self._run_cli(host, deployment.tenant, "engine-config", "vllm", "--preset", self.preset)
+        transfer_config = flags.pop("kv_transfer_config")
+        options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+        return Connection(transfer_config, options)
+
+    def find_leader(self) -> tuple[Host, str]:
+        """Returns the leader of the control group. The groups of the directory may have other leaders."""
+        nodes = self._read_nodes()
+        control_group = nodes[0]["groups"][0]
+        addresses = {node["node"]["node_id"]: node["node"]["name"] for node in nodes}
+        leader_address = addresses[control_group["leader"]]
+        return next(host for host in self.site.hosts if host.address == leader_address), NODE
+
+    def read_write_progress(self) -> object:
+        stores = [node["store"] for node in self._read_nodes()]
+        if any(store["pending_writes"] for store in stores):
+            return None
+        return sum(store["puts"] for store in stores)
+
+    def _read_nodes(self) -> list[dict[str, Any]]:
+        return self._run_cli(self.site.hosts[0], "operator", "status")["nodes"]
+
+    def _run_cli(self, host: Host, certificate: str, *arguments: str) -> Any:
+        """Runs `hearth` against the node of a host, and returns its output. Without TLS, the certificate is not used."""
+        command = [find_program("hearth"), "--addr", self.address_of(host), "--output", "json", *arguments]
+        if self.settings.is_safest:
+            command += ["--tls-dir", str(self._certificates / certificate)]
+        return json.loads(run_checked(command))
+
+
+class ShortSegmentsStore(HearthStore):
+    """Hearth with segments of 64 tokens instead of 256."""
+
+    name = "Hearth with `--preset chat`"
+    preset = "chat"
+
+
+def create_certificates(folder: Path) -> None:
+    """Creates an authority, and a folder for each of `ROLES`, as docs/operations/security.md describes."""
+    folder.mkdir()
+    new_key = [find_program("openssl"), "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    authority = folder / "ca.crt"
+    authority_key = folder / "ca.key"
+    run_checked([*new_key, "-subj", "/CN=hearth-ca", "-keyout", authority_key, "-out", authority])
+
+    for name, role in ROLES.items():
+        holder = folder / name
+        holder.mkdir()
+        (holder / "ca.crt").write_bytes(authority.read_bytes())
+        dns_name = "hearth" if name == "node" else name
+        subject = ["-subj", f"/CN={dns_name}", "-addext", f"subjectAltName=DNS:{dns_name},URI:hearth://{role}"]
+        issuer = ["-CA", authority, "-CAkey", authority_key, "-addext", "basicConstraints=CA:FALSE"]
+        run_checked([*new_key, *subject, *issuer, "-keyout", holder / "tls.key", "-out", holder / "tls.crt"])
+
+
+def run_checked(command: list[Any]) -> str:
+    """Returns the output of a command, or raises `RunError`."""
+    ran = subprocess.run(command, capture_output=True, text=True)
+    if ran.returncode != 0:
+        raise RunError(f"`{' '.join(map(str, command))}` failed: {ran.stderr}")
+    return ran.stdout

@@ -1,0 +1,119 @@
+"""LMCache, with one server on each host and their disk tier in the shared folder.
+
+Its servers can also read from each other, but only from memory. With a working set beyond memory, the shared folder finds more.
+
+Source: `docs/source/mp` of github.com/LMCache/LMCache, the pages on deployment, serde and the HTTP API.
+"""
+
+import json
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ..network import Host, Site
+from ..processes import fetch, free_port
+from . import GIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Store, StoreSettings
+
+SERVER = "lmcache"
+SAFEST_TIMEOUTS = {"lmcache.mp.mq_timeout": 10, "lmcache.mp.heartbeat_interval": 2}
+"""In seconds. The defaults are 300 and 10."""
+
+
+@dataclass(frozen=True)
+class ServerPorts:
+    """The ports of a server, which it keeps over a restart."""
+
+    engines: int = field(default_factory=free_port)
+    http: int = field(default_factory=free_port)
+
+
+class LmcacheStore(Store):
+    """LMCache. Its safest settings authenticate the files, shorten the timeouts, and separate blocks by `cache_salt`."""
+
+    name = "LMCache"
+    packages = ("lmcache",)
+    process_names = (SERVER,)
+    uses_shared_folder = True
+
+    def __init__(self, site: Site, settings: StoreSettings) -> None:
+        super().__init__(site, settings)
+        self._ports = {host: ServerPorts() for host in site.hosts}
+        self._key_file = site.clients.processes.folder / "lmcache.key"
+        self._key_file.write_bytes(os.urandom(32))
+        self._deployments: set[Deployment] = set()
+        """The deployments that have a quota."""
+
+    def start_host(self, host: Host) -> None:
+        ports = self._ports[host]
+        options = [
+            *("--port", ports.engines, "--http-host", host.address, "--http-port", ports.http),
+            *("--l1-size-gb", self.settings.memory_bytes / GIB, "--eviction-policy", "LRU"),
+            *("--supported-transfer-mode", "auto", "--no-l1-use-lazy", "--max-workers", 4, "--disable-metrics"),
+        ]
+        # Without a name for its shared memory, LMCache pickles the blocks of engines on a CPU. That is slower, but only then
+        # does an engine survive a timeout.
+        if not self.settings.is_safest:
+            shared_memory = host.processes.folder.name
+            options += ["--shm-name", shared_memory]
+            host.processes.callback(Path(f"/dev/shm/lmcache_l1_pool_{shared_memory}").unlink, missing_ok=True)
+        if self.settings.disk_bytes:
+            options += ["--l2-adapter", json.dumps(self._describe_disk_tier(host))]
+        host.processes.start(SERVER, "lmcache", "server", *options)
+
+    def wait_for_host(self, host: Host) -> None:
+        host.processes.wait_for_url(SERVER, f"{self._url_of(host)}/healthcheck")
+        # A server keeps its quotas only in memory.
+        for deployment in self._deployments:
+            self._set_quota(host, deployment)
+
+    def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
+        settings: dict[str, Any] = {"lmcache.mp.port": self._ports[host].engines}
+        transfer_config = {"kv_connector": "LMCacheMPConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings}
+        if self.settings.is_safest:
+            settings |= SAFEST_TIMEOUTS
+            transfer_config["kv_load_failure_policy"] = "recompute"
+        return Connection(transfer_config)
+
+    def request_fields(self, deployment: Deployment) -> dict[str, Any]:
+        if not self.settings.is_safest:
+            return {}
+        # A server erases the files of a salt that has no quota.
+        if deployment not in self._deployments:
+            self._deployments.add(deployment)
+            for host in self.site.hosts:
+                self._set_quota(host, deployment)
+        return {"cache_salt": salt_of(deployment)}
+
+    def read_write_progress(self) -> object:
+        for host in self.site.hosts:
+            writer = json.loads(fetch(f"{self._url_of(host)}/status"))["storage_manager"]["store_controller"]
+            if writer["pending_keys_count"] or writer["in_flight_task_count"]:
+                return None
+        return len(os.listdir(self.site.clients.shared_folder))
+
+    def _describe_disk_tier(self, host: Host) -> dict[str, Any]:
+        """Returns the configuration of the disk tier. A server counts only its own files, so each has a host's capacity."""
+        tier = {
+            "type": "fs_native",
+            "base_path": str(host.shared_folder),
+            "max_capacity_gb": self.settings.disk_bytes / GIB,
+            "eviction": {"eviction_policy": "LRU"},
+        }
+        if self.settings.is_safest:
+            tier["eviction"] = {"eviction_policy": "IsolatedLRU"}
+            tier["serde"] = {"type": "aesgcm", "key_provider": "hkdf", "master_key_path": str(self._key_file)}
+        return tier
+
+    def _set_quota(self, host: Host, deployment: Deployment) -> None:
+        share = OTHER_TENANT_SHARE if deployment.tenant == OTHER_TENANT else 1 - OTHER_TENANT_SHARE
+        quota = {"limit_gb": share * self.settings.disk_bytes / GIB}
+        fetch(f"{self._url_of(host)}/quota/{salt_of(deployment)}", quota, method="PUT")
+
+    def _url_of(self, host: Host) -> str:
+        return f"http://{host.address}:{self._ports[host].http}"
+
+
+def salt_of(deployment: Deployment) -> str:
+    """Returns the `cache_salt` of a deployment's requests."""
+    return f"{deployment.tenant}-{deployment.label}"

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Creates a Python environment with the stores and routers that Hearth is compared with. It uses the packages of vLLM's environment.
+# A package that cannot be installed is left out, and the benchmarks report it as missing. The next call tries it again.
+# Usage: install.sh FOLDER VLLM_FOLDER.
+set -euo pipefail
+
+here="$(cd "$(dirname "$0")" && pwd)"
+folder="$1"
+vllm="$2"
+install_all="$here/../../tests/engines/lmcache/install.sh"
+
+if "$install_all" "$folder" "$vllm" "$here/requirements.txt"; then
+  exit 0
+fi
+
+"$install_all" "$folder" "$vllm" /dev/null
+grep -v '^#' "$here/requirements.txt" | while read -r requirement; do
+  "$folder/venv/bin/python" -m pip --disable-pip-version-check --quiet install --only-binary :all: --no-deps "$requirement" ||
+    echo "peers: cannot install $requirement; the benchmarks run without it" >&2
+done
