@@ -18,6 +18,8 @@ DAMAGE_BYTES = 4_096
 DAMAGE_INTERVAL_BYTES = MIB
 FIRST_DAMAGE_OFFSET = MIB // 4
 """The damage spares the headers of files. It still reaches the smallest files with blocks, which have half a MiB."""
+FINITE_BYTES = [value for value in range(256) if value & 0x7F != 0x7F]
+"""Bytes that form no NaN. On a CPU, a NaN in an unused part of a page spoils answers even if a store has noticed the damage."""
 
 
 def mount_disk(host: Host, size_bytes: int) -> None:
@@ -63,7 +65,7 @@ def accepts_connections(address: str, port: int) -> bool:
 
 def damage_files(disk: Path) -> None:
     """Overwrites `DAMAGE_BYTES` in each `DAMAGE_INTERVAL_BYTES` of every file with random bytes."""
-    noise = Random(0).randbytes(DAMAGE_BYTES)
+    noise = bytes(Random(0).choices(FINITE_BYTES, k=DAMAGE_BYTES))
     for path in disk.rglob("*"):
         if not path.is_file():
             continue
