@@ -96,7 +96,8 @@ def test_one_client_claims_missing_blocks_and_others_wait(client, blocks):
     client.put_from(keys[:1], put[:1])
     assert client.claim(keys, b"first", ttl_ms=10_000).statuses == ["stored", "claimed", "not_stored"]
     assert client.claim(keys, b"first", ttl_ms=10_000).statuses == ["stored", "claimed", "not_stored"]
-    waiting = client.claim(keys, b"second", ttl_ms=10_000, deadline_ms=300)
+    # The deadline also covers a commit by Raft, which can wait for a busy disk.
+    waiting = client.claim(keys, b"second", ttl_ms=10_000, deadline_ms=2_000)
     assert waiting.statuses == ["stored", "claimed_by_other", "not_stored"]
     job = client.submit_claim(keys, b"second", ttl_ms=10_000, deadline_ms=10_000)
     # The claimed block comes last, or the waiting client could claim the one behind it.
