@@ -3,8 +3,11 @@
 Each command starts its own engines, store and router on this host, and stops them at its end.
 """
 
+import signal
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 
 class RunError(Exception):
@@ -14,3 +17,18 @@ class RunError(Exception):
 def log(step: str) -> None:
     """Shows the progress on standard error."""
     print(f"{time.strftime('%H:%M:%S')} {step}", file=sys.stderr)
+
+
+@contextmanager
+def time_limit(seconds: int) -> Iterator[None]:
+    """Interrupts a `with` block of the main thread with `RunError` after some seconds."""
+
+    def interrupt(*_: object) -> None:
+        raise RunError(f"no end within {seconds} s")
+
+    signal.signal(signal.SIGALRM, interrupt)
+    signal.alarm(seconds)
+    try:
+        yield
+    finally:
+        signal.alarm(0)

@@ -79,6 +79,7 @@ def add_compare_command(commands: _SubParsersAction) -> None:
     command = add_command(commands, "compare", purpose, store_gib=0.5, store_help="memory of the store on each host")
     add_number(command, "--disk-gib", 4.0, "disk space of the store on each host, in TMPDIR")
     add_number(command, "--runs", 5, "runs of each setup")
+    add_number(command, "--run-timeout-s", 1_800, "longest duration of one run, with the start of its engines")
     add_number(command, "--engines", 2, "engines before one is added")
     add_number(command, "--sessions", 24, "concurrent sessions")
     add_number(command, "--turns", 8, "requests of each session")

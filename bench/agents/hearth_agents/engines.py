@@ -167,7 +167,9 @@ class EngineGroup:
             *connection.options,
         ]
         if connection.transfer_config:
-            options += ["--kv-transfer-config", json.dumps(connection.transfer_config)]
+            # By default vLLM fails a request whose load fails. Every store is better off if it computes the blocks instead.
+            transfer_config = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"} | connection.transfer_config
+            options += ["--kv-transfer-config", json.dumps(transfer_config)]
 
         variables = dict(connection.variables)
         if is_cpu():

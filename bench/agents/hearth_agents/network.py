@@ -102,12 +102,6 @@ class Network:
         self._hosts.append(host)
         return host
 
-    def limit_links(self, rate_mbit: int) -> None:
-        """Limits the rate at which each host sends to the other hosts."""
-        limit = f"tbf rate {rate_mbit}mbit burst {BURST_BYTES} latency {QUEUE_MS}ms"
-        for host in self._hosts:
-            run_command(f"tc -n {host.processes.namespace} qdisc add dev {LINK_DEVICE} root {limit}")
-
     def read_link_bytes(self) -> int:
         """Returns the bytes that have passed the limited links, with the headers of their packets."""
         total_bytes = 0
@@ -124,6 +118,12 @@ class Network:
         host = Host(address, self._cleanup.enter_context(Processes(namespace)))
         run_ip(host, "link set dev lo up")
         return host
+
+
+def limit_link(host: Host, rate_mbit: int) -> None:
+    """Limits the rate at which a host of a `Network` sends to the other hosts."""
+    limit = f"tbf rate {rate_mbit}mbit burst {BURST_BYTES} latency {QUEUE_MS}ms"
+    run_command(f"tc -n {host.processes.namespace} qdisc add dev {LINK_DEVICE} root {limit}")
 
 
 def run_ip(host: Host, arguments: str) -> None:

@@ -117,4 +117,6 @@ def test_the_report_names_the_rows_that_hearth_loses_to_a_harmless_peer() -> Non
         record("mooncake", Outcome(run_s=1, requests=36, longest_request_s=0.1, cached_share=1.0, wrong_answers=1)),
     ]
     _, losses = format_report(records, missing_stores={}, requested_events=[]).split("## Where Hearth loses")
-    assert losses.strip() == "- One of three nodes lost, defaults: LMCache keeps 90% of the tokens, and Hearth 60%."
+    assert (
+        losses.strip().split("\n\n")[1] == "- One of three nodes lost, defaults: LMCache keeps 90% of the tokens, and Hearth 60%."
+    )

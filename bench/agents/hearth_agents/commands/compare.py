@@ -21,9 +21,9 @@ from random import Random
 from statistics import mean
 from typing import Any
 
-from aiohttp import ClientSession
+from aiohttp import ClientError, ClientSession
 
-from .. import RunError
+from .. import RunError, time_limit
 from ..engines import EngineGroup, read_kv_bytes_per_token, write_tiny_model
 from ..network import create_loopback_site
 from ..routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRouter
@@ -116,8 +116,20 @@ class Comparison:
             )
 
     def measure(self, setup: Setup) -> dict[str, Any]:
-        """Runs all sessions once, and returns the figures."""
-        measurement = self._serve_sessions(setup)
+        """Runs all sessions once, and returns the figures. If the store fails or hangs, returns an `error` in their place."""
+        result: dict[str, Any] = {"store": setup.store.name, "router": setup.router.name}
+        try:
+            with time_limit(self._options.run_timeout_s):
+                measurement = self._serve_sessions(setup)
+        except (RunError, OSError, ClientError) as error:
+            result["error"] = str(error) or repr(error)
+        else:
+            result |= self._summarize(setup, measurement)
+        print(json.dumps(result), file=sys.stderr)
+        return result
+
+    def _summarize(self, setup: Setup, measurement: Measurement) -> dict[str, Any]:
+        """Returns the figures of a run."""
         answers = measurement.answers
         if sum(answer.prompt_tokens for answer in answers) != self.prompt_tokens:
             raise RunError("the engines have rendered other prompts than the model's template: remove --chat-template")
@@ -132,9 +144,7 @@ class Comparison:
         moved_gb = (work["loaded_tokens"] + self._working_set_tokens) * self._token_bytes / 1e9
         cpu_s = (work["store_cpu_ms"] + work["connector_cpu_ms"]) / 1_000
         times_ms = [1_000 * answer.first_token_s for answer in answers]
-        result = {
-            "store": setup.store.name,
-            "router": setup.router.name,
+        return {
             "computed_tokens": self._count_computed_tokens(setup, measurement),
             "first_token_mean_ms": round(mean(times_ms), 1),
             "first_token_p50_ms": round(percentile(times_ms, 50), 1),
@@ -144,8 +154,6 @@ class Comparison:
             "different_answers": different_answers,
             **work,
         }
-        print(json.dumps(result), file=sys.stderr)
-        return result
 
     def _count_computed_tokens(self, setup: Setup, measurement: Measurement) -> int:
         """Returns the tokens of prompts that the model has computed, including those whose load has failed."""
@@ -159,7 +167,9 @@ class Comparison:
         """Runs all sessions on new processes. Halfway through, restarts the first engine and adds one."""
         options = self._options
         half = options.turns // 2
-        settings = StoreSettings(int(options.store_gib * GIB), int(options.disk_gib * GIB))
+        settings = StoreSettings(
+            int(options.store_gib * GIB), int(options.disk_gib * GIB), engines_per_host=(options.engines + 1) / HOST_COUNT
+        )
         measurement = Measurement()
         with ExitStack() as cleanup:
             store = setup.store(create_loopback_site(cleanup, HOST_COUNT), settings)
@@ -207,41 +217,51 @@ def choose_fastest(comparison: Comparison, candidates: list[Setup], trials: list
     for setup in candidates:
         results[setup] = comparison.measure(setup)
     trials.extend(results.values())
-    return min(results, key=lambda setup: results[setup]["first_token_mean_ms"])
+    return min(results, key=lambda setup: results[setup].get("first_token_mean_ms", math.inf))
 
 
-def choose_setups(comparison: Comparison, options: Namespace, trials: list[dict[str, Any]]) -> list[Setup]:
+def choose_setups(comparison: Comparison, stores: list[str], routers: list[str], trials: list[dict[str, Any]]) -> list[Setup]:
     """Returns the setups to measure. Each peer gets its fastest router, and the runs of that choice go to `trials`."""
     setups = []
-    for name in dict.fromkeys(options.stores):
+    for name in stores:
         store = STORES[name]
         if store is Store:
             setups.append(Setup(store, StickyRouter))
         elif store is HearthStore:
             setups += [Setup(store, HearthGateway), Setup(store, StickyRouter), Setup(ShortSegmentsStore, StickyRouter)]
         else:
-            candidates = [Setup(store, ROUTERS[router]) for router in options.routers]
+            candidates = [Setup(store, ROUTERS[router]) for router in routers]
             setups.append(choose_fastest(comparison, candidates, trials))
     return setups
 
 
-def format_results(results: dict[Setup, list[dict[str, Any]]]) -> str:
-    """Returns the medians as Markdown, each with the lowest and the highest value."""
+def format_results(results: dict[Setup, list[dict[str, Any]]], missing_stores: dict[str, str]) -> str:
+    """Returns the medians as Markdown, each with the lowest and the highest value. `missing_stores` says why each has none."""
+    no_figures = ["–"] * len(COLUMNS)
     rows = []
     for setup, runs in results.items():
-        figures = [format_median([run[name] for run in runs], template) for name, template in COLUMNS.values()]
-        rows.append([f"{setup.store.name}, {setup.router.name}", *figures])
-    return format_table(["store, router", *COLUMNS], rows)
+        ended = [run for run in runs if "error" not in run]
+        errors = sorted({run["error"].partition("\n")[0] for run in runs if "error" in run})
+        figures = no_figures
+        if ended:
+            figures = [format_median([run[name] for run in ended], template) for name, template in COLUMNS.values()]
+        rows.append([f"{setup.store.name}, {setup.router.name}", str(len(ended)), *figures, "; ".join(errors)])
+    for name, reason in missing_stores.items():
+        rows.append([STORES[name].name, "0", *no_figures, reason])
+    return format_table(["store, router", "runs", *COLUMNS, "errors"], rows)
 
 
 def run(options: Namespace, folder: Path) -> None:
     """Measures all setups, and prints the table. The report is written after each run."""
     if options.turns < 2:
         raise RunError("--turns must be at least 2")
-    try:
-        releases = {name: find_release(STORES[name]) for name in options.stores}
-    except NotInstalledError as error:
-        raise RunError(f"{error}: install it, or leave its store out of --stores") from None
+    releases = {}
+    missing_stores = {}
+    for name in options.stores:
+        try:
+            releases[name] = find_release(STORES[name])
+        except NotInstalledError as error:
+            missing_stores[name] = str(error)
 
     comparison = Comparison(options, folder)
     report_path = options.output / "compare.json"
@@ -255,7 +275,7 @@ def run(options: Namespace, folder: Path) -> None:
         "router_trials": [],
         "runs": [],
     }
-    setups = choose_setups(comparison, options, report["router_trials"])
+    setups = choose_setups(comparison, list(releases), options.routers, report["router_trials"])
     results: dict[Setup, list[dict[str, Any]]] = {setup: [] for setup in setups}
     for repetition in range(options.runs):
         shuffled_setups = Random(repetition).sample(setups, len(setups))
@@ -267,6 +287,8 @@ def run(options: Namespace, folder: Path) -> None:
 
     print(f"Of {comparison.prompt_tokens:,} prompt tokens, an infinite cache computes {comparison.infinite_tokens:,}.")
     print(f"It holds {comparison.working_set_bytes / GIB:.1f} GiB. The store's memory is {HOST_COUNT * options.store_gib} GiB.")
-    print(f"Medians of {options.runs} runs, with their ranges:\n\n{format_results(results)}\n")
-    different_answers = sum(result["different_answers"] for result in report["runs"])
+    print(f"Medians of {options.runs} runs, with their ranges:\n\n{format_results(results, missing_stores)}\n")
+    different_answers = sum(result.get("different_answers", 0) for result in report["runs"])
     print(f"{different_answers} answers differ from those of the first run. The report is {report_path}.")
+    if any("error" in result and result["store"] == HearthStore.name for result in report["runs"]):
+        raise RunError("a run with Hearth has failed; the report has its whole error")

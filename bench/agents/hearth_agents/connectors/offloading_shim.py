@@ -23,7 +23,8 @@ class BlockCopier:
 
     def transfer_async(self, job_id: int, source_blocks: Any, target_blocks: Any) -> bool:
         for source, target in zip(self._sources, self._targets, strict=True):
-            target[target_blocks.block_ids] = source[source_blocks.block_ids]
+            for source_index, target_index in zip(source_blocks.block_ids, target_blocks.block_ids, strict=True):
+                target[target_index] = source[source_index]
         self._results.append(TransferResult(job_id, success=True))
         return True
 

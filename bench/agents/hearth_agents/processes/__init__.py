@@ -30,6 +30,8 @@ POLL_SECONDS = 0.1
 """Time between two checks of a condition that a run waits for."""
 STOP_SECONDS_MAX = 30
 """Time after SIGTERM until a process is killed, as in Kubernetes."""
+KILL_SECONDS_MAX = 2
+"""Longest wait for the children of a killed process. One that has left its process group is not killed."""
 FIRST_PORT = 20_000
 PORT_COUNT = 12_000
 """A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
@@ -91,12 +93,19 @@ class Processes(ExitStack):
         process = self._running.pop(name, None)
         if process is None:
             return
+        children = []
         with suppress(psutil.NoSuchProcess):
+            children = process.children(recursive=True)
             # The process may not have its own process group yet.
             process.kill()
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
+
+        # The children still hold their memory and files for a moment.
+        deadline = time.monotonic() + KILL_SECONDS_MAX
+        while any(is_alive(child.pid) for child in children) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
 
     def stop(self, name: str) -> None:
         """Sends SIGTERM to a process and its children, and kills them when it has ended or `STOP_SECONDS_MAX` have passed."""
@@ -119,9 +128,7 @@ class Processes(ExitStack):
     def is_running(self, name: str) -> bool:
         """Returns whether a process has started and has not ended."""
         process = self._running.get(name)
-        with suppress(psutil.NoSuchProcess):
-            return process is not None and process.status() != psutil.STATUS_ZOMBIE
-        return False
+        return process is not None and is_alive(process.pid)
 
     def read_cpu_seconds(self, name: str) -> float:
         """Returns the processor time of a process and its running children; 0 if it does not run."""
@@ -154,6 +161,14 @@ class Processes(ExitStack):
         lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
         earlier_errors = [line for line in lines[:-10] if "Error: " in line]
         return earlier_errors[:5] + lines[-10:]
+
+
+def is_alive(process_id: int) -> bool:
+    """Returns whether a process exists and has not ended."""
+    try:
+        return psutil.Process(process_id).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
 
 
 def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path, namespace: str | None) -> None:

@@ -27,6 +27,8 @@ class StoreSettings:
     """Disk space for blocks on each host."""
     is_safest: bool = False
     """Whether the store has the safest settings that its documents offer, instead of its defaults."""
+    engines_per_host: float = 1
+    """A store that runs within the engines divides the memory of a host among them."""
 
 
 @dataclass(frozen=True)
@@ -79,6 +81,14 @@ class Store:
     def wait_for_host(self, host: Host) -> None:
         """Waits until the processes of a host are ready."""
 
+    def restart_host(self, host: Host, down_s: float) -> None:
+        """Stops the processes of a host with SIGTERM, starts them again after `down_s`, and waits until they are ready."""
+        for name in self.process_names:
+            host.processes.stop(name)
+        time.sleep(down_s)
+        self.start_host(host)
+        self.wait_for_host(host)
+
     def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
         """Returns the configuration of an engine that starts on a host."""
         return Connection()
@@ -95,9 +105,9 @@ class Store:
         """Returns `None` while blocks wait for a disk, and otherwise a value that changes with each stored block."""
         return 0
 
-    def wait_until_stored(self) -> None:
-        """Waits until the store receives no more blocks and has written all to disk, for at most `STORED_SECONDS_MAX`."""
-        deadline = time.monotonic() + STORED_SECONDS_MAX
+    def wait_until_stored(self, timeout_s: float = STORED_SECONDS_MAX) -> None:
+        """Waits until the store receives no more blocks and has written all to disk, for at most `timeout_s`."""
+        deadline = time.monotonic() + timeout_s
         previous = None
         while time.monotonic() < deadline:
             progress = self.read_write_progress()

@@ -1,6 +1,7 @@
 """The stores by their names on the command line, and their installed releases."""
 
 import hashlib
+import inspect
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -27,27 +28,27 @@ class NotInstalledError(Exception):
 
 
 def find_release(store: type[Store]) -> str:
-    """Returns the versions of a store and of vLLM. Hearth's has a digest of its code, because all builds have one version.
+    """Returns the versions of a store and of vLLM, and a digest of the module that configures the store.
+
+    Hearth's builds all have one version, so its digest also covers the node's program and the Python package.
 
     Raises:
         NotInstalledError: One of the store's packages is missing.
     """
     releases = []
+    files = [Path(inspect.getfile(store))]
     if store is HearthStore:
-        node = find_program("hearthd")
-        releases.append(f"{run_checked([node, '--version']).strip()} (build {digest_build(Path(node))})")
+        node = Path(find_program("hearthd"))
+        releases.append(run_checked([node, "--version"]).strip())
+        package_files = [path for path in Path(hearth.__file__).parent.rglob("*") if path.suffix in (".py", ".so", ".toml")]
+        files += [node, *sorted(package_files)]
     for package in [*store.packages, "vllm"]:
         try:
             releases.append(f"{package} {version(package)}")
         except PackageNotFoundError:
             raise NotInstalledError(f"the package {package} is not installed") from None
-    return ", ".join(releases)
 
-
-def digest_build(node: Path) -> str:
-    """Returns a short digest of the node's program and of Hearth's Python package."""
-    package_files = [path for path in Path(hearth.__file__).parent.rglob("*") if path.suffix in (".py", ".so", ".toml")]
     digest = hashlib.sha256()
-    for path in [node, *sorted(package_files)]:
+    for path in files:
         digest.update(path.read_bytes())
-    return digest.hexdigest()[:8]
+    return f"{', '.join(releases)} (digest {digest.hexdigest()[:8]})"

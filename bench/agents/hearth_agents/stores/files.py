@@ -13,7 +13,7 @@ from . import Connection, Deployment, Store
 
 
 class FileTierStore(Store):
-    """vLLM's file tier, which never evicts. Its safest settings compute what fails to load, and separate by `cache_salt`."""
+    """vLLM's file tier, which never evicts. Its only safer setting is a `cache_salt` in the requests."""
 
     name = "vLLM's file tier"
     uses_shared_folder = True
@@ -22,7 +22,7 @@ class FileTierStore(Store):
         tier: dict[str, Any] = {"type": "fs", "root_dir": str(host.shared_folder)}
         settings = {
             "spec_name": "TieringOffloadingSpec",
-            "cpu_bytes_to_use": self.settings.memory_bytes,
+            "cpu_bytes_to_use": int(self.settings.memory_bytes / self.settings.engines_per_host),
             "secondary_tiers": [tier],
         }
         if is_cpu():
@@ -33,12 +33,9 @@ class FileTierStore(Store):
         host.processes.callback(Path(f"/dev/shm/vllm_offload_{engine_id}.mmap").unlink, missing_ok=True)
         transfer_config = {
             "kv_connector": "OffloadingConnector",
-            "kv_role": "kv_both",
             "engine_id": engine_id,
             "kv_connector_extra_config": settings,
         }
-        if self.settings.is_safest:
-            transfer_config["kv_load_failure_policy"] = "recompute"
         return Connection(transfer_config)
 
     def request_fields(self, deployment: Deployment) -> dict[str, Any]:

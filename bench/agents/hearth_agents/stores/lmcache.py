@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ..network import Host, Site
-from ..processes import fetch, free_port
+from ..processes import fetch, free_port, is_alive
 from . import GIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Store, StoreSettings
 
 SERVER = "lmcache"
@@ -43,20 +43,16 @@ class LmcacheStore(Store):
         self._key_file.write_bytes(os.urandom(32))
         self._deployments: set[Deployment] = set()
         """The deployments that have a quota."""
+        # The processes of the clients end after those of all hosts.
+        site.clients.processes.callback(remove_shared_caches, kept=list_shared_caches())
 
     def start_host(self, host: Host) -> None:
         ports = self._ports[host]
         options = [
             *("--port", ports.engines, "--http-host", host.address, "--http-port", ports.http),
             *("--l1-size-gb", self.settings.memory_bytes / GIB, "--eviction-policy", "LRU"),
-            *("--supported-transfer-mode", "auto", "--no-l1-use-lazy", "--max-workers", 4, "--disable-metrics"),
+            *("--no-l1-use-lazy", "--max-workers", 4, "--disable-metrics"),
         ]
-        # Without a name for its shared memory, LMCache pickles the blocks of engines on a CPU. That is slower, but only then
-        # does an engine survive a timeout.
-        if not self.settings.is_safest:
-            shared_memory = host.processes.folder.name
-            options += ["--shm-name", shared_memory]
-            host.processes.callback(Path(f"/dev/shm/lmcache_l1_pool_{shared_memory}").unlink, missing_ok=True)
         if self.settings.disk_bytes:
             options += ["--l2-adapter", json.dumps(self._describe_disk_tier(host))]
         host.processes.start(SERVER, "lmcache", "server", *options)
@@ -68,11 +64,11 @@ class LmcacheStore(Store):
             self._set_quota(host, deployment)
 
     def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
-        settings: dict[str, Any] = {"lmcache.mp.port": self._ports[host].engines}
-        transfer_config = {"kv_connector": "LMCacheMPConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings}
+        # In this mode the server copies the blocks, as it does with a GPU. On a CPU the default lets the engine wait for them.
+        settings: dict[str, Any] = {"lmcache.mp.port": self._ports[host].engines, "lmcache.mp.mp_transfer_mode": "lmcache_driven"}
+        transfer_config = {"kv_connector": "LMCacheMPConnector", "kv_connector_extra_config": settings}
         if self.settings.is_safest:
             settings |= SAFEST_TIMEOUTS
-            transfer_config["kv_load_failure_policy"] = "recompute"
         return Connection(transfer_config)
 
     def request_fields(self, deployment: Deployment) -> dict[str, Any]:
@@ -112,6 +108,19 @@ class LmcacheStore(Store):
 
     def _url_of(self, host: Host) -> str:
         return f"http://{host.address}:{self._ports[host].http}"
+
+
+def list_shared_caches() -> set[Path]:
+    """Returns the files through which engines on a CPU share their KV cache with a server."""
+    return set(Path("/dev/shm").glob("lmcache_kv_*"))
+
+
+def remove_shared_caches(kept: set[Path]) -> None:
+    """Removes the shared caches of killed engines. A file's name has the id of its process."""
+    for path in list_shared_caches() - kept:
+        process_id = int(path.name.split("_")[2])
+        if not is_alive(process_id):
+            path.unlink(missing_ok=True)
 
 
 def salt_of(deployment: Deployment) -> str:

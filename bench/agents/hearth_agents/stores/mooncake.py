@@ -5,6 +5,7 @@ Source: `docs/source/deployment` of github.com/kvcache-ai/Mooncake, and vLLM's g
 
 import json
 import socket
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,15 +17,14 @@ from . import DEFAULT_TENANT, MIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection,
 MASTER = "master"
 NODE = "node"
 STANDBY_HOSTS_MIN = 3
+BUCKET_BLOCKS = 32
 SCALED_VARIABLES = {
     # By default a node writes buckets of 256 MB every ten seconds. A memory of this benchmark's size is replaced sooner, and
     # nothing would reach the disk.
-    "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": "1",
+    "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": str(BUCKET_BLOCKS),
     "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1",
     "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": str(256 * MIB),
 }
-SCALED_LEASE_MS = 2_000
-"""A block cannot be evicted for this time after a read. With the default of ten seconds, so small a memory refuses new blocks."""
 SAFEST_VARIABLES = {
     "MOONCAKE_STORE_CHECKSUM": "1",
     # The defaults are 30 seconds, and 5 for the handshake.
@@ -82,11 +82,17 @@ class MooncakeStore(Store):
         for host in self.site.hosts:
             self.wait_for_host(host)
 
-    def start_host(self, host: Host) -> None:
-        if host in self._master_hosts:
-            self._start_master(host)
-            host.processes.wait_until(MASTER, self._search_leader)
+    def restart_host(self, host: Host, down_s: float) -> None:
+        """Restarts the node and then the master. A node loses its disk's blocks if it returns before a master has expired it."""
+        host.processes.stop(NODE)
+        time.sleep(down_s)
         self._start_node(host)
+        self.wait_for_host(host)
+        if host in self._master_hosts:
+            host.processes.stop(MASTER)
+            self._start_master(host)
+            for member in self.site.hosts:
+                self.wait_for_host(member)
 
     def wait_for_host(self, host: Host) -> None:
         host.processes.wait_until(NODE, lambda: f"{host.address}:" in self._ask_leader("get_all_segments"))
@@ -100,13 +106,12 @@ class MooncakeStore(Store):
             "enable_offload": self.settings.disk_bytes > 0,
         }
         settings: dict[str, Any] = {"lookup_rpc_port": free_port()}
-        transfer_config = {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings}
+        transfer_config = {"kv_connector": "MooncakeStoreConnector", "kv_connector_extra_config": settings}
         if is_cpu():
             transfer_config["kv_connector_module_path"] = "hearth_agents.connectors.mooncake_shim"
         if self.settings.is_safest:
             file_settings["tenant_id"] = deployment.tenant
             settings |= {"cache_prefix": deployment.label, "lookup_async": True}
-            transfer_config["kv_load_failure_policy"] = "recompute"
 
         config = host.processes.folder / f"{engine_name}.json"
         config.write_text(json.dumps(file_settings))
@@ -122,7 +127,10 @@ class MooncakeStore(Store):
     def read_write_progress(self) -> object:
         metrics = self._ask_leader("metrics")
         key_count = sum_metric(metrics, "master_key_count")
-        if self.settings.disk_bytes and sum_metric(metrics, "file_cache_nums_") < key_count:
+        unwritten_count = key_count - sum_metric(metrics, "file_cache_nums_")
+        # With the default format, each node keeps the blocks of an incomplete bucket in memory.
+        waiting_max = 0 if self.settings.is_safest else len(self.site.hosts) * (BUCKET_BLOCKS - 1)
+        if self.settings.disk_bytes and unwritten_count > waiting_max:
             return None
         return key_count
 
@@ -144,7 +152,7 @@ class MooncakeStore(Store):
             "metrics_port": ports.metrics,
         }
         if self.settings.disk_bytes:
-            settings |= {"enable_offload": "true", "default_kv_lease_ttl": SCALED_LEASE_MS}
+            settings["enable_offload"] = "true"
         if self._has_standbys:
             settings |= {"enable_ha": "true", "ha_backend_type": "etcd", "ha_backend_connstring": self._etcd_address}
         if self.settings.is_safest:

@@ -13,9 +13,10 @@ from argparse import Namespace
 from pathlib import Path
 from random import Random
 
-from ... import RunError, log
+from ... import RunError, log, time_limit
 from ...processes import is_cpu
 from ...stores.catalog import STORES, NotInstalledError, find_release
+from .cluster import REQUEST_SECONDS_MAX
 from .events import CONTROL, EVENTS, README_EVENTS
 from .oracle import Oracle
 from .report import Cell, RunRecord, format_report
@@ -36,25 +37,29 @@ def run(options: Namespace, folder: Path) -> None:
         raise RunError(
             "this benchmark needs root, for its hosts and disks, and vLLM for the CPU: run `make bench-faults` as root"
         )
-    if options.run_timeout_s >= 60 * options.minutes:
-        raise RunError("no run would start: raise --minutes above --run-timeout-s")
+    # After the time limit of a run, its requests and those of its background load still end.
+    last_start_s = 60 * options.minutes - options.run_timeout_s - 2 * REQUEST_SECONDS_MAX
+    if last_start_s <= 0:
+        raise RunError("no run could end in time: raise --minutes, or lower --run-timeout-s")
+    last_start = time.monotonic() + last_start_s
     if not is_in_sandbox():
         raise SystemExit(run_in_sandbox(folder))
 
     # The engines serve the paths that change their weights only with this variable.
     os.environ["VLLM_SERVER_DEV_MODE"] = "1"
-    releases, missing_stores = find_releases(options.stores)
+    releases, missing_stores = find_releases()
     records_path = options.output / "faults.jsonl"
     records = read_records(records_path)
-    # The runs of another release or build would say nothing about the installed one.
+    # The runs of another release, build or configuration would say nothing about this one.
     records = [record for record in records if releases.get(record.cell.store, record.release) == record.release]
+    stores = [name for name in dict.fromkeys(options.stores) if name in releases]
     done = {(record.cell, record.repetition) for record in records}
-    pending = [planned for planned in plan_runs(options, list(releases)) if planned not in done]
+    pending = [planned for planned in plan_runs(options, stores) if planned not in done]
 
-    last_start = time.monotonic() + 60 * options.minutes - options.run_timeout_s
     log_folder = options.output / "logs"
     log_folder.mkdir(exist_ok=True)
-    oracle = Oracle.create(folder, log_folder)
+    with time_limit(last_start_s):
+        oracle = Oracle.create(folder, log_folder)
     while pending and time.monotonic() < last_start:
         cell, repetition = pending.pop(0)
         log(f"{cell.title}: {EVENTS[cell.event].title}, run {repetition + 1} ({len(pending)} follow)")
@@ -72,16 +77,16 @@ def run(options: Namespace, folder: Path) -> None:
     check_hearth(records)
 
 
-def find_releases(stores: list[str]) -> tuple[dict[str, str], dict[str, str]]:
+def find_releases() -> tuple[dict[str, str], dict[str, str]]:
     """Returns the release of each installed store, and for each other store what it lacks."""
     releases = {}
     missing_stores = {}
-    for name in stores:
+    for name, store in STORES.items():
         try:
             for program in PROGRAMS.get(name, []):
                 if shutil.which(program) is None:
                     raise NotInstalledError(f"the program {program} is not installed")
-            releases[name] = find_release(STORES[name])
+            releases[name] = find_release(store)
         except NotInstalledError as error:
             missing_stores[name] = str(error)
     return releases, missing_stores

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+from ...network import limit_link
 from ...processes import fetch
 from ...stores import OTHER_TENANT, Deployment, Store
 from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, Cluster
@@ -23,6 +24,8 @@ FAILOVER_INTERVAL_S = 1.0
 PROMPT_BYTES = STORED_TOKENS * 16 * 1_024
 FLOOD_PROMPTS = HOST_COUNT * (MEMORY_BYTES + BLOCK_DISK_BYTES) // PROMPT_BYTES
 """The flood writes as much as the store's memory and disks hold together."""
+FLOOD_PAUSE_SECONDS_MAX = 1.5
+"""The flood waits for the disks after each round, or a store would refuse its blocks instead of evicting others."""
 RELABEL = "a name that the operator changes by hand"
 
 
@@ -80,8 +83,11 @@ def freeze_store(cluster: Cluster) -> None:
 
 
 def slow_network(cluster: Cluster) -> None:
-    """Limits what each host sends to the others to 20 Mbit/s. The links of the clients stay fast."""
-    cluster.network.limit_links(SLOW_LINK_MBIT)
+    """Limits what each host sends to the others to 20 Mbit/s. A file server has the rate of all three hosts together."""
+    for host in cluster.hosts:
+        limit_link(host, SLOW_LINK_MBIT)
+    if cluster.file_server:
+        limit_link(cluster.file_server, HOST_COUNT * SLOW_LINK_MBIT)
 
 
 def kill_node(cluster: Cluster) -> None:
@@ -104,26 +110,22 @@ def restart_hosts(cluster: Cluster) -> None:
     """Stops the store with SIGTERM on one host after the other, for 20 seconds each, while requests arrive."""
     with cluster.background_load():
         for host in cluster.hosts:
-            for name in cluster.store.process_names:
-                host.processes.stop(name)
-            time.sleep(DOWN_SECONDS)
-            cluster.store.start_host(host)
-            cluster.store.wait_for_host(host)
+            cluster.store.restart_host(host, DOWN_SECONDS)
         time.sleep(RECONNECT_SECONDS)
 
 
 def flood_cache(cluster: Cluster) -> None:
-    """Lets the engines of another tenant, one on each host, write as many new blocks as the whole store holds."""
+    """Lets engines of another tenant write as many new blocks as the whole store holds, while requests arrive."""
     engines = cluster.group.add(HOST_COUNT)
     for engine in engines:
         engine.deployment = Deployment(tenant=OTHER_TENANT)
     cluster.group.start(engines)
 
-    with ThreadPoolExecutor(HOST_COUNT) as pool:
+    with cluster.background_load(), ThreadPoolExecutor(HOST_COUNT) as pool:
         for start in range(0, FLOOD_PROMPTS, HOST_COUNT):
             prompts = [generate_prompt(f"flood {start + index}", STORED_TOKENS + 1) for index in range(HOST_COUNT)]
             list(pool.map(cluster.send_prompt, engines, prompts))
-    cluster.store.wait_until_stored()
+            cluster.store.wait_until_stored(FLOOD_PAUSE_SECONDS_MAX)
     for engine in engines:
         engine.kill()
 
@@ -151,10 +153,9 @@ class Event:
 
 
 LABELS = {"lmcache": f"`cache_salt`, {RELABEL}", "mooncake": f"`cache_prefix`, {RELABEL}", "files": f"`cache_salt`, {RELABEL}"}
-RECOMPUTE = "`kv_load_failure_policy: recompute`"
 TIMEOUTS = {
-    "lmcache": f"`mq_timeout` of 10 s, no shared memory, {RECOMPUTE}",
-    "mooncake": f"`MC_RPC_TIMEOUT_MS` and `MC_TCP_*_TIMEOUT_SEC` of 2 s, `lookup_async`, {RECOMPUTE}",
+    "lmcache": "`mq_timeout` of 10 s",
+    "mooncake": "`MC_RPC_TIMEOUT_MS` and `MC_TCP_*_TIMEOUT_SEC` of 2 s, `lookup_async`",
 }
 TWO_REPLICAS = "`hearth policy set --replicas 2`"
 
@@ -169,7 +170,7 @@ EVENTS = {
     "damaged-disk": Event(
         "damaged disks",
         damage_disks,
-        remedies={"lmcache": f"the serde `aesgcm`, {RECOMPUTE}", "mooncake": f"`MOONCAKE_STORE_CHECKSUM=1`, {RECOMPUTE}"},
+        remedies={"lmcache": "the serde `aesgcm`", "mooncake": "`MOONCAKE_STORE_CHECKSUM=1`"},
     ),
     "full-disk": Event("full disks", fill_disks, remedies={"mooncake": "`offset_allocator_storage_backend`"}),
     "frozen-store": Event("frozen store", freeze_store, remedies=TIMEOUTS),
@@ -186,7 +187,7 @@ EVENTS = {
         kill_leader,
         interval_s=FAILOVER_INTERVAL_S,
         needs_leader=True,
-        remedies={"hearth": TWO_REPLICAS, "mooncake": f"`--enable_oplog`, {RECOMPUTE}"},
+        remedies={"hearth": TWO_REPLICAS, "mooncake": "`--enable_oplog`"},
     ),
     "rolling-restart": Event(
         "rolling restart",

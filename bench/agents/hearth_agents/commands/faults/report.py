@@ -8,6 +8,7 @@ from typing import Any
 
 from ...stores.catalog import STORES
 from ...tables import format_median, format_table
+from .cluster import REQUEST_SECONDS_MAX
 from .events import CONTROL, EVENTS, do_nothing
 
 DEFAULTS = "defaults"
@@ -61,6 +62,8 @@ class Outcome:
     cached_share: float = 0.0
     """The share of the first turns' tokens that the engines have not computed again. A failed request has none cached."""
     crashed_engines: int = 0
+    disk_used_mb: int = 0
+    """The space that is in use on all disks in the end, which shows whether a store has accepted the blocks."""
 
     @property
     def failed_requests(self) -> int:
@@ -113,7 +116,11 @@ def format_report(records: list[RunRecord], missing_stores: dict[str, str], requ
         sections += [f"## {EVENTS[event].title.capitalize()}", describe_event(event)]
         sections.append(format_event_table(event, outcomes, missing_stores))
     losses = [loss for event in events for settings in (DEFAULTS, SAFEST) for loss in find_losses(event, settings, outcomes)]
-    sections += ["## Where Hearth loses", "\n".join(losses) or "In none of these rows."]
+    rules = (
+        f"A peer wins a row if it keeps {100 * SHARE_MARGIN:.0f} points more of the tokens, or if Hearth's longest request takes "
+        f"{TIME_FACTOR} times as long. A peer with wrong answers or failed requests wins nothing."
+    )
+    sections += ["## Where Hearth loses", rules, "\n".join(losses) or "In none of these rows."]
     return "\n\n".join(sections) + "\n"
 
 
@@ -168,10 +175,21 @@ def format_figures(cell: Cell, outcomes: list[Outcome]) -> list[str]:
         str(len(ended)),
         format_count(sum(outcome.wrong_answers for outcome in ended), requests),
         format_count(sum(outcome.failed_requests for outcome in ended), requests),
-        format_median([outcome.longest_request_s for outcome in ended], "{:.1f} s"),
+        format_longest_request([outcome.longest_request_s for outcome in ended]),
         format_median([outcome.cached_share for outcome in ended], "{:.0%}"),
         "; ".join(remarks),
     ]
+
+
+def format_longest_request(times_s: list[float]) -> str:
+    """Returns the longest request of each run as a median. A request that was given up has no duration."""
+    unanswered_count = sum(time_s >= REQUEST_SECONDS_MAX for time_s in times_s)
+    if unanswered_count == 0:
+        return format_median(times_s, "{:.1f} s")
+    text = f"no answer in {REQUEST_SECONDS_MAX} s"
+    if unanswered_count < len(times_s):
+        text += f" in {unanswered_count} runs"
+    return text
 
 
 def format_count(count: int, requests: int) -> str:

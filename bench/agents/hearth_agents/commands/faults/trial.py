@@ -1,15 +1,14 @@
 """One run: new hosts, the first turns, an event, and the second turns."""
 
-import signal
+import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from http.client import HTTPException
 from pathlib import Path
 from random import Random
 
-from ... import RunError
+from ... import RunError, time_limit
 from ...stores.catalog import STORES
 from .cluster import BACKGROUND_SESSIONS, Cluster, Reply
 from .events import EVENTS
@@ -45,21 +44,6 @@ def measure(cell: Cell, oracle: Oracle, timeout_s: int, log_folder: Path) -> Out
         return Outcome(run_s=round(time.monotonic() - began), error=f"{step}: {first_line}")
 
 
-@contextmanager
-def time_limit(seconds: int) -> Iterator[None]:
-    """Interrupts a `with` block of the main thread with `RunError` after some seconds."""
-
-    def interrupt(*_: object) -> None:
-        raise RunError(f"no end within {seconds} s")
-
-    signal.signal(signal.SIGALRM, interrupt)
-    signal.alarm(seconds)
-    try:
-        yield
-    finally:
-        signal.alarm(0)
-
-
 def summarize(cluster: Cluster, replies: list[Reply], run_s: float) -> Outcome:
     """Returns the figures of the second turns, and of those that were sent during the event."""
     all_replies = cluster.background_replies + replies
@@ -74,5 +58,6 @@ def summarize(cluster: Cluster, replies: list[Reply], run_s: float) -> Outcome:
         failures=dict(Counter(reply.error for reply in all_replies if reply.error)),
         longest_request_s=round(max(reply.duration_s for reply in all_replies), 2),
         cached_share=round(cached_tokens / (len(replies) * STORED_TOKENS), 3),
+        disk_used_mb=sum(shutil.disk_usage(disk).used for disk in cluster.disks) // 1_000_000,
         crashed_engines=sum(not engine.host.processes.is_running(engine.name) for engine in cluster.engines),
     )

@@ -22,7 +22,7 @@ from hearth.engine.segments import SEGMENT_TOKENS
 
 from ... import RunError, log
 from ...engines import EngineGroup, write_tiny_model
-from ...network import Network, Site, create_loopback_site
+from ...network import Network, Site, create_loopback_site, limit_link
 from ...processes import POLL_SECONDS
 from ...routers import DynamoRouter, HearthGateway, RoundRobinRouter, Router, SmgRouter
 from ...sessions import BLOCK_TOKENS, load_tokenizer, percentile
@@ -143,7 +143,8 @@ def run(options: Namespace, folder: Path) -> None:
     with ExitStack() as cleanup:
         network = Network(cleanup)
         site = Site([network.add_host(), network.add_host()], network.clients)
-        network.limit_links(options.link_mbit)
+        for host in site.hosts:
+            limit_link(host, options.link_mbit)
         model = options.model or write_tiny_model(folder)
         contenders = generate_contenders(options, model)
         sessions = [session for contender in contenders for session in contender.sessions]
