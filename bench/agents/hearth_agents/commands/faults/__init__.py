@@ -47,6 +47,8 @@ def run(options: Namespace, folder: Path) -> None:
 
     # The engines serve the paths that change their weights only with this variable.
     os.environ["VLLM_SERVER_DEV_MODE"] = "1"
+    # The saved logs then show why a load has failed.
+    os.environ["VLLM_LOGGING_LEVEL"] = "WARNING"
     releases, missing_stores = find_releases()
     records_path = options.output / "faults.jsonl"
     records = read_records(records_path)

@@ -34,8 +34,8 @@ MEMORY_BYTES = 128 * MIB
 """The store's memory on each host. The first turns need half as much again, so some are only on disk."""
 BLOCK_DISK_BYTES = 640 * MIB
 """The store's disk space on each host, which is enough for two copies of all turns."""
-DISK_BYTES = BLOCK_DISK_BYTES + 256 * MIB
-"""The size of a host's file system, with space for metadata. The file server has the disks of all hosts."""
+DISK_BYTES = BLOCK_DISK_BYTES + 512 * MIB
+"""The size of a host's file system, with metadata and the space that a store leaves free. The file server has three."""
 REQUEST_SECONDS_MAX = 60
 """A request fails after this time, as it does behind nginx with its defaults."""
 BACKGROUND_SESSIONS = range(SESSION_COUNT - 12, SESSION_COUNT)
