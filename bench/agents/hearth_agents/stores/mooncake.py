@@ -17,11 +17,10 @@ from . import DEFAULT_TENANT, MIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection,
 MASTER = "master"
 NODE = "node"
 STANDBY_HOSTS_MIN = 3
-BUCKET_BLOCKS = 32
 SCALED_VARIABLES = {
     # By default a node writes buckets of 256 MB every ten seconds. A memory of this benchmark's size is replaced sooner, and
-    # nothing would reach the disk.
-    "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": str(BUCKET_BLOCKS),
+    # nothing would reach the disk. With buckets of 32 blocks, only a quarter of the blocks got there.
+    "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": "1",
     "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1",
     "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": str(256 * MIB),
 }
@@ -49,6 +48,7 @@ class HostPorts:
     master: int = field(default_factory=free_port)
     metrics: int = field(default_factory=free_port)
     node: int = field(default_factory=free_port)
+    node_health: int = field(default_factory=free_port)
 
 
 class MooncakeStore(Store):
@@ -95,6 +95,7 @@ class MooncakeStore(Store):
                 self.wait_for_host(member)
 
     def wait_for_host(self, host: Host) -> None:
+        host.processes.wait_for_url(NODE, f"http://{host.address}:{self._ports[host].node_health}/health")
         host.processes.wait_until(NODE, lambda: f"{host.address}:" in self._ask_leader("get_all_segments"))
 
     def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
@@ -127,10 +128,7 @@ class MooncakeStore(Store):
     def read_write_progress(self) -> object:
         metrics = self._ask_leader("metrics")
         key_count = sum_metric(metrics, "master_key_count")
-        unwritten_count = key_count - sum_metric(metrics, "file_cache_nums_")
-        # With the default format, each node keeps the blocks of an incomplete bucket in memory.
-        waiting_max = 0 if self.settings.is_safest else len(self.site.hosts) * (BUCKET_BLOCKS - 1)
-        if self.settings.disk_bytes and unwritten_count > waiting_max:
+        if self.settings.disk_bytes and sum_metric(metrics, "file_cache_nums_") < key_count:
             return None
         return key_count
 
@@ -170,6 +168,8 @@ class MooncakeStore(Store):
         settings = self._describe_masters() | {
             "host": host.address,
             "port": self._ports[host].node,
+            "enable_http_server": "true",
+            "http_port": self._ports[host].node_health,
             "global_segment_size": f"{self.settings.memory_bytes // MIB}MB",
         }
         variables = dict(self._variables)
