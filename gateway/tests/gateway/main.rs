@@ -433,8 +433,33 @@ async fn a_failure_after_the_first_token_reaches_the_client() {
     );
 }
 
+/// Returns the bytes that the kernel holds for both ends of all connections to the port at the end of `url`.
+///
+/// Source: the columns of `/proc/net/tcp` in proc_net(5). The result may lack a connection if others end meanwhile.
+fn count_socket_bytes(url: &str) -> usize {
+    let (_, port) = url.rsplit_once(':').expect("the address has a port");
+    let suffix = format!(":{:04X}", port.parse::<u16>().expect("a port"));
+    let table = std::fs::read_to_string("/proc/net/tcp").expect("Linux lists its sockets");
+
+    let mut bytes = 0;
+    for line in table.lines().skip(1) {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let [_, local, remote, _, queues, ..] = columns[..] else { panic!("{line} is no socket") };
+        if local.ends_with(&suffix) || remote.ends_with(&suffix) {
+            for queue in queues.split(':') {
+                bytes += usize::from_str_radix(queue, 16).expect("a hexadecimal size");
+            }
+        }
+    }
+    bytes
+}
+
 #[tokio::test]
 async fn slow_clients_and_silent_engines_do_not_affect_others() {
+    const EVENT_BYTES_MIN: usize = 100;
+    /// The long answer has 285,000 events.
+    const BUFFERED_EVENTS_MAX: usize = 20_000;
+
     let answer = |prompt: &str| {
         Ok(match prompt {
             _ if prompt.contains("Novel") => "word ".repeat(400_000),
@@ -456,14 +481,20 @@ async fn slow_clients_and_silent_engines_do_not_affect_others() {
         waiting.push(events);
     }
     // The engine stops when all buffers are full.
-    let mut before = 0;
+    let mut sent_events = 0;
     until(async || {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let sent = fixture.engines[0].sent.load(Ordering::Relaxed);
-        std::mem::replace(&mut before, sent) == sent
+        let earlier_events = sent_events;
+        sent_events = fixture.engines[0].sent.load(Ordering::Relaxed);
+        sent_events == earlier_events
     })
     .await;
-    assert!(before < 100_000, "{before} events are buffered");
+    // The kernel enlarges the buffers of sockets as it likes, to tens of megabytes. Only the other events are the gateway's.
+    until(async || {
+        let socket_bytes = count_socket_bytes(&fixture.addresses[0]) + count_socket_bytes(&fixture.address);
+        sent_events < socket_bytes / EVENT_BYTES_MIN + BUFFERED_EVENTS_MAX
+    })
+    .await;
     assert_eq!(fixture.post(PATHS[0], ask("Well?"), &[]).await.status, StatusCode::OK);
 }
 
