@@ -59,17 +59,19 @@ dist-environment:
 BUILD_RELEASE = rocksdb="$$(JOBS=$(JOBS) scripts/rocksdb.sh --release)" && \
 	ROCKSDB_LIB_DIR="$$rocksdb" ROCKSDB_STATIC=1 cargo build --release $(CARGO_FLAGS)
 
-.PHONY: build release-python-package bench-python kernel wheel dist gpu-bundle
-# Cargo unifies features within one command, and hearth-chaos enables planted bugs. So the first command builds the packages
-# of a release and the fake GPU driver, and the second one only the programs of hearth-chaos.
-build:
+.PHONY: release-programs build release-python-package bench-python kernel wheel dist gpu-bundle
+# The packages of a release, and the fake GPU driver.
+release-programs:
 	@scripts/setup.sh
 	$(BUILD_RELEASE) -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-fake-cuda
+
+# Cargo unifies features within one command, and hearth-chaos enables planted bugs. So its programs get a command of their own.
+build: release-programs
 	$(BUILD_RELEASE) --workspace --features hearth-chaos/scale --bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale
 	@echo 'To use the programs, run: export PATH="$(RELEASE_DIR):$$PATH"'
 
-# Writes the Python package with the native module of `make build`, for the benchmarks.
-release-python-package: build
+# Writes the Python package with the optimised native module, for the benchmarks.
+release-python-package: release-programs
 	rm -rf "$(RELEASE_DIR)/python"
 	cp -r client/python/python "$(RELEASE_DIR)/python"
 	cp "$(RELEASE_DIR)/lib_hearth.so" "$(RELEASE_DIR)/python/hearth/_hearth.abi3.so"
