@@ -34,8 +34,10 @@ MEMORY_BYTES = 128 * MIB
 """The store's memory on each host. The first turns need half as much again, so some are only on disk."""
 BLOCK_DISK_BYTES = 640 * MIB
 """The store's disk space on each host, which is enough for two copies of all turns."""
-DISK_BYTES = BLOCK_DISK_BYTES + 512 * MIB
-"""The size of a host's file system, with metadata and the space that a store leaves free. The file server has three."""
+SURVIVOR_DISK_BYTES = 832 * MIB
+"""The store's disk space in events that remove a host. The other two then have enough for two copies of all turns."""
+SPARE_DISK_BYTES = 512 * MIB
+"""Further space in a host's file system, for metadata and for what a store leaves free."""
 REQUEST_SECONDS_MAX = 60
 """A request fails after this time, as it does behind nginx with its defaults."""
 BACKGROUND_SESSIONS = range(SESSION_COUNT - 12, SESSION_COUNT)
@@ -69,25 +71,25 @@ class Cluster:
     """Three hosts with an engine and a disk each. The `label` of an engine's deployment is the name of its `Variant`."""
 
     def __init__(
-        self, cleanup: ExitStack, store_class: type[Store], oracle: Oracle, log_folder: Path, *, is_safest: bool
+        self, cleanup: ExitStack, store_class: type[Store], settings: StoreSettings, oracle: Oracle, log_folder: Path
     ) -> None:
         """Creates the hosts, on which nothing runs yet. `cleanup` saves the logs of their processes, and removes them."""
         self.oracle = oracle
         self.network = Network(cleanup)
         self.hosts = [self.network.add_host() for _ in range(HOST_COUNT)]
+        file_system_bytes = settings.disk_bytes + SPARE_DISK_BYTES
         self.file_server: Host | None = None
         if store_class.uses_shared_folder:
             self.file_server = self.network.add_host()
-            mount_disk(self.file_server, HOST_COUNT * DISK_BYTES)
+            mount_disk(self.file_server, HOST_COUNT * file_system_bytes)
             share_folder(cleanup, self.file_server, self.hosts)
             # The benchmark counts the files without the network.
             self.network.clients.shared_folder = self.file_server.shared_folder
         else:
             for host in self.hosts:
-                mount_disk(host, DISK_BYTES)
+                mount_disk(host, file_system_bytes)
         cleanup.callback(self._save_logs, log_folder)
 
-        settings = StoreSettings(MEMORY_BYTES, BLOCK_DISK_BYTES, is_safest)
         self.store = store_class(Site(self.hosts, self.network.clients), settings)
         self.model = self.network.clients.disk / "model"
         shutil.copytree(oracle.first_model, self.model)

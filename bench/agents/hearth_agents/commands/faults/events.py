@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from ...network import limit_link
 from ...processes import fetch
 from ...stores import OTHER_TENANT, Deployment, Store
-from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, Cluster
+from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, SURVIVOR_DISK_BYTES, Cluster
 from .disks import FILE_SERVER, damage_files, fill_disk
 from .oracle import OTHER_SETTINGS, STORED_TOKENS, Variant, generate_prompt
 
@@ -140,6 +140,8 @@ class Event:
     """Runs before the engines start."""
     interval_s: float = 0.3
     """Time between two second turns. Engines without a store keep up with that."""
+    disk_bytes: int = BLOCK_DISK_BYTES
+    """The store's disk space on each host."""
     needs_nodes: bool = False
     needs_leader: bool = False
     remedies: dict[str, str] = field(default_factory=dict)
@@ -179,6 +181,7 @@ EVENTS = {
         "one of three nodes lost",
         kill_node,
         interval_s=FAILOVER_INTERVAL_S,
+        disk_bytes=SURVIVOR_DISK_BYTES,
         needs_nodes=True,
         remedies=TIMEOUTS | {"hearth": TWO_REPLICAS},
     ),
@@ -186,12 +189,14 @@ EVENTS = {
         "metadata leader lost",
         kill_leader,
         interval_s=FAILOVER_INTERVAL_S,
+        disk_bytes=SURVIVOR_DISK_BYTES,
         needs_leader=True,
         remedies={"hearth": TWO_REPLICAS, "mooncake": "`--enable_oplog`"},
     ),
     "rolling-restart": Event(
         "rolling restart",
         restart_hosts,
+        disk_bytes=SURVIVOR_DISK_BYTES,
         needs_nodes=True,
         remedies={
             "lmcache": f"`heartbeat_interval` of 2 s, {TIMEOUTS['lmcache']}",

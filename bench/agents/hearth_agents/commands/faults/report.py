@@ -18,6 +18,10 @@ SHARE_MARGIN = 0.05
 TIME_FACTOR = 1.5
 """Hearth also loses a row if its longest request takes this many times as long as a peer's. Less is within the noise."""
 HEADER = ["store", "runs", "wrong answers", "failed requests", "longest request", "still cached", "remarks"]
+OVERVIEW_LEGEND = (
+    "A cell has the wrong answers and the failed requests. If there are none, it has the share of the tokens that are still "
+    "cached, and the longest request."
+)
 
 
 @dataclass(frozen=True)
@@ -111,7 +115,9 @@ def format_report(records: list[RunRecord], missing_stores: dict[str, str], requ
         outcomes[record.cell].append(record.outcome)
     events = [event for event in EVENTS if event in requested_events or any(cell.event == event for cell in outcomes)]
 
-    sections = ["# Faults beside the peers: the tables", format_releases(records, missing_stores)]
+    sections = ["# Faults beside the peers", format_releases(records, missing_stores), "## Overview", OVERVIEW_LEGEND]
+    sections += ["With the default settings:", format_overview(events, DEFAULTS, outcomes)]
+    sections += ["With the safest settings, which the table of each event names:", format_overview(events, SAFEST, outcomes)]
     for event in events:
         sections += [f"## {EVENTS[event].title.capitalize()}", describe_event(event)]
         sections.append(format_event_table(event, outcomes, missing_stores))
@@ -130,6 +136,35 @@ def format_releases(records: list[RunRecord], missing_stores: dict[str, str]) ->
     lines = [f"- {STORES[name].name}: {releases[name]}" for name in STORES if name in releases]
     introduction = "Counts are sums over all runs. The other figures are medians, with their range if the runs differ."
     return "\n".join([f"`make bench-faults` writes this page. {introduction}", "", *lines])
+
+
+def format_overview(events: list[str], settings: str, outcomes: dict[Cell, list[Outcome]]) -> str:
+    """Returns a table with a row for each event and a column for each store."""
+    stores = [store for store in STORES if store != "none"]
+    rows = []
+    for event in events:
+        cells = [summarize_cell(outcomes.get(Cell(store, settings, event), [])) for store in stores]
+        rows.append([EVENTS[event].title, *cells])
+    return format_table(["event", *(STORES[store].name for store in stores)], rows)
+
+
+def summarize_cell(outcomes: list[Outcome]) -> str:
+    """Returns a cell of the overview, as `OVERVIEW_LEGEND` describes it."""
+    if not outcomes:
+        return "–"
+    ended = [outcome for outcome in outcomes if not outcome.error]
+    requests = sum(outcome.requests for outcome in ended)
+    counts = {
+        f"of {requests} wrong": sum(outcome.wrong_answers for outcome in ended),
+        f"of {requests} failed": sum(outcome.failed_requests for outcome in ended),
+        f"of {len(outcomes)} runs without a result": len(outcomes) - len(ended),
+    }
+    harms = [f"**{count} {meaning}**" for meaning, count in counts.items() if count]
+    if harms:
+        return ", ".join(harms)
+    share = median(outcome.cached_share for outcome in ended)
+    time_s = median(outcome.longest_request_s for outcome in ended)
+    return f"{share:.0%}, {time_s:.1f} s"
 
 
 def describe_event(name: str) -> str:

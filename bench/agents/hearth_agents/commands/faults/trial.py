@@ -9,8 +9,9 @@ from pathlib import Path
 from random import Random
 
 from ... import RunError, time_limit
+from ...stores import StoreSettings
 from ...stores.catalog import STORES
-from .cluster import BACKGROUND_SESSIONS, Cluster, Reply
+from .cluster import BACKGROUND_SESSIONS, MEMORY_BYTES, Cluster, Reply
 from .events import EVENTS
 from .oracle import SESSION_COUNT, STORED_TOKENS, Oracle
 from .report import SAFEST, Cell, Outcome
@@ -22,11 +23,12 @@ RETURN_ORDER = Random(0).sample(range(SESSION_COUNT), SESSION_COUNT)
 def measure(cell: Cell, oracle: Oracle, timeout_s: int, log_folder: Path) -> Outcome:
     """Makes one run. If a store does not start or hangs, the outcome says so, and all processes still end."""
     event = EVENTS[cell.event]
+    settings = StoreSettings(MEMORY_BYTES, event.disk_bytes, is_safest=cell.settings == SAFEST)
     began = time.monotonic()
     step = "creating the hosts"
     try:
         with ExitStack() as cleanup, time_limit(timeout_s):
-            cluster = Cluster(cleanup, STORES[cell.store], oracle, log_folder, is_safest=cell.settings == SAFEST)
+            cluster = Cluster(cleanup, STORES[cell.store], settings, oracle, log_folder)
             event.prepare(cluster)
             step = "starting the store"
             cluster.store.start()
