@@ -2,14 +2,13 @@
 
 The sessions exceed the caches of the engines and the memory of the store. Each run has new processes and the same requests.
 Halfway through, one engine is killed and restarted, and one is added. The sessions and the clock pause meanwhile, so that the
-time to load a model is in no figure.
+time to load a model is in no figure. A call continues the report of an earlier one with the same options and releases.
 """
 
 import asyncio
 import json
 import math
 import os
-import sys
 import time
 from argparse import Namespace
 from collections import Counter
@@ -23,7 +22,7 @@ from typing import Any
 
 from aiohttp import ClientError, ClientSession
 
-from .. import RunError, time_limit
+from .. import RunError, log, time_limit
 from ..engines import EngineGroup, read_kv_bytes_per_token, write_tiny_model
 from ..network import create_loopback_site
 from ..routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRouter
@@ -34,6 +33,10 @@ from ..stores.hearth import HearthStore, ShortSegmentsStore
 from ..tables import format_median, format_table
 
 HOST_COUNT = 2
+TRIAL = 0
+"""The repetition of the runs that choose a peer's router. They are not part of the table."""
+CHOICE_OPTIONS = ("output", "runs", "routers")
+"""The options that choose which runs are made, and change the figures of none."""
 ROUTERS = {"sticky": StickyRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
 COLUMNS = {
     "computed tokens": ("computed_tokens", "{:,.0f}"),
@@ -74,11 +77,10 @@ class Measurement:
 
 def read_work(group: EngineGroup) -> Counter[str]:
     """Returns the work of the store and the engines since they have started."""
-    readings = [engine.read_meter() for engine in group.engines]
     return Counter(
         store_cpu_ms=round(1_000 * group.store.read_cpu_seconds()),
-        connector_cpu_ms=round(1_000 * sum(reading.connector_cpu_s for reading in readings)),
-        model_tokens=sum(reading.computed_tokens.total() for reading in readings),
+        connector_cpu_ms=round(1_000 * sum(engine.read_connector_cpu_seconds() for engine in group.engines)),
+        model_tokens=sum(engine.read_meter().computed_tokens.total() for engine in group.engines),
         loaded_tokens=int(sum(engine.read_counter("external_prefix_cache_hits") for engine in group.engines)),
     )
 
@@ -94,8 +96,6 @@ class Comparison:
             options.turns, options.instruction_tokens, options.turn_tokens, options.answer_tokens, options.tool_s
         )
         self._sessions = [shape.generate(session, tokenize) for session in range(options.sessions)]
-        self._first_texts: list[str] = []
-        """The answers of the first run, with which those of later runs are compared."""
 
         prompts = [turn.prompt for turn in chain(*self._sessions)]
         infinite_cache = replay_infinite_cache(prompts)
@@ -125,7 +125,6 @@ class Comparison:
             result["error"] = str(error) or repr(error)
         else:
             result |= self._summarize(setup, measurement)
-        print(json.dumps(result), file=sys.stderr)
         return result
 
     def _summarize(self, setup: Setup, measurement: Measurement) -> dict[str, Any]:
@@ -133,11 +132,6 @@ class Comparison:
         answers = measurement.answers
         if sum(answer.prompt_tokens for answer in answers) != self.prompt_tokens:
             raise RunError("the engines have rendered other prompts than the model's template: remove --chat-template")
-
-        texts = [answer.text for answer in answers]
-        if not self._first_texts:
-            self._first_texts = texts
-        different_answers = sum(text != first_text for text, first_text in zip(texts, self._first_texts, strict=True))
 
         # Each store moves the tokens that engines load, and must keep the same new ones.
         work = measurement.work
@@ -151,8 +145,8 @@ class Comparison:
             "first_token_p99_ms": round(percentile(times_ms, 99), 1),
             "requests_per_s": round(len(answers) / measurement.serving_s, 2),
             "cpu_s_per_gb": round(cpu_s / moved_gb, 3),
-            "different_answers": different_answers,
             **work,
+            "answers": [answer.text for answer in answers],
         }
 
     def _count_computed_tokens(self, setup: Setup, measurement: Measurement) -> int:
@@ -209,19 +203,56 @@ async def serve_session(router: Router, client: ClientSession, turns: list[Turn]
     return answers
 
 
-def choose_fastest(comparison: Comparison, candidates: list[Setup], trials: list[dict[str, Any]]) -> Setup:
-    """Returns the candidate with the lowest mean time to the first token. Appends its measurements to `trials`."""
+class Report:
+    """The runs so far, which are saved in a file after each one."""
+
+    def __init__(self, path: Path, comparison: Comparison, conditions: dict[str, Any]) -> None:
+        """Reads the runs of earlier calls, if they had the same `conditions`."""
+        self._path = path
+        self._comparison = comparison
+        self._content: dict[str, Any] = {"conditions": conditions, "runs": [], "first_answers": []}
+        if path.exists():
+            earlier_content = json.loads(path.read_text())
+            if earlier_content.get("conditions") == conditions:
+                log(f"continuing {path}: remove it to repeat its runs")
+                self._content = earlier_content
+
+    def find_or_measure(self, setup: Setup, repetition: int) -> dict[str, Any]:
+        """Returns the figures of a run, and makes the run if the report lacks it."""
+        for result in self._content["runs"]:
+            if (result["store"], result["router"], result["repetition"]) == (setup.store.name, setup.router.name, repetition):
+                return result
+
+        result = self._comparison.measure(setup) | {"repetition": repetition}
+        if "answers" in result:
+            result["different_answers"] = self._count_different_answers(result.pop("answers"))
+        log(json.dumps(result))
+        self._content["runs"].append(result)
+        # An interruption must not leave half a file.
+        new_path = self._path.with_suffix(".new")
+        new_path.write_text(json.dumps(self._content, indent=1) + "\n")
+        new_path.replace(self._path)
+        return result
+
+    def _count_different_answers(self, answers: list[str]) -> int:
+        """Compares the answers of a run with those of the first run."""
+        if not self._content["first_answers"]:
+            self._content["first_answers"] = answers
+        return sum(answer != first for answer, first in zip(answers, self._content["first_answers"], strict=True))
+
+
+def choose_fastest(report: Report, candidates: list[Setup]) -> Setup:
+    """Returns the candidate with the lowest mean time to the first token in a trial."""
     if len(candidates) == 1:
         return candidates[0]
-    results = {}
+    times_ms = {}
     for setup in candidates:
-        results[setup] = comparison.measure(setup)
-    trials.extend(results.values())
-    return min(results, key=lambda setup: results[setup].get("first_token_mean_ms", math.inf))
+        times_ms[setup] = report.find_or_measure(setup, TRIAL).get("first_token_mean_ms", math.inf)
+    return min(candidates, key=times_ms.__getitem__)
 
 
-def choose_setups(comparison: Comparison, stores: list[str], routers: list[str], trials: list[dict[str, Any]]) -> list[Setup]:
-    """Returns the setups to measure. Each peer gets its fastest router, and the runs of that choice go to `trials`."""
+def choose_setups(report: Report, stores: list[str], routers: list[str]) -> list[Setup]:
+    """Returns the setups to measure. Each peer gets its fastest router."""
     setups = []
     for name in stores:
         store = STORES[name]
@@ -231,7 +262,7 @@ def choose_setups(comparison: Comparison, stores: list[str], routers: list[str],
             setups += [Setup(store, HearthGateway), Setup(store, StickyRouter), Setup(ShortSegmentsStore, StickyRouter)]
         else:
             candidates = [Setup(store, ROUTERS[router]) for router in routers]
-            setups.append(choose_fastest(comparison, candidates, trials))
+            setups.append(choose_fastest(report, candidates))
     return setups
 
 
@@ -251,6 +282,29 @@ def format_results(results: dict[Setup, list[dict[str, Any]]], missing_stores: d
     return format_table(["store, router", "runs", *COLUMNS, "errors"], rows)
 
 
+def format_page(
+    comparison: Comparison,
+    options: Namespace,
+    releases: dict[str, str],
+    results: dict[Setup, list[dict[str, Any]]],
+    missing_stores: dict[str, str],
+) -> str:
+    """Returns the report as Markdown: the releases, the workload, and the table."""
+    different_answers = sum(run.get("different_answers", 0) for run in chain(*results.values()))
+    sections = [
+        "# A good day beside the peers",
+        "`make bench-agents` writes this page. The figures are medians, with their range if the runs differ.",
+        "\n".join(f"- {STORES[name].name}: {release}" for name, release in releases.items()),
+        f"{options.sessions} sessions send {options.turns} requests each, with {comparison.prompt_tokens:,} prompt tokens. "
+        f"An infinite cache computes {comparison.infinite_tokens:,} of them,\n"
+        f"and holds {comparison.working_set_bytes / GIB:.1f} GiB. The engines hold {options.cache_percent}% of that, "
+        f"and the store has {HOST_COUNT * options.store_gib} GiB of memory on its {HOST_COUNT} hosts.",
+        format_results(results, missing_stores),
+        f"{different_answers} answers differ from those of the first run.",
+    ]
+    return "\n\n".join(sections) + "\n"
+
+
 def run(options: Namespace, folder: Path) -> None:
     """Measures all setups, and prints the table. The report is written after each run."""
     if options.turns < 2:
@@ -265,30 +319,18 @@ def run(options: Namespace, folder: Path) -> None:
 
     comparison = Comparison(options, folder)
     report_path = options.output / "compare.json"
-    report: dict[str, Any] = {
-        "options": {name: value for name, value in vars(options).items() if name != "output"},
-        "releases": releases,
-        "cores": len(os.sched_getaffinity(0)),
-        "prompt_tokens": comparison.prompt_tokens,
-        "infinite_cache_computed_tokens": comparison.infinite_tokens,
-        "working_set_bytes": comparison.working_set_bytes,
-        "router_trials": [],
-        "runs": [],
-    }
-    setups = choose_setups(comparison, list(releases), options.routers, report["router_trials"])
+    workload = {name: value for name, value in vars(options).items() if name not in CHOICE_OPTIONS}
+    conditions = {"options": workload, "releases": releases, "cores": len(os.sched_getaffinity(0))}
+    report = Report(report_path, comparison, conditions)
+    setups = choose_setups(report, list(releases), options.routers)
     results: dict[Setup, list[dict[str, Any]]] = {setup: [] for setup in setups}
-    for repetition in range(options.runs):
-        shuffled_setups = Random(repetition).sample(setups, len(setups))
-        for setup in shuffled_setups:
-            result = comparison.measure(setup)
-            results[setup].append(result)
-            report["runs"].append(result)
-            report_path.write_text(json.dumps(report, indent=1) + "\n")
+    for repetition in range(1, options.runs + 1):
+        for setup in Random(repetition).sample(setups, len(setups)):
+            results[setup].append(report.find_or_measure(setup, repetition))
 
-    print(f"Of {comparison.prompt_tokens:,} prompt tokens, an infinite cache computes {comparison.infinite_tokens:,}.")
-    print(f"It holds {comparison.working_set_bytes / GIB:.1f} GiB. The store's memory is {HOST_COUNT * options.store_gib} GiB.")
-    print(f"Medians of {options.runs} runs, with their ranges:\n\n{format_results(results, missing_stores)}\n")
-    different_answers = sum(result.get("different_answers", 0) for result in report["runs"])
-    print(f"{different_answers} answers differ from those of the first run. The report is {report_path}.")
-    if any("error" in result and result["store"] == HearthStore.name for result in report["runs"]):
+    page = format_page(comparison, options, releases, results, missing_stores)
+    page_path = options.output / "compare.md"
+    page_path.write_text(page)
+    print(f"{page}\nThis report is {page_path}, and {report_path.name} beside it has each run.")
+    if any("error" in result and result["store"] == HearthStore.name for result in chain(*results.values())):
         raise RunError("a run with Hearth has failed; the report has its whole error")

@@ -4,8 +4,8 @@ The usage in vLLM's answers counts a token as cached even if its load has failed
 the processor time of a connector. So after each step that computes tokens, the meter appends one line of JSON to a file:
 
 - `tokens`: the tokens that the step computes, by the id of their request.
-- `cpu_s`: the connector's processor time so far. That is the time within its methods, and that of all threads of the process
-  except the one that runs the scheduler and the model.
+- `cpu_s`: the processor time within the connector's methods so far.
+- `process_id`: the process of the connector, whose other threads `Engine.read_connector_cpu_seconds` adds.
 """
 
 import inspect
@@ -50,8 +50,7 @@ class Meter:
 
     def record(self, tokens: dict[str, int]) -> None:
         """Appends the line of a step."""
-        other_threads_cpu_s = time.process_time() - time.thread_time()
-        reading = {"tokens": tokens, "cpu_s": self._method_cpu_s + other_threads_cpu_s}
+        reading = {"tokens": tokens, "cpu_s": self._method_cpu_s, "process_id": os.getpid()}
         with open(os.environ[METER_FILE_VARIABLE], "a") as file:
             file.write(json.dumps(reading) + "\n")
 
