@@ -18,6 +18,8 @@ from . import GIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Sto
 SERVER = "lmcache"
 SAFEST_TIMEOUTS = {"lmcache.mp.mq_timeout": 10, "lmcache.mp.heartbeat_interval": 2}
 """In seconds. The defaults are 300 and 10."""
+DEFAULT_WATERMARK = 0.8
+"""The share of its memory from which a server evicts."""
 
 
 @dataclass(frozen=True)
@@ -50,9 +52,14 @@ class LmcacheStore(Store):
         ports = self._ports[host]
         options = [
             *("--port", ports.engines, "--http-host", host.address, "--http-port", ports.http),
-            *("--l1-size-gb", self.settings.memory_bytes / GIB, "--eviction-policy", "LRU"),
-            *("--no-l1-use-lazy", "--max-workers", 4, "--disable-metrics"),
+            *("--eviction-policy", "LRU", "--no-l1-use-lazy", "--max-workers", 4, "--disable-metrics"),
         ]
+        memory_gib = self.settings.memory_bytes / GIB
+        if self.settings.is_safest:
+            # The serde takes its buffers from this memory, and drops a transfer without them. They get memory on top.
+            options += ["--l1-size-gb", 2 * memory_gib, "--eviction-trigger-watermark", DEFAULT_WATERMARK / 2]
+        else:
+            options += ["--l1-size-gb", memory_gib]
         if self.settings.disk_bytes:
             options += ["--l2-adapter", json.dumps(self._describe_disk_tier(host))]
         host.processes.start(SERVER, "lmcache", "server", *options)
