@@ -207,7 +207,7 @@ EVENTS = {
         "a tenant floods the cache",
         flood_cache,
         remedies={
-            "hearth": "a namespace with `--quota`",
+            "hearth": "`hearth namespace put --quota`",
             "lmcache": "`IsolatedLRU`, and a quota for each `cache_salt`",
             "mooncake": "`--enable_multi_tenants`, whose quotas limit only memory",
         },

@@ -20,7 +20,7 @@ TIME_FACTOR = 1.5
 HEADER = ["store", "runs", "wrong answers", "failed requests", "longest request", "still cached", "remarks"]
 OVERVIEW_LEGEND = (
     "A cell has the wrong answers and the failed requests. If there are none, it has the share of the tokens that are still "
-    "cached, and the longest request."
+    "cached, and the longest request. A dash means that the store has no run, or no such part."
 )
 
 
@@ -126,8 +126,16 @@ def format_report(records: list[RunRecord], missing_stores: dict[str, str], requ
         f"A peer wins a row if it keeps {100 * SHARE_MARGIN:.0f} points more of the tokens, or if Hearth's longest request takes "
         f"{TIME_FACTOR} times as long. A peer with wrong answers or failed requests wins nothing."
     )
+    if missing_count := count_cells_without_runs(events, outcomes):
+        rules += f" **{missing_count} rows have no run, so this list may be incomplete.**"
     sections += ["## Where Hearth loses", rules, "\n".join(losses) or "In none of these rows."]
     return "\n\n".join(sections) + "\n"
+
+
+def count_cells_without_runs(events: list[str], outcomes: dict[Cell, list[Outcome]]) -> int:
+    """Returns the number of rows that the tables of these events lack."""
+    cells = [Cell(store, settings, event) for store in STORES for settings in (DEFAULTS, SAFEST) for event in events]
+    return sum(cell.is_possible and cell not in outcomes for cell in cells)
 
 
 def format_releases(records: list[RunRecord], missing_stores: dict[str, str]) -> str:
