@@ -456,7 +456,8 @@ fn count_socket_bytes(url: &str) -> usize {
 
 #[tokio::test]
 async fn slow_clients_and_silent_engines_do_not_affect_others() {
-    const EVENT_BYTES_MIN: usize = 100;
+    /// The JSON of an event has this length, without its framing.
+    const EVENT_BYTES_MIN: usize = 149;
     /// The long answer has 285,000 events.
     const BUFFERED_EVENTS_MAX: usize = 20_000;
 
@@ -492,6 +493,7 @@ async fn slow_clients_and_silent_engines_do_not_affect_others() {
     // The kernel enlarges the buffers of sockets as it likes, to tens of megabytes. Only the other events are the gateway's.
     until(async || {
         let socket_bytes = count_socket_bytes(&fixture.addresses[0]) + count_socket_bytes(&fixture.address);
+        eprintln!("the engine has sent {sent_events} events, and the sockets hold {socket_bytes} bytes");
         sent_events < socket_bytes / EVENT_BYTES_MIN + BUFFERED_EVENTS_MAX
     })
     .await;
