@@ -20,6 +20,7 @@ from random import Random
 from statistics import mean
 from typing import Any
 
+import psutil
 from aiohttp import ClientError, ClientSession
 
 from .. import RunError, log, time_limit
@@ -121,7 +122,7 @@ class Comparison:
         try:
             with time_limit(self._options.run_timeout_s):
                 measurement = self._serve_sessions(setup)
-        except (RunError, OSError, ClientError) as error:
+        except (RunError, OSError, ClientError, psutil.Error) as error:
             result["error"] = str(error) or repr(error)
         else:
             result |= self._summarize(setup, measurement)
@@ -207,7 +208,7 @@ class Report:
     """The runs so far, which are saved in a file after each one."""
 
     def __init__(self, path: Path, comparison: Comparison, conditions: dict[str, Any]) -> None:
-        """Reads the runs of earlier calls, if they had the same `conditions`."""
+        """Reads the runs of earlier calls if they had the same `conditions`, and otherwise renames their file."""
         self._path = path
         self._comparison = comparison
         self._content: dict[str, Any] = {"conditions": conditions, "runs": [], "first_answers": []}
@@ -216,6 +217,9 @@ class Report:
             if earlier_content.get("conditions") == conditions:
                 log(f"continuing {path}: remove it to repeat its runs")
                 self._content = earlier_content
+            else:
+                earlier_path = path.rename(path.with_stem(f"{path.stem}-{time.strftime('%Y%m%d-%H%M%S')}"))
+                log(f"the earlier report has other options or releases, and is now {earlier_path}")
 
     def find_or_measure(self, setup: Setup, repetition: int) -> dict[str, Any]:
         """Returns the figures of a run, and makes the run if the report lacks it."""
@@ -276,6 +280,9 @@ def format_results(results: dict[Setup, list[dict[str, Any]]], missing_stores: d
         figures = no_figures
         if ended:
             figures = [format_median([run[name] for run in ended], template) for name, template in COLUMNS.values()]
+        if setup.store is Store:
+            # The last column is the processor time of a store.
+            figures = [*figures[:-1], "–"]
         rows.append([f"{setup.store.name}, {setup.router.name}", str(len(ended)), *figures, "; ".join(errors)])
     for name, reason in missing_stores.items():
         rows.append([STORES[name].name, "0", *no_figures, reason])
@@ -333,4 +340,4 @@ def run(options: Namespace, folder: Path) -> None:
     page_path.write_text(page)
     print(f"{page}\nThis report is {page_path}, and {report_path.name} beside it has each run.")
     if any("error" in result and result["store"] == HearthStore.name for result in chain(*results.values())):
-        raise RunError("a run with Hearth has failed; the report has its whole error")
+        raise RunError("a run with Hearth has failed; the report has its whole error. Remove that run from it to repeat the run")
