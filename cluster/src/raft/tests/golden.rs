@@ -35,7 +35,9 @@ const GROUPS: [GroupId; 3] = [GroupId::CONTROL, GroupId(1), GroupId(2)];
 
 /// The folder that has a folder with golden files for each release.
 fn golden_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/release/golden")
+    // Clones share a target folder, so the clone that has compiled this test may no longer exist.
+    let crate_folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs the test");
+    Path::new(&crate_folder).join("../tests/release/golden")
 }
 
 fn releases() -> Vec<PathBuf> {
