@@ -9,7 +9,8 @@ use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, sibling_binary};
 
 /// The root of the repository.
 fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    let crate_folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs the test");
+    Path::new(&crate_folder).join("..")
 }
 
 async fn start_node(folder: &Path) -> NodeProcess {

@@ -103,7 +103,8 @@ fn grpc_calls(folder: &Path, calls: &mut BTreeSet<String>) {
 #[test]
 fn every_call_has_a_rule() {
     let mut calls = BTreeSet::new();
-    grpc_calls(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/proto")), &mut calls);
+    let crate_folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs the test");
+    grpc_calls(&Path::new(&crate_folder).join("../proto/proto"), &mut calls);
     assert!(calls.len() > 40, "{calls:?}");
     calls.extend(openapi_document().paths.paths.keys().cloned());
     // The routes that are not part of the API. A route elsewhere is refused until it has a rule.
