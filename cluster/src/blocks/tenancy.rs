@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use hearth_proto::limits::SECTOR_BYTES;
+use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, SECTOR_BYTES};
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, Priority, Retention, v1};
@@ -13,6 +13,12 @@ use crate::error::{CommandError, ProposeError};
 use crate::node::{ControlState, Leaders, NodeParts, Proposer, Reads};
 use crate::roles::Roles;
 use crate::state::{Control, command};
+
+/// Longest time for which a pin waits until the directory lists one of its blocks. It covers the election of a leader.
+const LISTING_WAIT_MAX: Duration = Duration::from_secs(5);
+const _: () = assert!(2 * (RAFT_ELECTION_MS_MAX as u128) < LISTING_WAIT_MAX.as_millis());
+/// Pause between two reads of the directory during that wait.
+const LISTING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of a pin that the cluster has granted, such as its expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,8 +158,7 @@ impl TenancyCalls {
     }
 
     /// Computes the bytes that a pin of `keys` counts against the namespace's quota, and how many of its blocks are not
-    /// stored. Sizes come from this node's store (`local_len`), or else from the directory. Fails with `NothingHeld` if
-    /// none of the blocks is stored.
+    /// stored. Fails with `NothingHeld` if none of the blocks is stored, even after a wait for the directory.
     ///
     /// Blocks of one pin have the same layout and therefore the same size, so a block that is not stored is charged like
     /// the largest stored one. Each store enforces the quota on the real sizes too, and counts at least a sector for a
@@ -166,25 +171,49 @@ impl TenancyCalls {
         deadline: Instant,
     ) -> Result<PinCharge, CommandError> {
         let ids: BTreeSet<BlockId> = keys.iter().map(|key| BlockId { namespace, key: *key }).collect();
-        let remote_keys: Vec<BlockKey> =
-            ids.iter().filter(|id| local_len(id).is_none()).map(|id| id.key).collect();
-        let remote_blocks = if remote_keys.is_empty() {
-            Vec::new()
-        } else {
-            self.roles.current().block_details(namespace, &remote_keys, deadline).await?
-        };
+        // The other half of the time is left for the commit, or for the answer that nothing is stored.
+        let now = Instant::now();
+        let wait_until = now + LISTING_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
 
-        let local_lens = ids.iter().filter_map(local_len);
-        let remote_lens = remote_blocks.iter().filter_map(|block| block.payload_len);
-        // A block that has arrived here during the call may be in both lists, so their total length is limited.
-        let stored_lens = local_lens.chain(remote_lens).take(ids.len());
-        let stored_sizes: Vec<u64> = stored_lens.map(|len| u64::from(len).max(SECTOR_BYTES as u64)).collect();
+        // A node acknowledges a put before it reports the block. A pin may therefore arrive before the directory lists
+        // the blocks that its caller has put on another node.
+        let mut stored_lens = self.stored_lens(namespace, &ids, &local_len, deadline).await?;
+        while stored_lens.is_empty() && Instant::now() + LISTING_POLL_INTERVAL < wait_until {
+            tokio::time::sleep(LISTING_POLL_INTERVAL).await;
+            stored_lens = self.stored_lens(namespace, &ids, &local_len, deadline).await?;
+        }
 
+        let stored_sizes: Vec<u64> =
+            stored_lens.into_iter().map(|len| u64::from(len).max(SECTOR_BYTES as u64)).collect();
         let largest_bytes = stored_sizes.iter().max().ok_or(CommandError::NothingHeld)?;
         let stored_bytes: u64 = stored_sizes.iter().sum();
         let absent_blocks = ids.len() - stored_sizes.len();
         let size_bytes = stored_bytes + largest_bytes * absent_blocks as u64;
         Ok(PinCharge { size_bytes, absent_blocks })
+    }
+
+    /// Returns the payload length of each stored block among `ids`, in any order. The lengths come from this node's store
+    /// (`local_len`), or else from the directory.
+    async fn stored_lens(
+        &self,
+        namespace: NamespaceId,
+        ids: &BTreeSet<BlockId>,
+        local_len: impl Fn(&BlockId) -> Option<u32>,
+        deadline: Instant,
+    ) -> Result<Vec<u32>, CommandError> {
+        let mut lens = Vec::new();
+        let mut remote_keys = Vec::new();
+        for id in ids {
+            match local_len(id) {
+                Some(len) => lens.push(len),
+                None => remote_keys.push(id.key),
+            }
+        }
+        if !remote_keys.is_empty() {
+            let remote_blocks = self.roles.current().block_details(namespace, &remote_keys, deadline).await?;
+            lens.extend(remote_blocks.iter().filter_map(|block| block.payload_len));
+        }
+        Ok(lens)
     }
 }
 

@@ -200,6 +200,21 @@ fn invalid_commands_are_refused_with_a_reason() {
     });
 }
 
+#[test]
+fn a_pin_waits_until_the_directory_lists_blocks_that_were_put_on_another_node() {
+    let members = start_cluster(steady());
+    let pinned = members[0].block_on(async |cluster| {
+        let keys = [key(1), key(2)];
+        let pin = cluster.pin(DEFAULT, [1; 16], &keys, 600_000, |_| None, Instant::now() + LIMIT);
+        let report_late = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            members[1].source.add(block(1), Tier::Nvme);
+        };
+        tokio::join!(pin, report_late).0
+    });
+    assert_eq!(pinned.expect("the pin is granted").absent_blocks, 1);
+}
+
 /// A store that records the pins that it receives.
 #[derive(Default)]
 struct RecordingTarget {
