@@ -390,6 +390,8 @@ impl Client {
     /// Pins the blocks of a chain: no node evicts them for `ttl`, within the pin quota of the namespace.
     /// Pinning again with the same id renews the pin and replaces its blocks.
     ///
+    /// At least one block must be stored. If the cluster knows none, the call waits up to five seconds for one to appear.
+    ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
     pub async fn pin(
