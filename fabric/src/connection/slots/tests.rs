@@ -80,7 +80,8 @@ fn the_connections_of_a_tenant_count_together() {
 fn the_requests_of_the_greediest_peer_make_room() {
     let slots = ConnectionSlots::new(10, 1_000);
     let take = |last| Arc::new(slots.take(address(last)).expect("a slot"));
-    let (modest, greedy) = (take(1), take(2));
+    let modest = take(1);
+    let greedy = take(2);
     std::thread::sleep(Duration::from_millis(1));
     let late = take(2);
     let held = modest.hold(400);
@@ -191,7 +192,8 @@ async fn a_flood_of_handshakes_does_not_delay_that_of_another_peer() {
     let slots = ConnectionSlots::new(1_000, usize::MAX);
     let finished = Arc::new(AtomicUsize::new(0));
     let start = |last| {
-        let (slot, finished) = (slots.take(address(last)).expect("a slot"), Arc::clone(&finished));
+        let slot = slots.take(address(last)).expect("a slot");
+        let finished = Arc::clone(&finished);
         let handshake = async move {
             tokio::task::yield_now().await;
             finished.fetch_add(1, Ordering::Relaxed)
