@@ -13,8 +13,8 @@ use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayRepor
 
 use crate::Verdict;
 
-/// Number of generated sessions for a demo of less than a minute.
-const SESSIONS_DEFAULT: usize = 4;
+/// Number of generated sessions for a demo of about half a minute.
+const SESSIONS_DEFAULT: usize = 2;
 /// Number of requests of a trace for a demo of one or two minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
 /// Time that a node has for a clean stop after the replay, before the demo fails.
