@@ -79,25 +79,59 @@ def test_a_later_start_reads_no_weights(model: Path, reads: list[str], monkeypat
     assert identify_checkpoint(str(model)) == first, "without a cache, the file is read again"
 
 
-def test_a_hub_model_is_identified_without_reading_it_unless_it_was_edited(model: Path, reads: list[str], tmp_path: Path):
-    folder, content = tmp_path / "models--org--model", (model / "model.safetensors").read_bytes()
-    snapshot, blob = folder / "snapshots" / COMMIT, folder / "blobs" / hashlib.sha256(content).hexdigest()
-    for part in (snapshot, blob.parent, folder / "refs"):
-        part.mkdir(parents=True)
-    (folder / "refs" / "main").write_text(COMMIT)
+def download_file(snapshot: Path, name: str, content: bytes, blob_name: str, has_shared_blobs: bool) -> None:
+    """Writes a file of a snapshot as the Hugging Face client does. Release 2.8 shares the files behind blobs between models."""
+    model_folder = snapshot.parent.parent
+    blob = model_folder / "blobs" / blob_name
+    blob.parent.mkdir(exist_ok=True)
+    if has_shared_blobs:
+        xet_hash = os.urandom(32).hex()
+        shared_file = model_folder.parent / "blobs" / xet_hash[:2] / xet_hash
+        shared_file.parent.mkdir(parents=True, exist_ok=True)
+        blob.symlink_to(os.path.relpath(shared_file, blob.parent))
     blob.write_bytes(content)
-    (snapshot / "model.safetensors").symlink_to(blob)
-    shutil.copy(model / "config.json", snapshot)
-    ids = {identify_checkpoint("org/model", revision, str(tmp_path)) for revision in (None, COMMIT, Resolved("v1"))}
+    (snapshot / name).symlink_to(os.path.relpath(blob, snapshot))
+
+
+@pytest.fixture(params=[False, True], ids=["own blobs", "shared blobs"])
+def has_shared_blobs(request: pytest.FixtureRequest) -> bool:
+    return request.param
+
+
+@pytest.fixture
+def snapshot(model: Path, has_shared_blobs: bool) -> Path:
+    """A download of `model` with the name org/model, in a cache beside it."""
+    model_folder = model.with_name("models--org--model")
+    folder = model_folder / "snapshots" / COMMIT
+    folder.mkdir(parents=True)
+    (model_folder / "refs").mkdir()
+    (model_folder / "refs" / "main").write_text(COMMIT)
+    shutil.copy(model / "config.json", folder)
+    content = (model / "model.safetensors").read_bytes()
+    download_file(folder, "model.safetensors", content, hashlib.sha256(content).hexdigest(), has_shared_blobs)
+    return folder
+
+
+def test_a_hub_model_is_identified_without_reading_it(model: Path, snapshot: Path, reads: list[str]):
+    ids = {identify_checkpoint("org/model", revision, str(model.parent)) for revision in (None, COMMIT, Resolved("v1"))}
     assert not reads
-    # An engine downloads the files after its start.
-    index = blob.with_name("b" * 40)
-    index.write_text("{}")
-    (snapshot / "model.safetensors.index.json").symlink_to(index)
-    identify_checkpoint(str(snapshot), read_since_ns=(tmp_path / "model").stat().st_ctime_ns)
-    (snapshot / "model.safetensors.index.json").unlink()
     assert ids == {identify_checkpoint(str(model))}
-    until(lambda: blob.write_bytes(content[:-1]) and identify_checkpoint(str(snapshot)) not in ids)
+
+
+def test_a_hub_model_that_the_engine_downloads_after_its_start_is_known(model: Path, snapshot: Path, has_shared_blobs: bool):
+    download_file(snapshot, "model.safetensors.index.json", b"{}", "b" * 40, has_shared_blobs)
+    before_the_download_ns = model.stat().st_ctime_ns - 1
+    at_first_start = identify_checkpoint("org/model", None, str(model.parent), read_since_ns=before_the_download_ns)
+    assert at_first_start == identify_checkpoint("org/model", None, str(model.parent))
+
+
+def test_an_edited_hub_model_has_another_id_also_behind_a_newer_link(model: Path, snapshot: Path):
+    file = snapshot / "model.safetensors"
+    original = identify_checkpoint(str(file))
+    until(lambda: file.write_bytes(b"edited") and identify_checkpoint(str(file)) != original)
+    link = model.with_name("link.safetensors")
+    link.symlink_to(file)
+    assert identify_checkpoint(str(link)) == identify_checkpoint(str(file))
 
 
 def test_weights_that_are_elsewhere_or_were_replaced_meanwhile_are_unknown(model: Path):

@@ -203,7 +203,21 @@ def _is_hub_download(path: Path) -> bool:
     if _hub_digest(path):
         return True
     # An engine downloads the index with the weights, and the hub does not name small files by their SHA-256.
-    return path.suffix == ".json" and path.resolve().parent.name == "blobs"
+    return path.suffix == ".json" and _find_link_to_blob(path) is not None
+
+
+def _find_link_to_blob(path: Path) -> Path | None:
+    """Follows the links from an existing file, and returns the first one that leads into a folder `blobs`, if any.
+
+    The Hugging Face client creates such a link for each file of a snapshot. The blob may be a link too, to a file with another name
+    that several models share. The end of all links therefore says nothing about a file.
+    """
+    while path.is_symlink():
+        target = path.parent / path.readlink()
+        if target.parent.name == "blobs":
+            return path
+        path = target
+    return None
 
 
 def _has_changed(local: LocalCheckpoint, files: list[Path], since_ns: int) -> bool:
@@ -279,14 +293,14 @@ def _hub_digest(path: Path) -> str | None:
     That client stores a large file as `blobs/SHA256`, and then creates a link to it. A file that is newer than its link has been
     edited since, so the result is `None` for it too.
     """
-    target = path.resolve()
-    is_blob = path.is_symlink() and target.parent.name == "blobs" and SHA256.fullmatch(target.name)
-    if not is_blob:
+    link = _find_link_to_blob(path)
+    if link is None:
         return None
-    is_edited = target.stat().st_mtime_ns > path.lstat().st_mtime_ns
-    if is_edited:
+    blob_name = link.readlink().name
+    is_edited = link.stat().st_mtime_ns > link.lstat().st_mtime_ns
+    if is_edited or not SHA256.fullmatch(blob_name):
         return None
-    return target.name
+    return blob_name
 
 
 def _remembered_digest(path: Path) -> str:
