@@ -79,7 +79,7 @@ def test_a_later_start_reads_no_weights(model: Path, reads: list[str], monkeypat
     assert identify_checkpoint(str(model)) == first, "without a cache, the file is read again"
 
 
-def download_file(snapshot: Path, name: str, content: bytes, blob_name: str, has_shared_blobs: bool) -> None:
+def download_file(snapshot: Path, name: str, content: bytes, blob_name: str, *, has_shared_blobs: bool) -> None:
     """Writes a file of a snapshot as the Hugging Face client does. Release 2.8 shares the files behind blobs between models."""
     model_folder = snapshot.parent.parent
     blob = model_folder / "blobs" / blob_name
@@ -99,7 +99,7 @@ def has_shared_blobs(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture
-def snapshot(model: Path, has_shared_blobs: bool) -> Path:
+def snapshot(model: Path, *, has_shared_blobs: bool) -> Path:
     """A download of `model` with the name org/model, in a cache beside it."""
     model_folder = model.with_name("models--org--model")
     folder = model_folder / "snapshots" / COMMIT
@@ -108,7 +108,7 @@ def snapshot(model: Path, has_shared_blobs: bool) -> Path:
     (model_folder / "refs" / "main").write_text(COMMIT)
     shutil.copy(model / "config.json", folder)
     content = (model / "model.safetensors").read_bytes()
-    download_file(folder, "model.safetensors", content, hashlib.sha256(content).hexdigest(), has_shared_blobs)
+    download_file(folder, "model.safetensors", content, hashlib.sha256(content).hexdigest(), has_shared_blobs=has_shared_blobs)
     return folder
 
 
@@ -118,8 +118,8 @@ def test_a_hub_model_is_identified_without_reading_it(model: Path, snapshot: Pat
     assert ids == {identify_checkpoint(str(model))}
 
 
-def test_a_hub_model_that_the_engine_downloads_after_its_start_is_known(model: Path, snapshot: Path, has_shared_blobs: bool):
-    download_file(snapshot, "model.safetensors.index.json", b"{}", "b" * 40, has_shared_blobs)
+def test_a_hub_model_that_the_engine_downloads_after_its_start_is_known(model: Path, snapshot: Path, *, has_shared_blobs: bool):
+    download_file(snapshot, "model.safetensors.index.json", b"{}", "b" * 40, has_shared_blobs=has_shared_blobs)
     before_the_download_ns = model.stat().st_ctime_ns - 1
     at_first_start = identify_checkpoint("org/model", None, str(model.parent), read_since_ns=before_the_download_ns)
     assert at_first_start == identify_checkpoint("org/model", None, str(model.parent))

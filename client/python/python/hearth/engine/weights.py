@@ -209,8 +209,8 @@ def _is_hub_download(path: Path) -> bool:
 def _find_link_to_blob(path: Path) -> Path | None:
     """Follows the links from an existing file, and returns the first one that leads into a folder `blobs`, if any.
 
-    The Hugging Face client creates such a link for each file of a snapshot. The blob may be a link too, to a file with another name
-    that several models share. The end of all links therefore says nothing about a file.
+    The Hugging Face client creates such a link for each file of a snapshot. The blob may be a link too, to a file with another
+    name that several models share. The end of all links therefore says nothing about a file.
     """
     while path.is_symlink():
         target = path.parent / path.readlink()
