@@ -158,6 +158,21 @@ def later_time() -> int:
     return now
 
 
+def test_a_folder_whose_status_changes_without_a_move_keeps_its_weights(model: Path):
+    """Overlayfs sets only the ctime of a folder when a container first writes below it. So does chmod."""
+    outer = model.with_name("outer")
+    outer.mkdir()
+    inner = model.rename(outer / "model")
+    original = identify_checkpoint(str(inner))
+    began_ns = later_time()
+    outer.chmod(0o700)
+    assert identify_checkpoint(str(inner), read_since_ns=began_ns) == original
+
+    outer.rename(outer.with_name("moved")).rename(outer)
+    with pytest.raises(ChangedWeightsError):
+        identify_checkpoint(str(inner), read_since_ns=began_ns)
+
+
 @pytest.mark.parametrize("swap", ["folder", "link behind a link", "hub reference"])
 def test_a_checkpoint_that_is_swapped_for_an_older_one_is_unknown_even_with_a_revision(model: Path, swap: str):
     hub, link, inner = model.with_name("models--org--model"), model.with_name("link"), model.with_name("inner")

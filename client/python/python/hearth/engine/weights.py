@@ -210,8 +210,9 @@ def _find_link_to_blob(path: Path) -> Path | None:
     """Follows the links from an existing file, and returns the first one that leads into a folder `blobs`, if any.
 
     The Hugging Face client creates such a link for each file of a snapshot. The blob may be a link too, to a file with another
-    name that several models share. The end of all links therefore says nothing about a file.
+    name that several models share. `Path.resolve` would therefore skip the name with the SHA-256.
     """
+    # The links form no cycle, because the file exists.
     while path.is_symlink():
         target = path.parent / path.readlink()
         if target.parent.name == "blobs":
@@ -267,7 +268,9 @@ def _is_replaced(path: Path, since_ns: int) -> bool:
     status = path.lstat()
     if stat.S_ISDIR(status.st_mode):
         # A new entry, such as a log, is harmless and sets both ctime and mtime. A move of the folder sets only ctime.
-        return status.st_ctime_ns > max(since_ns, status.st_mtime_ns)
+        has_new_status = status.st_ctime_ns > max(since_ns, status.st_mtime_ns)
+        # So does the first write below a folder of a container's image, but only a move also changes the parent's entries.
+        return has_new_status and path.parent.stat().st_mtime_ns > since_ns
     changed_at_ns = status.st_ctime_ns
     if path.is_file():
         # For a link, `lstat` describes the link and `stat` the file that it leads to.
