@@ -42,21 +42,6 @@ use crate::roles::Role;
 #[derive(Clone, Debug)]
 pub struct Cluster(pub(crate) Arc<RunningMember>);
 
-/// States that `Cluster` is `Send` and `Sync`, only to shorten the build. The compiler would otherwise prove both again,
-/// through all types of a member, for each future that holds a `Cluster`.
-#[allow(unsafe_code)]
-mod thread_safety {
-    use super::Cluster;
-
-    /// Compiles only if all fields of `Cluster` are `Send` and `Sync`.
-    const _: fn(&Cluster) -> &(dyn Send + Sync) = |Cluster(member)| member;
-
-    // SAFETY: the only field is `Send`, which the constant above checks.
-    unsafe impl Send for Cluster {}
-    // SAFETY: the only field is `Sync`, which the constant above checks.
-    unsafe impl Sync for Cluster {}
-}
-
 impl Cluster {
     /// Opens the metadata folder and starts the Raft groups if the folder has their logs.
     ///
