@@ -13,8 +13,10 @@ use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayRepor
 
 use crate::Verdict;
 
-/// Number of generated sessions for a demo of about half a minute.
-const SESSIONS_DEFAULT: usize = 2;
+/// Number of sessions that the demo generates.
+const SESSIONS_DEFAULT: usize = 4;
+/// Number of their requests that the demo replays, unless the user chooses the sessions. They take about 20 seconds.
+const GENERATED_REQUESTS_DEFAULT: usize = 200;
 /// Number of requests of a trace for a demo of one or two minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
 /// Time that a node has for a clean stop after the replay, before the demo fails.
@@ -131,9 +133,13 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     replay.plot.get_or_insert_with(|| out.join("replay.svg"));
     replay.json.get_or_insert_with(|| out.join("replay.json"));
 
-    if replay.trace.is_none() {
-        replay.agents.get_or_insert(SESSIONS_DEFAULT);
-    } else if replay.sessions.is_none() && replay.requests.is_none() {
+    let has_limit = replay.sessions.is_some() || replay.requests.is_some();
+    if replay.trace.is_none() && replay.agents.is_none() {
+        replay.agents = Some(SESSIONS_DEFAULT);
+        if !has_limit {
+            replay.requests = Some(GENERATED_REQUESTS_DEFAULT);
+        }
+    } else if replay.trace.is_some() && !has_limit {
         eprintln!(
             "replaying the first {TRACE_REQUESTS_DEFAULT} requests; use --requests or --sessions to change this"
         );
