@@ -112,7 +112,7 @@ SHUTTLE_TESTS := --workspace --features hearth-router/shuttle --test interleavin
 .PHONY: demo test-build test planted-bugs test-faults test-repeat docs
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 demo: setup
-	@echo "demo: compiling Hearth. The first time, this takes about six minutes on two cores; JOBS=N uses N cores."
+	@echo "demo: compiling Hearth. The first time, this takes about seven minutes on two cores; JOBS=N uses N cores."
 	cargo build $(CARGO_FLAGS) --workspace --bin hearthd --bin hearth-bench
 	"$(DEBUG_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
