@@ -13,7 +13,7 @@ JOBS ?= 2
 # The architecture of `make dist` and `make gpu-bundle`.
 ARCH := $(shell uname -m)
 CARGO_FLAGS := --locked -j$(JOBS)
-# Tests and the demo use cargo's dev profile; `make build` uses the release profile (see Cargo.toml).
+# Tests use cargo's dev profile, `make demo` the demo profile, and `make build` the release profile (see Cargo.toml).
 DEBUG_DIR := $(CARGO_TARGET_DIR)/debug
 RELEASE_DIR := $(CARGO_TARGET_DIR)/release
 # Folder for the wheel, and for the tools that build, check and test the Python package.
@@ -109,12 +109,16 @@ gpu-bundle: dist-environment
 # the synchronisation primitives.
 SHUTTLE_TESTS := --workspace --features hearth-router/shuttle --test interleavings --test planted_bugs
 
+# The demo profile compiles soonest. A trace runs long enough for the optimisation of the dev profile to save time.
+DEMO_PROFILE := $(if $(TRACE),dev,demo)
+DEMO_DIR := $(CARGO_TARGET_DIR)/$(if $(filter dev,$(DEMO_PROFILE)),debug,$(DEMO_PROFILE))
+
 .PHONY: demo test-build test planted-bugs test-faults test-repeat docs
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 demo: setup
-	@echo "demo: compiling Hearth. The first time, this takes about seven minutes on two cores; JOBS=N uses N cores."
-	cargo build $(CARGO_FLAGS) --workspace --bin hearthd --bin hearth-bench
-	"$(DEBUG_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
+	@echo "demo: compiling Hearth. The first time, this takes five to eight minutes on two cores; JOBS=N uses N cores."
+	cargo build $(CARGO_FLAGS) --profile $(DEMO_PROFILE) --workspace --bin hearthd --bin hearth-bench
+	"$(DEMO_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
 # Compiles the tests together with the programs that they start.
 test-build: setup
@@ -198,7 +202,7 @@ check-vllm: test-vllm
 check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
-check-guides: test-guides
+check-guides: demo test-guides
 check-benchmarks: test-benchmark-commands test-bench-faults
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes

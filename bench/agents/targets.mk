@@ -5,7 +5,7 @@
 PEERS_DIR := $(CACHE_DIR)/peers
 AIPERF_DIR := $(CACHE_DIR)/aiperf
 
-# The demonstration and the tests use the programs of the dev profile. The peers are optimised, so comparisons use those of a release.
+# `make agents` and the tests use the programs of the dev profile. The peers are optimised, so comparisons use those of a release.
 PROGRAMS_DIR = $(DEBUG_DIR)
 bench-agents bench-faults bench-hosts: PROGRAMS_DIR = $(RELEASE_DIR)
 AGENTS_PYTHON = PATH="$(PROGRAMS_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \

@@ -14,10 +14,11 @@ use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayRepor
 use crate::Verdict;
 
 /// Number of sessions that the demo generates.
-const SESSIONS_DEFAULT: usize = 4;
-/// Number of their requests that the demo replays, unless the user chooses the sessions. They take about 20 seconds.
-const GENERATED_REQUESTS_DEFAULT: usize = 200;
-/// Number of requests of a trace for a demo of one or two minutes.
+const SESSIONS_DEFAULT: usize = 1;
+/// Number of requests that the demo replays, unless the user chooses the sessions. Without optimisation they take
+/// about 20 seconds.
+const GENERATED_REQUESTS_DEFAULT: usize = 80;
+/// Number of requests of a trace. With optimisation they take one or two minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
 /// Time that a node has for a clean stop after the replay, before the demo fails.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -121,7 +122,7 @@ fn print_conclusion(report: &ReplayReport) {
     println!("  - Every byte of the {read_gb:.1} GB read was correct, and no call failed.");
     println!("No model ran: the blocks were generated, and all processes shared this host.");
     if cfg!(debug_assertions) {
-        println!("This build is only partly optimised. To measure rates and latencies, use `make build`.");
+        println!("This build is not optimised for speed. To measure rates and latencies, use `make build`.");
     }
     println!("\n{NEXT_STEPS}");
 }

@@ -260,7 +260,7 @@ pub fn generate(params: &AgentParams, sessions: usize, seed: u64) -> Result<Work
         generator.generate_session(number as u64, &mut rng, &mut generated)?;
     }
     Ok(Workload {
-        name: format!("{sessions} generated {} sessions, seed {seed}", params.name),
+        name: format!("{sessions} generated {} session(s), seed {seed}", params.name),
         block_tokens: params.block_tokens,
         tree: generator.into_tree(),
         sessions: generated,
