@@ -13,10 +13,8 @@ use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayRepor
 
 use crate::Verdict;
 
-/// Number of sessions that the demo generates.
-const SESSIONS_DEFAULT: usize = 1;
-/// Number of requests that the demo replays, unless the user chooses the sessions. Without optimisation they take
-/// about 20 seconds.
+/// Number of requests that the demo replays from one generated session, unless the user chooses the workload. Without
+/// optimisation they take about 20 seconds.
 const GENERATED_REQUESTS_DEFAULT: usize = 80;
 /// Number of requests of a trace. With optimisation they take one or two minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
@@ -28,7 +26,8 @@ const NEXT_STEPS: &str = "\
 What to try next:
   - Connect vLLM and prove its first hit, with or without a GPU: docs/quickstart.md
   - See real engines with and without Hearth, in a clone (8 GB): make agents
-  - Replay your own trace or larger blocks: hearth-bench demo --help, or make demo DEMO_FLAGS=--help";
+  - Replay your own trace: hearth-bench demo --trace FILE, or in a clone: make demo TRACE=FILE
+Both make commands first compile Hearth again, with optimisation.";
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayClusterArgs {
@@ -135,12 +134,15 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     replay.json.get_or_insert_with(|| out.join("replay.json"));
 
     let has_limit = replay.sessions.is_some() || replay.requests.is_some();
-    if replay.trace.is_none() && replay.agents.is_none() {
-        replay.agents = Some(SESSIONS_DEFAULT);
-        if !has_limit {
-            replay.requests = Some(GENERATED_REQUESTS_DEFAULT);
-        }
-    } else if replay.trace.is_some() && !has_limit {
+    if has_limit || replay.agents.is_some() {
+        return Ok(replay);
+    }
+
+    if replay.trace.is_none() {
+        // The skipped sessions must be generated too.
+        replay.agents = Some(replay.skip.saturating_add(1));
+        replay.requests = Some(GENERATED_REQUESTS_DEFAULT);
+    } else {
         eprintln!(
             "replaying the first {TRACE_REQUESTS_DEFAULT} requests; use --requests or --sessions to change this"
         );
