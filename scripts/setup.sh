@@ -42,6 +42,8 @@ have_library() {
 at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
 
 required=()
+# Packages for single tests and peers. Without one, a test prints what it skips, and a benchmark reports the peer as missing.
+optional=()
 command -v g++ >/dev/null || required+=(g++)
 command -v make >/dev/null || required+=(make)
 command -v cmake >/dev/null || required+=(cmake)
@@ -59,18 +61,18 @@ for part in "$@"; do
     python-dev) "$python" -c "$headers" 2>/dev/null || required+=(python3-dev) ;;
     vllm) have_library libnuma.so.1 || required+=(libnuma1) ;;
     mooncake)
-      have_library libcurl.so.4 || required+=(libcurl4)
-      have_library libibverbs.so.1 || required+=(libibverbs1)
+      have_library libcurl.so.4 || optional+=(libcurl4)
+      have_library libibverbs.so.1 || optional+=(libibverbs1)
       have_library libnuma.so.1 || required+=(libnuma1)
       ;;
     faults)
       command -v tc >/dev/null || required+=(iproute2)
       command -v mkfs.ext4 >/dev/null || required+=(e2fsprogs)
       command -v openssl >/dev/null || required+=(openssl)
-      command -v socat >/dev/null || required+=(socat)
-      command -v sshfs >/dev/null || required+=(sshfs)
-      [ -x /usr/lib/openssh/sftp-server ] || required+=(openssh-sftp-server)
-      command -v etcd >/dev/null || required+=(etcd-server)
+      command -v socat >/dev/null || optional+=(socat)
+      command -v sshfs >/dev/null || optional+=(sshfs)
+      [ -x /usr/lib/openssh/sftp-server ] || optional+=(openssh-sftp-server)
+      command -v etcd >/dev/null || optional+=(etcd-server)
       ;;
     dist)
       command -v umoci >/dev/null || required+=(umoci)
@@ -96,8 +98,7 @@ for part in "$@"; do
   esac
 done
 
-# Packages for single tests, which print what they skip: clock jumps and, for root, network partitions.
-optional=()
+# For the tests of clock jumps and, as root, of network partitions.
 have_library faketime/libfaketime.so.1 || have_library libfaketime.so.1 || optional+=(faketime)
 if [ "$(id -u)" = 0 ]; then
   command -v ip >/dev/null || optional+=(iproute2)
@@ -116,7 +117,6 @@ if [ ${#required[@]} -gt 0 ]; then
     # Python packages for dnf include the module venv.
     [[ " ${required[*]}" != *" python3-"* ]] || packages+=(python3-devel)
     [[ " ${required[*]}" != *" libnuma1"* ]] || packages+=(numactl-libs)
-    [[ " ${required[*]}" != *" libibverbs1"* ]] || packages+=(libibverbs)
     "${root[@]}" dnf install -y -q "${packages[@]}"
   else
     fail "neither apt-get nor dnf is available: install ${required[*]}, then run this again"
@@ -124,17 +124,18 @@ if [ ${#required[@]} -gt 0 ]; then
 fi
 
 if [ ${#optional[@]} -gt 0 ]; then
-  log "missing for some of the tests: ${optional[*]}"
+  log "missing for some tests or peers: ${optional[*]}"
   if command -v apt-get >/dev/null; then
-    install=(env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq)
+    install=(env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends)
     apt-cache show "${optional[@]}" >/dev/null 2>&1 || "${root[@]}" apt-get update -qq || true
   else
     install=(dnf install -y -q)
     optional=("${optional[@]/#faketime/libfaketime}")
     optional=("${optional[@]/#iproute2/iproute}")
+    optional=("${optional[@]/#libibverbs1/libibverbs}")
   fi
   for package in "${optional[@]}"; do
-    "${root[@]}" "${install[@]}" "$package" >/dev/null 2>&1 || log "cannot install $package: the tests that need it print what they skip"
+    "${root[@]}" "${install[@]}" "$package" >/dev/null 2>&1 || log "cannot install $package: the tests and benchmarks that need it say so"
   done
 fi
 

@@ -85,6 +85,7 @@ def test_the_cells_of_a_missing_peer_say_so(output: Path) -> None:
     python_without_peers = str(Path(shutil.which("vllm") or "").with_name("python"))
     report = run_faults(output, "--events", "control", "--stores", "lmcache", python=python_without_peers)
     assert "| LMCache | 0 | – | – | – | – | the package lmcache is not installed |" in report
+    assert "| no fault | – | not installed | not installed | – |" in report
 
 
 def test_a_hanging_peer_ends_on_time_and_leaves_no_process(output: Path, hanging_etcd: Path) -> None:

@@ -76,7 +76,7 @@ def run(options: Namespace, folder: Path) -> None:
     print(f"{report}\nThis report is {options.output / 'faults.md'}, and {records_path.name} beside it has each run.")
     if pending:
         print(f"{len(pending)} runs remain. Repeat the command to continue.")
-    check_hearth(records)
+    check_hearth(records, records_path)
 
 
 def find_releases() -> tuple[dict[str, str], dict[str, str]]:
@@ -130,9 +130,10 @@ def count_runs(cell: Cell, repeated_count: int) -> int:
     return 1
 
 
-def check_hearth(records: list[RunRecord]) -> None:
+def check_hearth(records: list[RunRecord], records_path: Path) -> None:
     """Raises `RunError` if Hearth has hurt an engine in any run."""
     for record in records:
         if record.cell.store == "hearth" and not record.outcome.is_harmless:
             title = EVENTS[record.cell.event].title
-            raise RunError(f"{record.cell.title}: {title}, run {record.repetition + 1}: {record.outcome.describe()}")
+            problem = f"{record.cell.title}: {title}, run {record.repetition + 1}: {record.outcome.describe()}"
+            raise RunError(f"{problem}. See its logs. To repeat the run, remove its line from {records_path}")

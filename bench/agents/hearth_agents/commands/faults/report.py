@@ -116,8 +116,10 @@ def format_report(records: list[RunRecord], missing_stores: dict[str, str], requ
     events = [event for event in EVENTS if event in requested_events or any(cell.event == event for cell in outcomes)]
 
     sections = ["# Faults beside the peers", format_releases(records, missing_stores), "## Overview", OVERVIEW_LEGEND]
-    sections += ["With the default settings:", format_overview(events, DEFAULTS, outcomes)]
-    sections += ["With the safest settings, which the table of each event names:", format_overview(events, SAFEST, outcomes)]
+    sections.append("With the default settings:")
+    sections.append(format_overview(events, DEFAULTS, outcomes, missing_stores))
+    sections.append("With the safest settings, which the table of each event names:")
+    sections.append(format_overview(events, SAFEST, outcomes, missing_stores))
     for event in events:
         sections += [f"## {EVENTS[event].title.capitalize()}", describe_event(event)]
         sections.append(format_event_table(event, outcomes, missing_stores))
@@ -146,20 +148,26 @@ def format_releases(records: list[RunRecord], missing_stores: dict[str, str]) ->
     return "\n".join([f"`make bench-faults` writes this page. {introduction}", "", *lines])
 
 
-def format_overview(events: list[str], settings: str, outcomes: dict[Cell, list[Outcome]]) -> str:
+def format_overview(events: list[str], settings: str, outcomes: dict[Cell, list[Outcome]], missing_stores: dict[str, str]) -> str:
     """Returns a table with a row for each event and a column for each store."""
     stores = [store for store in STORES if store != "none"]
     rows = []
     for event in events:
-        cells = [summarize_cell(outcomes.get(Cell(store, settings, event), [])) for store in stores]
-        rows.append([EVENTS[event].title, *cells])
+        row = [EVENTS[event].title]
+        for store in stores:
+            cell = Cell(store, settings, event)
+            if cell in outcomes:
+                row.append(summarize_cell(outcomes[cell]))
+            elif store in missing_stores:
+                row.append("not installed")
+            else:
+                row.append("–")
+        rows.append(row)
     return format_table(["event", *(STORES[store].name for store in stores)], rows)
 
 
 def summarize_cell(outcomes: list[Outcome]) -> str:
     """Returns a cell of the overview, as `OVERVIEW_LEGEND` describes it."""
-    if not outcomes:
-        return "–"
     ended = [outcome for outcome in outcomes if not outcome.error]
     requests = sum(outcome.requests for outcome in ended)
     counts = {
