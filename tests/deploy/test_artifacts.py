@@ -98,7 +98,6 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
     run("python", "-c", plugin, env=environment)
     with running_node([programs / "hearthd"], environment) as clients:
         run("python", ROOT / "examples/python/put_and_get.py", clients["HEARTH_ADDR"], env=clients)
-        # The first commands of README.md.
         block = os.urandom(1 << 20)
         (tmp_path / "block").write_bytes(block)
         stored = run("hearth", "put", tmp_path / "block", env=clients)

@@ -44,6 +44,7 @@ VARIABLES = {
 }
 
 QUICKSTART = Guide("docs/quickstart.md", (NO_WHEEL, TINY_QUICKSTART_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=5)
+README = Guide("README.md", section_count=3)
 PYTHON = Guide("client/python/README.md")
 VLLM = Guide("docs/integrations/vllm.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_DEADLINES))
@@ -52,4 +53,4 @@ DYNAMO = Guide("docs/integrations/dynamo.md", (TINY_MODEL, DYNAMO_ON_CPU, OWN_DI
 AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, CPU_BLOCK_SIZE, LONG_DEADLINES))
 MEASURE = Guide("docs/integrations/measure.md", (NO_DOWNLOAD,))
-GUIDES = (QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)
+GUIDES = (README, QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)
