@@ -187,7 +187,8 @@ lint-dependencies: setup
 # Checks
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
-CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-benchmarks check-lab check-deploy check-dist check-arm64
+# check-dist is the last one, so that dist/ ends with the artifacts for this machine.
+CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-benchmarks check-lab check-deploy check-arm64 check-dist
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
