@@ -91,6 +91,11 @@ impl LimitedCluster {
         Ok(stores.map(|store| store.gets_host + store.gets_nvme).collect())
     }
 
+    /// Whether the committed directory has the whole chain. Asks the first node, because storage nodes have no directory.
+    async fn is_chain_listed(&self) -> bool {
+        self.cluster.committed_blocks(0).await.is_ok_and(|blocks| blocks == READ_CHAIN_BLOCKS as u64)
+    }
+
     /// Returns the number of nodes that have the whole chain on their disks, or 0 if a node does not answer.
     async fn count_replicas(&self) -> usize {
         let Ok(statuses) = self.statuses().await else { return 0 };
@@ -125,7 +130,7 @@ async fn read_popular_chain(mode: CacheMode) -> anyhow::Result<PopularReads> {
     let writer = nodes.client(0).await?;
     put_all(&writer, &chain, READ_BLOCK_BYTES, AckLevel::Durable).await?;
     drop(writer);
-    nodes.cluster.wait_committed_blocks(READ_CHAIN_BLOCKS as u64).await?;
+    TestCluster::wait_until("the chain is listed", TIMEOUT, async || nodes.is_chain_listed().await).await?;
     let readers = try_join_all((0..16).map(|reader| nodes.client(reader % 8))).await?;
     read_concurrently(&readers, &chain, POPULAR_ADAPTATION).await?;
 
