@@ -114,7 +114,8 @@ def add_faults_command(commands: _SubParsersAction) -> None:
 
 def add_hosts_command(commands: _SubParsersAction) -> None:
     purpose = "Compares routers on two hosts with a limited link, after a restart of their engines. Needs root."
-    command = add_command(commands, "hosts", purpose, store_gib=2.0, store_help="memory of each node")
+    # The sessions take 2 GiB in total. A fuller node would move some of them, and the engine's host would no longer store them.
+    command = add_command(commands, "hosts", purpose, store_gib=4.0, store_help="memory of each node")
     add_number(command, "--sessions", 40, "returning sessions in each row of the table")
     add_number(command, "--history-tokens", 1_024, "length of the first prompt of a session")
     add_number(command, "--turn-tokens", 64, "length of the message with which a session returns")
