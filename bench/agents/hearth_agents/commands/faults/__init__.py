@@ -136,4 +136,6 @@ def check_hearth(records: list[RunRecord], records_path: Path) -> None:
         if record.cell.store == "hearth" and not record.outcome.is_harmless:
             title = EVENTS[record.cell.event].title
             problem = f"{record.cell.title}: {title}, run {record.repetition + 1}: {record.outcome.describe()}"
-            raise RunError(f"{problem}. See its logs. To repeat the run, remove its line from {records_path}")
+            if record.outcome.error:
+                problem += f". See its logs. To repeat the run, remove its line from {records_path}"
+            raise RunError(problem)
