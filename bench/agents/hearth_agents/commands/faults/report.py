@@ -158,7 +158,7 @@ def format_overview(events: list[str], settings: str, outcomes: dict[Cell, list[
             cell = Cell(store, settings, event)
             if cell in outcomes:
                 row.append(summarize_cell(outcomes[cell]))
-            elif store in missing_stores:
+            elif cell.is_possible and store in missing_stores:
                 row.append("not installed")
             else:
                 row.append("–")
