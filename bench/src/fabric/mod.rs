@@ -20,6 +20,7 @@ use serde_json::json;
 
 use self::compare::{TransferDirection, TransferPlan, TransferResult, compare};
 use self::transports::hearth::{HearthTransport, NodeConnection, TIMEOUT};
+use self::transports::limits::BARE_STREAM;
 pub(crate) use self::transports::tcp_peer;
 use self::transports::{BlockTransport, TestBlocks, limits, redis};
 use crate::{ReportArgs, Verdict};
@@ -266,7 +267,7 @@ fn tcp_figures(
 ) -> anyhow::Result<Vec<Figure>> {
     let by_tcp = find_result(measured, TCP, direction)?;
     let by_shm = find_result(measured, SHM, direction)?;
-    let bare = find_result(measured, "bare TCP stream", direction)?;
+    let bare = find_result(measured, BARE_STREAM, direction)?;
     let redis =
         measured.iter().find(|result| result.direction == direction && result.side.starts_with("Redis"));
     let verb = match direction {
@@ -276,7 +277,7 @@ fn tcp_figures(
     let size = format!("{} KiB", by_tcp.block_bytes >> 10);
 
     let mut rate = Figure::new(format!("tcp, {verb}, {size}"), "GB/s", by_tcp.gb_per_s)
-        .with_peer(&bare.side, bare.gb_per_s);
+        .with_peer(BARE_STREAM, tcp_limit_gb_per_s(measured)?);
     if by_tcp.block_bytes >= TCP_SEGMENT_BYTES_MIN {
         rate = rate.with_goal(Goal::RatioAtLeast(TCP_SEGMENT_GOAL));
     } else if by_tcp.block_bytes >= TCP_GOAL_BYTES_MIN {
@@ -305,6 +306,16 @@ fn tcp_figures(
     Ok(figures)
 }
 
+/// Returns the rate of the bare stream in its faster direction. `measured` has the results of one block size.
+///
+/// Loopback is equally fast in both directions. A lower rate in one of them shows only that the two processes of the bare
+/// stream have waited for each other.
+fn tcp_limit_gb_per_s(measured: &[TransferResult]) -> anyhow::Result<f64> {
+    let gets = find_result(measured, BARE_STREAM, TransferDirection::Get)?;
+    let puts = find_result(measured, BARE_STREAM, TransferDirection::Put)?;
+    Ok(gets.gb_per_s.max(puts.gb_per_s))
+}
+
 /// Returns the result of one system in one direction. Fails unless there is exactly one.
 fn find_result<'a>(
     measured: &'a [TransferResult],
@@ -315,4 +326,37 @@ fn find_result<'a>(
     let first = results.next().with_context(|| format!("there is no result for {side}"))?;
     ensure!(results.next().is_none(), "there are two results for {side}");
     Ok(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn result(side: &str, direction: TransferDirection, gb_per_s: f64) -> TransferResult {
+        TransferResult {
+            side: side.to_owned(),
+            direction,
+            block_bytes: 1 << 20,
+            gb_per_s,
+            gb_per_cpu_s: 1.0,
+            server_cpu_s_per_gb: 1.0,
+            single_p50_us: 1.0,
+            single_p99_us: 1.0,
+        }
+    }
+
+    #[test]
+    fn a_bare_stream_with_slow_puts_does_not_lower_the_goal_for_puts() {
+        let measured = [
+            result(BARE_STREAM, TransferDirection::Get, 4.0),
+            result(BARE_STREAM, TransferDirection::Put, 1.0),
+            result(TCP, TransferDirection::Put, 2.0),
+            result(SHM, TransferDirection::Put, 3.0),
+        ];
+
+        let figures = tcp_figures(&measured, TransferDirection::Put, None).expect("all results are there");
+
+        let rate = &figures[0];
+        assert_eq!(rate.ratio, Some(0.5));
+    }
 }

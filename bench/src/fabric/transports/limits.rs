@@ -10,6 +10,9 @@ use super::tcp_peer::{TcpPeer, TcpPeerConnection};
 use super::{BlockTransport, TestBlocks};
 use crate::measure::{Stopwatch, TransferSample};
 
+/// Name of [`BareTcpStream`] in the results.
+pub(in crate::fabric) const BARE_STREAM: &str = "bare TCP stream";
+
 /// A bare TCP stream with one socket and reused buffers.
 pub(in crate::fabric) struct BareTcpStream {
     connection: TcpPeerConnection,
@@ -65,7 +68,7 @@ impl BareTcpStream {
 
 impl BlockTransport for BareTcpStream {
     fn name(&self) -> &str {
-        "bare TCP stream"
+        BARE_STREAM
     }
 
     fn server_process_ids(&self) -> Vec<u32> {
