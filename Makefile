@@ -59,7 +59,7 @@ dist-environment:
 BUILD_RELEASE = rocksdb="$$(JOBS=$(JOBS) scripts/rocksdb.sh --release)" && \
 	ROCKSDB_LIB_DIR="$$rocksdb" ROCKSDB_STATIC=1 cargo build --release $(CARGO_FLAGS)
 
-.PHONY: release-programs build release-python-package bench-python kernel wheel dist gpu-bundle
+.PHONY: release-programs build release-python-package bench-python bench-gateway kernel wheel dist gpu-bundle
 # The packages of a release, and the fake GPU driver.
 release-programs:
 	@scripts/setup.sh
@@ -81,6 +81,18 @@ bench-python: release-python-package peers-environment
 	@scripts/setup.sh mooncake
 	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(RELEASE_DIR)/python" \
 		"$(PYTHON_DIR)/venv/bin/python" -B client/python/bench/move_blocks.py
+
+# Measures the time that the gateway adds, with the tokenizer of SmolLM2 and the chat template of the gateway's tests.
+# The client is from the dev profile, because its own time is subtracted.
+GATEWAY_MODEL_DIR := $(CACHE_DIR)/gateway-model
+bench-gateway: release-programs python-package
+	@scripts/setup.sh guides
+	for file in tokenizer.json tokenizer_config.json; do \
+		curl --silent --show-error --fail --location --create-dirs --output "$(GATEWAY_MODEL_DIR)/$$file" \
+			"https://huggingface.co/HuggingFaceTB/SmolLM2-135M-Instruct/resolve/main/$$file" || exit 1; \
+	done
+	cp gateway/tests/scripted/chat_template.jinja "$(GATEWAY_MODEL_DIR)"
+	"$(DEBUG_DIR)/examples/latency" "$(RELEASE_DIR)/hearth-gateway" "$(GATEWAY_MODEL_DIR)"
 
 # Compiles the GPU kernel. The result is committed, so that neither a build nor a user needs CUDA's compiler.
 kernel: python-environment
