@@ -118,6 +118,19 @@ def test_a_hub_model_is_identified_without_reading_it(model: Path, snapshot: Pat
     assert ids == {identify_checkpoint(str(model))}
 
 
+@pytest.mark.parametrize(("variable", "value"), [("VLLM_USE_MODELSCOPE", " True"), ("SGLANG_USE_MODELSCOPE", "1")])
+def test_a_name_on_modelscope_is_not_taken_for_the_hub_model_of_that_name(
+    model: Path, snapshot: Path, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+):
+    monkeypatch.setenv(variable, "false")
+    hub_model = identify_checkpoint("org/model", None, str(model.parent))
+
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(UnknownWeightsError, match="ModelScope"):
+        identify_checkpoint("org/model", None, str(model.parent))
+    assert identify_checkpoint(str(snapshot)) == hub_model
+
+
 def test_a_hub_model_that_the_engine_downloads_after_its_start_is_known(model: Path, snapshot: Path, *, has_shared_blobs: bool):
     download_file(snapshot, "model.safetensors.index.json", b"{}", "b" * 40, has_shared_blobs=has_shared_blobs)
     before_the_download_ns = model.stat().st_ctime_ns - 1

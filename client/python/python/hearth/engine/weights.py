@@ -44,6 +44,8 @@ SETTLED_NS = 2_000_000_000
 """The digest of a younger file is not remembered, because a further write may leave its timestamps unchanged."""
 HEADER_BYTES_MAX = 100 << 20
 """Limit of the header of a safetensors file, as in that library."""
+MODELSCOPE_VARIABLES = "VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE"
+"""With these environment variables, an engine downloads models and adapters from ModelScope instead of Hugging Face."""
 SHA256 = re.compile("[0-9a-f]{64}")
 
 
@@ -153,6 +155,10 @@ def _find_checkpoint(model: str, revision: str | None, download_dir: str | None)
     if os.path.exists(path):
         return LocalCheckpoint(path)
 
+    # A model of Hugging Face with the same name may have other weights.
+    if _uses_modelscope():
+        raise UnknownWeightsError("it is named on ModelScope; download it first, and give the engine its folder")
+
     # The engine may have resolved the revision on the hub.
     revision = str(getattr(revision, "resolved", None) or revision or "main")
     for cache in _hub_caches(download_dir):
@@ -166,6 +172,11 @@ def _find_checkpoint(model: str, revision: str | None, download_dir: str | None)
         if snapshot.root.is_dir():
             return snapshot
     raise UnknownWeightsError("its files are not on this host")
+
+
+def _uses_modelscope() -> bool:
+    values = (os.environ.get(name, "").strip().lower() for name in MODELSCOPE_VARIABLES)
+    return any(value in ("1", "true") for value in values)
 
 
 def _hub_caches(download_dir: str | None) -> Iterator[str]:
