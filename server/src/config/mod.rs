@@ -228,6 +228,15 @@ mod tests {
     }
 
     #[test]
+    fn a_port_can_follow_every_advertised_ip_address() {
+        for ip in ["10.0.0.1", "fd00::1", "[fd00::1]"] {
+            let config = resolve(&["--advertise-host", ip]).expect("accepted");
+            let host = config.advertise_host.as_ref().expect("it is set");
+            assert!(format!("{host}:7400").parse::<SocketAddr>().is_ok(), "{ip} became {host}");
+        }
+    }
+
+    #[test]
     fn invalid_value_error_names_its_flag() {
         for (flag, bad) in [
             ("--listen", "localhost"),
@@ -252,6 +261,9 @@ mod tests {
             ("--zone", "rack 7"),
             ("--voter-lost-after-s", "1"),
             ("--advertise-host", "bad host!"),
+            ("--advertise-host", "10.0.0.1:7400"),
+            ("--advertise-host", "[fd00::1]:7400"),
+            ("--advertise-host", "[node]"),
             ("--http-hosts", "a.example.com, "),
         ] {
             let error = resolve(&[flag, bad]).expect_err(bad).to_string();

@@ -1,6 +1,6 @@
 //! Parsers for the values of single settings. Each error states a valid form; clap adds the flag and the value found.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use hearth_proto::{DirectoryGroups, limits, size};
@@ -64,10 +64,17 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses a host name or an IP address. DNS allows names of up to 253 characters.
+/// Parses a host name or an IP address. Returns an IPv6 address in brackets, so that a port can follow every result.
 pub(super) fn host(text: &str) -> Result<String, String> {
+    let within_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let address = within_brackets.unwrap_or(text);
+    if address.parse::<Ipv6Addr>().is_ok() {
+        return Ok(format!("[{address}]"));
+    }
+
+    // DNS allows names of up to 253 characters.
     let is_valid = (1..=253).contains(&text.len())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '[' | ']'));
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'));
     if !is_valid {
         return Err(format!("{text:?} is not a host; write a host name or an IP address, without a port"));
     }
