@@ -118,10 +118,13 @@ def test_a_server_that_lacks_a_required_name_serves_from_its_memory(
     server = Server(flags, tmp_path / "server.log")
     try:
         until(server.is_ready, 120)
-        found, computed, loaded = server.serve()
+        # LMCache makes a chunk readable shortly after it has answered the store, so the loads of the first pass may miss.
+        found_first, computed, _ = server.serve()
+        found_again, _, loaded = server.serve()
     finally:
         server.end()
-    assert (found, len(computed), loaded) == ([0] * PROMPTS, PROMPTS, computed)
+    assert (found_first, len(computed)) == ([0] * PROMPTS, PROMPTS)
+    assert (found_again, loaded) == ([CHUNKS] * PROMPTS, computed)
     assert "StorageManager.clear is missing" in (tmp_path / "server.log").read_text()
 
 
