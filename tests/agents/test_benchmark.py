@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -23,7 +24,8 @@ def test_the_store_saves_tokens_and_changes_no_answer(tmp_path: Path) -> None:
     assert ran.returncode == 0, ran.stderr
     report = json.loads((tmp_path / "compare.json").read_text())
     computed = {result["store"]: result["computed_tokens"] for result in report["runs"]}
-    assert report["infinite_cache_computed_tokens"] <= computed["Hearth"] < computed["no store"]
+    (fewest,) = re.findall(r"An infinite cache computes ([\d,]+)", (tmp_path / "compare.md").read_text())
+    assert int(fewest.replace(",", "")) <= computed["Hearth"] < computed["no store"]
     assert not any(result["different_answers"] for result in report["runs"])
 
 
