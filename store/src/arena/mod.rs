@@ -220,7 +220,8 @@ impl Arena {
     }
 
     /// Waits behind the earlier calls that need a slot of `sectors`, and then calls `attempt` until it returns a value. A
-    /// failed attempt is repeated when a slot may have become free, or at the time that `next_retry_at` returns.
+    /// failed attempt is repeated when a slot may have become free, or at the time that `next_retry_at` returns. That
+    /// function gets the clock's microseconds at the start of the attempt, which may have missed every later event.
     ///
     /// Cancel safe: a dropped call leaves the queue. When the last call leaves a queue, the reservation of a window for
     /// its record size ends.
@@ -228,19 +229,20 @@ impl Arena {
         &self,
         sectors: u32,
         clock: &Clock,
-        next_retry_at: impl Fn() -> Option<Instant>,
+        next_retry_at: impl Fn(u64) -> Option<Instant>,
         mut attempt: impl FnMut() -> Option<T>,
     ) -> T {
         let waiter = SlotWaiter { arena: self, sectors, queue: self.wait_queues.join(sectors) };
         let queue = &waiter.queue;
         let _head_permit = queue.head_permit.acquire().await.expect("the semaphore is never closed");
         loop {
+            let attempted_us = clock.now_us();
             if let Some(allocated) = attempt() {
                 return allocated;
             }
             // A notification since the start of the attempt is kept, so none is missed.
             let notified = queue.space_freed.notified();
-            match next_retry_at() {
+            match next_retry_at(attempted_us) {
                 Some(retry_at) => {
                     // The notification and the timeout both lead to the next attempt.
                     let _ = clock.timeout_at(retry_at, notified).await;
@@ -328,7 +330,7 @@ mod tests {
             arena.wait_for_slot(
                 sectors,
                 &clock,
-                || None,
+                |_| None,
                 || {
                     attempts.set(attempts.get() + 1);
                     may.get().then_some(())
@@ -356,6 +358,30 @@ mod tests {
         }
         assert_eq!((attempts.take(), ended), (5, 5), "a waiter that was served lets the next one try");
         assert!(!arena.has_waiters(1) && !arena.has_waiters(2));
+    }
+
+    #[tokio::test]
+    async fn a_time_that_passes_during_a_failed_attempt_causes_another_one() {
+        let arena = Arena::new(1 << 20, 1 << 20).unwrap();
+        let clock = Clock::real();
+        let evictable_from_us = Cell::new(None);
+        let next_retry_at = |attempted_us| {
+            let missed_us = evictable_from_us.get().filter(|at_us| *at_us > attempted_us)?;
+            Some(clock.instant_of(missed_us))
+        };
+        let succeed_in_second_attempt = || {
+            if evictable_from_us.get().is_some() {
+                return Some(());
+            }
+            evictable_from_us.set(Some(clock.now_us() + 1));
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            None
+        };
+
+        let waiting = arena.wait_for_slot(1, &clock, next_retry_at, succeed_in_second_attempt);
+
+        let ended = tokio::time::timeout(std::time::Duration::from_secs(60), waiting).await;
+        assert!(ended.is_ok(), "no second attempt was made");
     }
 
     /// True if a future is not ready.

@@ -54,7 +54,7 @@ impl Core {
         let waiting = self.arena.wait_for_slot(
             sectors,
             &self.clock,
-            || self.next_evictable_at(),
+            |attempted_us| self.next_evictable_at(attempted_us),
             || self.retry_reserve(payload_len, sectors),
         );
         self.clock.timeout_at(deadline, waiting).await.unwrap_or(Err(ReserveError::Deadline))
@@ -74,12 +74,12 @@ impl Core {
 
     /// Returns when a call that waits for a slot should try again without being notified, or `None` if there is no such
     /// time. Blocks become evictable without a notification when a pin ends, and when the disk has been behind for so
-    /// long that unwritten blocks may be evicted.
-    fn next_evictable_at(&self) -> Option<Instant> {
+    /// long that unwritten blocks may be evicted. The call's last attempt began at `attempted_us`.
+    fn next_evictable_at(&self, attempted_us: u64) -> Option<Instant> {
         let pin_ends_us = self.pins.lock().next_expiry_us();
         let disk_behind_us = self.nvme.as_ref().and_then(|nvme| nvme.write_queue.lock().evictable_from_us());
-        // If that time has passed, the next write that ends notifies the waiting calls.
-        let disk_behind_us = disk_behind_us.filter(|at_us| *at_us > self.clock.now_us());
+        // If the attempt began after that time, it has tried those blocks, and the next write that ends notifies the call.
+        let disk_behind_us = disk_behind_us.filter(|at_us| *at_us > attempted_us);
         let earliest_us = [pin_ends_us, disk_behind_us].into_iter().flatten().min()?;
         Some(self.clock.instant_of(earliest_us))
     }
