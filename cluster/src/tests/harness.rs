@@ -95,13 +95,14 @@ pub(super) fn record_of(member: &Member, node: NodeId) -> v1::Node {
     wait_for("the record of a node", find)
 }
 
-/// Makes the cluster declare a node down, as after a long silence.
+/// Makes the cluster declare a node down, as after a long silence. A cluster that removes such nodes without delay may
+/// have done so before this function sees the node down.
 #[track_caller]
 pub(super) fn declare_down(member: &Member, node: NodeId) {
     eventually("a node is down", || {
         let found = record_of(member, node);
         let down = v1::NodeDown { node_id: node.0, incarnation: found.incarnation };
-        let is_down = found.state() == v1::NodeState::Down;
+        let is_down = matches!(found.state(), v1::NodeState::Down | v1::NodeState::Removed);
         if !is_down {
             let (group, command) = (GroupId::CONTROL, command::new(Body::NodeDown(down)));
             member
