@@ -27,6 +27,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 
 from hearth.sglang import reports
 from hearth.sglang.host_pool import key_of
+from hearth.sglang.storage import HearthHiCache
 
 HEADS = 2
 GRACE_SECONDS = 0.5
@@ -117,9 +118,28 @@ def test_the_router_predicts_the_tokens_that_an_engine_loads(engine, node, kind)
     """A model with a window or a state can continue only at the end of the stored prompt."""
     tokens, options = prompt(), {"addr": [node.addr], "served": {"served_model_name": "m"}, "lookup_timeout_ms": 10_000}
     engine(kind, **options).save(tokens)
-    until(lambda: node.stored_tokens("m", tokens + prompt()) == PROMPT_TOKENS)
-    branch = tokens[:PAGE_TOKENS] + prompt()
-    assert node.stored_tokens("m", branch) == (0 if kind in ("swa", "mamba") else PAGE_TOKENS)
+    longer, branch = tokens + prompt(), tokens[:PAGE_TOKENS] + prompt()
+    until(lambda: node.stored_tokens("m", longer) == PROMPT_TOKENS)
+
+    # SGLang registers one pool after the other, so the router may still have a layout without the second pool.
+    expected = [0 if kind in ("swa", "mamba") else PAGE_TOKENS, PROMPT_TOKENS]
+    until(lambda: [node.stored_tokens("m", asked) for asked in (branch, longer)] == expected)
+
+
+def test_the_router_learns_of_a_pool_that_is_registered_late(engine, node, monkeypatch):
+    register_pool = HearthHiCache.register_mem_host_pool_v2
+
+    def register_and_await_report(*arguments: Any) -> None:
+        register_pool(*arguments)
+        until(lambda: node.stored_tokens("m", prompt()) is not None)
+
+    monkeypatch.setattr(HearthHiCache, "register_mem_host_pool_v2", register_and_await_report)
+    tokens = prompt()
+    engine("mamba", addr=[node.addr], served={"served_model_name": "m"}).save(tokens)
+    longer, branch = tokens + prompt(), tokens[:PAGE_TOKENS] + prompt()
+    until(lambda: node.stored_tokens("m", longer) == PROMPT_TOKENS)
+
+    until(lambda: [node.stored_tokens("m", asked) for asked in (branch, longer)] == [0, PROMPT_TOKENS])
 
 
 @pytest.mark.parametrize("is_bigram", [False, True])
