@@ -121,9 +121,11 @@ def test_the_router_predicts_the_tokens_that_an_engine_loads(engine, node, kind)
     longer, branch = tokens + prompt(), tokens[:PAGE_TOKENS] + prompt()
     until(lambda: node.stored_tokens("m", longer) == PROMPT_TOKENS)
 
-    # SGLang registers one pool after the other, so the router may still have a layout without the second pool.
-    expected = [0 if kind in ("swa", "mamba") else PAGE_TOKENS, PROMPT_TOKENS]
-    until(lambda: [node.stored_tokens("m", asked) for asked in (branch, longer)] == expected)
+    has_second_pool = kind in ("swa", "mamba")
+    if has_second_pool:
+        # SGLang registers one pool after the other, so the router may still have a layout without the second one.
+        until(lambda: [node.stored_tokens("m", asked) for asked in (branch, longer)] == [0, PROMPT_TOKENS])
+    assert node.stored_tokens("m", branch) == (0 if has_second_pool else PAGE_TOKENS)
 
 
 def test_the_router_learns_of_a_pool_that_is_registered_late(engine, node, monkeypatch):
