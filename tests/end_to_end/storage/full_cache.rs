@@ -6,10 +6,11 @@ use std::time::Duration;
 use hearth_client::{BlockBuf, Client, GetOptions, GetResult};
 use hearth_proto::{AckLevel, Priority, Retention, v1};
 use hearth_tests::blocks::chain;
-use hearth_tests::{FakeClock, NodeOptions, TIMEOUT, TestCluster};
+use hearth_tests::{ClusterOptions, FakeClock, NodeOptions, TIMEOUT, TestCluster};
 
 use super::small_nodes::{
-    BLOCKS, MIB, assert_readable, count_durable, put_chains, replica_nodes, small_node, wait_drained,
+    BLOCKS, MIB, assert_readable, count_durable, count_durable_on, put_chains, replica_nodes, small_node,
+    wait_drained,
 };
 use crate::support::{start_nodes_with, wait_until};
 
@@ -151,36 +152,54 @@ async fn check_ranks_survive(end: ProcessEnd, clock_offset_ms: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_of_old_blocks_evicts_almost_no_young_ones_and_keeps_pinned_ones() {
+    // A separate cache accepts no moves, so the drained node has only the old blocks.
+    let drained_young_count = check_drain(small_node(&["--separate-cache=true"])).await;
+    assert_eq!(drained_young_count, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_the_drain_of_a_pooled_node_only_its_young_blocks_evict_young_ones() {
+    check_drain(small_node(&[])).await;
+}
+
+/// Fills a node that has `drained_options` with old blocks and two other nodes with young ones, and drains the first.
+/// Its old blocks must evict almost no young ones. Returns the number of young blocks that had moved to it before.
+async fn check_drain(drained_options: NodeOptions) -> usize {
     const PINNED_SEED: u64 = 0;
     const YOUNG: Range<u64> = 100..158;
     /// A node may make space for the pinned chain, or for its own next puts, when only young blocks are left on it.
     const LOST_BLOCKS_MAX: usize = 3 * BLOCKS;
-    let mut cluster = start_nodes_with(3, small_node(&[])).await;
+    let node_options = |index| if index == 2 { drained_options.clone() } else { small_node(&[]) };
+    let options = ClusterOptions { nodes: 3, ..ClusterOptions::default() };
+    let mut cluster = TestCluster::start_each(options, node_options).await.expect("the nodes start");
+    let drained = cluster.node_id(2).await.expect("the node has an id");
+
     let pinned = chain(PINNED_SEED, BLOCKS);
     let old_writer = cluster.put_on(2, &pinned, MIB, AckLevel::Durable).await.expect("stored on node 2");
     old_writer.pin([1; 16], &pinned, Duration::from_secs(600), None).await.expect("pinned");
     put_chains(&old_writer, 1..30, AckLevel::Durable).await;
     tokio::time::sleep(REQUEST_GAP).await;
+
     // The 232 young blocks fit on the two remaining nodes, but not together with the 120 old ones.
     let clients = [connect(&cluster, 0).await, connect(&cluster, 1).await];
     for seed in YOUNG {
         put_chains(&clients[seed as usize % 2], seed..seed + 1, AckLevel::Durable).await;
+        tokio::time::sleep(FILL_PAUSE).await;
     }
+    // The moves that these puts have caused end meanwhile.
+    tokio::time::sleep(AGING).await;
     let young_before = count_durable(&clients[0], YOUNG).await;
     assert!(young_before > 200, "only {young_before} young blocks are stored before the drain");
+    let drained_young_count = count_durable_on(&clients[0], YOUNG, |node| node == drained).await;
 
-    let drained = cluster.node_id(2).await.expect("the node has an id");
     cluster.set_draining(2, true).await.expect("the drain begins");
     wait_drained(&cluster).await;
-    let mut young_after = 0;
-    for seed in YOUNG {
-        let nodes_by_block = replica_nodes(&clients[1], &chain(seed, BLOCKS)).await;
-        young_after +=
-            nodes_by_block.iter().filter(|nodes| nodes.iter().any(|node| *node != drained)).count();
-    }
+    let young_after = count_durable_on(&clients[1], YOUNG, |node| node != drained).await;
+    // A drain spreads its blocks over the nodes, and each node evicts its own oldest ones. A young block can therefore
+    // replace another young one, although the other node has old blocks.
     assert!(
-        young_after + LOST_BLOCKS_MAX >= young_before,
-        "{young_after} of {young_before} young blocks remain"
+        young_after + drained_young_count + LOST_BLOCKS_MAX >= young_before,
+        "{young_after} of {young_before} young blocks remain, and the drained node had {drained_young_count}"
     );
     // Otherwise, each eviction on another node would leave the last copy of a block here, and prolong the drain.
     wait_until("the drained node has given up its copies", async || {
@@ -194,6 +213,7 @@ async fn a_drain_of_old_blocks_evicts_almost_no_young_ones_and_keeps_pinned_ones
 
     cluster.nodes[2].kill().expect("node 2 was running");
     assert_readable(&clients[0], [PINNED_SEED]).await;
+    drained_young_count
 }
 
 #[tokio::test(flavor = "multi_thread")]

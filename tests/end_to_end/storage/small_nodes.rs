@@ -52,10 +52,19 @@ pub(super) async fn replica_nodes(client: &Client, chain: &Chain) -> Vec<BTreeSe
 
 /// Counts the blocks of these chains that are on a disk. Memory may still hold a block that the disk has evicted.
 pub(super) async fn count_durable(client: &Client, seeds: impl IntoIterator<Item = u64>) -> usize {
+    count_durable_on(client, seeds, |_| true).await
+}
+
+/// Counts the blocks of these chains that are on the disk of a node for whose id `is_counted` is true.
+pub(super) async fn count_durable_on(
+    client: &Client,
+    seeds: impl IntoIterator<Item = u64>,
+    is_counted: impl Fn(u64) -> bool,
+) -> usize {
     let mut count = 0;
     for seed in seeds {
         let nodes_by_block = replica_nodes(client, &chain(seed, BLOCKS)).await;
-        count += nodes_by_block.iter().filter(|nodes| !nodes.is_empty()).count();
+        count += nodes_by_block.iter().filter(|nodes| nodes.iter().any(|node| is_counted(*node))).count();
     }
     count
 }
