@@ -186,13 +186,12 @@ async fn check_drain(drained_options: NodeOptions) -> usize {
         put_chains(&clients[seed as usize % 2], seed..seed + 1, AckLevel::Durable).await;
         tokio::time::sleep(FILL_PAUSE).await;
     }
-    // The moves that these puts have caused end meanwhile.
-    tokio::time::sleep(AGING).await;
     let young_before = count_durable(&clients[0], YOUNG).await;
     assert!(young_before > 200, "only {young_before} young blocks are stored before the drain");
-    let drained_young_count = count_durable_on(&clients[0], YOUNG, |node| node == drained).await;
 
     cluster.set_draining(2, true).await.expect("the drain begins");
+    // A draining node accepts no further moves, and keeps its copies for the first five seconds.
+    let drained_young_count = count_durable_on(&clients[0], YOUNG, |node| node == drained).await;
     wait_drained(&cluster).await;
     let young_after = count_durable_on(&clients[1], YOUNG, |node| node != drained).await;
     // A drain spreads its blocks over the nodes, and each node evicts its own oldest ones. A young block can therefore
