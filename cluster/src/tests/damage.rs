@@ -51,8 +51,8 @@ fn a_node_with_a_damaged_log_must_join_again() {
     assert!(removed.unwrap());
     let replacement = join(&members[0], 33, |_| ());
     eventually("the new node votes instead", || {
-        let group = replacement.cluster().0.node.groups.find(GroupId::DIRECTORY);
-        group.is_some_and(|group| group.membership().voters == [NodeId(1), NodeId(2), NodeId(4)])
+        let committed = replacement.committed_members(GroupId::DIRECTORY);
+        !committed.joint && committed.voters == [NodeId(1), NodeId(2), NodeId(4)]
     });
     eventually("the new node has the same blocks", || sees(&replacement, 19, &[(1, Tier::Nvme)]));
 }
@@ -110,7 +110,7 @@ fn a_member_whose_state_differs_from_the_others_must_join_again() {
             members[wrong].kill();
             members[wrong] = join(&members[leader], 44, |_| ());
             eventually("the new member votes", || {
-                let voters = members[leader].group(GroupId::CONTROL).membership();
+                let voters = members[leader].committed_members(GroupId::CONTROL);
                 !voters.joint && voters.voters.len() == 3 && voters.voters.contains(&members[wrong].id)
             });
         }

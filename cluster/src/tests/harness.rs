@@ -28,8 +28,7 @@ use crate::cluster::Cluster;
 use crate::config::{ClusterConfig, NodeAddresses, Tuning};
 use crate::error::{JoinError, MemberError, StartError};
 use crate::membership::discovery::{JoinRequest, request_join};
-use crate::raft::Group;
-use crate::raft::{Database, Identity};
+use crate::raft::{Database, Group, Identity, Members};
 use crate::state::command;
 
 pub(super) const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
@@ -283,6 +282,15 @@ impl Member {
         wait_for("the start of a group", || self.cluster().0.node.groups.find(id))
     }
 
+    /// The members of a group according to the entries that this member has applied.
+    ///
+    /// Tests wait for these and not for [`Group::membership`], which shows a change before it is committed. Until then,
+    /// the leader refuses another change, and the next leader may revoke this one.
+    #[track_caller]
+    pub(super) fn committed_members(&self, group: GroupId) -> Members {
+        self.group(group).replicated().members()
+    }
+
     pub(super) fn block_on<T>(&self, run: impl AsyncFnOnce(&Cluster) -> T) -> T {
         let process = self.process.as_ref().expect("the member runs");
         process.runtime.block_on(run(&process.cluster))
@@ -445,7 +453,7 @@ pub(super) fn start_split_cluster(tuning: Tuning, groups: DirectoryGroups) -> Ve
             // An unfinished change needs a quorum of the old and of the new voters. If a test stopped one of them now,
             // the change might never finish.
             members.iter().all(|member| {
-                let members = member.group(group).membership();
+                let members = member.committed_members(group);
                 members.voters.len() == 3 && !members.joint
             })
         });

@@ -20,8 +20,7 @@ fn groups_of(members: &[Member]) -> Vec<GroupId> {
 }
 
 fn voters(member: &Member, group: GroupId) -> Vec<u64> {
-    let group = member.cluster().0.node.groups.find(group);
-    group.iter().flat_map(|group| group.membership().voters).map(|node| node.0).collect()
+    member.committed_members(group).voters.iter().map(|node| node.0).collect()
 }
 
 /// Waits until `member` knows exactly these voters of every group, and no unfinished change.
@@ -29,17 +28,15 @@ fn await_voters(member: &Member, expected: &[u64]) {
     eventually("the directory groups", || member.cluster().0.node.groups.directory().is_some());
     for group in member.cluster().0.node.groups.all() {
         eventually(&format!("voters {expected:?} of group {}", group.id()), || {
-            let members = group.membership();
+            let members = member.committed_members(group.id());
             !members.joint && members.voters.iter().map(|node| node.0).eq(expected.iter().copied())
         });
     }
 }
 
 fn is_member(member: &Member, node: u64) -> bool {
-    member.cluster().0.node.groups.all().into_iter().any(|group| {
-        let members = group.membership();
-        members.voters.iter().chain(&members.learners).any(|id| id.0 == node)
-    })
+    let groups = member.cluster().0.node.groups.all();
+    groups.iter().any(|group| member.committed_members(group.id()).contains(NodeId(node)))
 }
 
 fn drain(member: &Member, node: u64, undo: bool) -> Result<bool, OperateError> {
@@ -165,11 +162,7 @@ fn a_lost_voter_is_replaced_in_every_group() {
     let mut members = start_split_cluster(tuning, DirectoryGroups::new(2).unwrap());
     let fourth = join(&members[0], 4, |_| ());
     eventually("the fourth is a learner everywhere", || {
-        let learns = |group: &GroupId| {
-            let members = fourth.group(*group).membership();
-            members.learners == [NodeId(4)]
-        };
-        groups_of(&members).iter().all(learns)
+        groups_of(&members).iter().all(|group| fourth.committed_members(*group).learners == [NodeId(4)])
     });
     members[1].kill();
     declare_down(&fourth, NodeId(2));
@@ -196,28 +189,20 @@ fn the_next_leader_finishes_a_change_of_voters() {
     let mut members = start_cluster(Tuning { election_ms: 1_000..1_500, ..steady() });
     let fourth = join(&members[0], 4, |_| ());
     let group = GroupId::DIRECTORY;
-    eventually("the fourth is a learner", || {
-        fourth
-            .cluster()
-            .0
-            .node
-            .groups
-            .find(group)
-            .is_some_and(|group| group.membership().learners == [NodeId(4)])
-    });
+    for member in members.iter().chain([&fourth]) {
+        eventually("the fourth is a learner", || member.committed_members(group).learners == [NodeId(4)]);
+    }
     let at = leader_of(&members, group);
     let (left, gone) = (members[at].id, members[(at + 1) % 3].id);
     // The leader's duties are paused, so it does not finish the change itself.
     members[at].pause();
-    members[at].block_on(async |cluster| {
-        cluster.0.node.groups.find(group).unwrap().begin_change(NodeId(4), gone).await;
-    });
-    assert!(members[at].group(group).membership().joint);
+    members[at].block_on(async |_| members[at].group(group).begin_change(NodeId(4), gone).await);
+    assert!(members[at].committed_members(group).joint);
     members[at].kill();
     let expected: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != gone.0).collect();
     for member in members.iter().filter(|member| member.id != left).chain([&fourth]) {
         eventually("the change is finished", || {
-            !member.group(group).membership().joint && voters(member, group) == expected
+            !member.committed_members(group).joint && voters(member, group) == expected
         });
     }
 }

@@ -26,7 +26,7 @@ use harness::{
 };
 
 fn voters(member: &Member, group: GroupId) -> usize {
-    member.group(group).membership().voters.len()
+    member.committed_members(group).voters.len()
 }
 
 #[test]
