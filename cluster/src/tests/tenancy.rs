@@ -83,6 +83,10 @@ fn one_waiter_gets_the_claim_of_a_dead_claimant() {
         cluster.renew_claim(DEFAULT, key(1), first.token, 700, Instant::now() + LIMIT).await
     });
     assert_eq!(renew_first, Ok(None), "the token of the dead claimant is void");
+    // A member that has not applied the new claim yet would report the block as free.
+    for member in &all {
+        member.block_on(async |cluster| cluster.refresh(Instant::now() + LIMIT).await).unwrap();
+    }
     let publish = || members[1].source.add(block(1), Tier::Host);
     std::thread::scope(|scope| {
         let watching = scope.spawn(|| watch_all(&all, 1));

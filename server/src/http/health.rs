@@ -120,3 +120,17 @@ impl NodeHealth {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::NodeHealth;
+
+    #[test]
+    fn a_starting_node_reports_its_current_step() {
+        let health = NodeHealth::default();
+        assert_eq!(health.not_ready_reason().unwrap(), "opening the block store and the metadata plane");
+
+        health.set_waiting("no seed answers".into());
+        assert_eq!(health.not_ready_reason().unwrap(), "no seed answers");
+    }
+}

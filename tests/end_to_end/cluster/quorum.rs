@@ -7,7 +7,7 @@ use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, get_all};
 use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
 
-use crate::support::{start_nodes, wait_until, wait_visible};
+use crate::support::{start_nodes, wait_not_ready, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 
@@ -84,6 +84,11 @@ async fn a_node_that_waits_to_join_is_live_but_not_ready() {
     })
     .await;
     let (code, reason) = http_get(port, "/readyz", TIMEOUT).await.expect("the node answers");
-    assert!(code == 503 && reason.contains("opening"), "{code} {reason}");
+    assert_eq!(code, 503, "{reason}");
+
+    // The reason changes while the node starts, and this one stays.
+    wait_not_ready(port, "no seed answers").await;
+    let (code, _) = http_get(port, "/livez", TIMEOUT).await.expect("the node answers");
+    assert_eq!(code, 200);
     node.stop(TIMEOUT).await.expect("SIGTERM stops the node");
 }

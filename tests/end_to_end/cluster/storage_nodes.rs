@@ -1,14 +1,26 @@
 //! Tests of storage nodes, which hold no directory and ask the directory nodes.
 
+use hearth_client::{Chain, Client};
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
 use hearth_tests::{TIMEOUT, http_get};
 
-use crate::support::{
-    hearth, hearth_ok, is_visible, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible,
-};
+use crate::support::{hearth, hearth_ok, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible};
 
 const BLOCK: usize = 32 << 10;
+
+/// Returns the number of leading blocks that are found by the first lookup that a directory node answers. On a busy
+/// machine, a storage node may stop waiting for that answer, and then reports a miss.
+async fn first_answered_prefix(client: &Client, chain: &Chain) -> usize {
+    let mut held_blocks = 0;
+    wait_until("a directory node answers", async || {
+        let found = client.locate(chain, None).await;
+        held_blocks = found.held_prefix();
+        found.source().is_some_and(|source| !source.applied.is_empty())
+    })
+    .await;
+    held_blocks
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
@@ -17,7 +29,7 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
     let reader = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(1, 16);
     cluster.put_on(3, &prompt, BLOCK, AckLevel::Durable).await.expect("stored");
-    assert!(is_visible(&reader, &prompt).await, "the put has announced its blocks");
+    assert_eq!(first_answered_prefix(&reader, &prompt).await, 16, "the put has announced its blocks");
     wait_until("the blocks are reported", async || {
         cluster.committed_blocks(0).await.is_ok_and(|count| count == 16)
     })
