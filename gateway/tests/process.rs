@@ -12,7 +12,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_server::Node;
 use hearth_server::config::Config;
-use hearth_tests::{CertificateAuthority, TestCluster};
+use hearth_tests::{CertificateAuthority, TestCluster, free_port};
 use hearth_tls::Tls;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
@@ -24,11 +24,6 @@ use tokio_util::sync::CancellationToken;
 const START_MAX: Duration = Duration::from_secs(60);
 /// The answer takes some seconds.
 const WORDS: usize = 60;
-
-async fn free_port() -> u16 {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    listener.local_addr().expect("a bound socket").port()
-}
 
 #[tokio::test]
 async fn a_single_host_needs_one_process() {
@@ -45,7 +40,7 @@ async fn a_single_host_needs_one_process() {
         tokio::spawn(async move { axum::serve(listener, routes).await });
         format!("http://{address}")
     };
-    let ports = [free_port().await, free_port().await, free_port().await, free_port().await];
+    let ports = [free_port(), free_port(), free_port(), free_port()];
     let address = |port: u16| format!("127.0.0.1:{port}");
     let mut process = Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--with-node", "--engine", &format!("one=http://127.0.0.1:{engine_port}")])
@@ -142,8 +137,8 @@ async fn engines_are_registered_in_a_cluster_with_tls() {
     let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
     let (control, http) = (node.endpoints().control, node.endpoints().http);
 
-    let events = || async { format!("tcp://*:{}", free_port().await) };
-    let sources = json!({ "0": { "endpoint": events().await, "replay_endpoint": events().await } });
+    let events = || format!("tcp://*:{}", free_port());
+    let sources = json!({ "0": { "endpoint": events(), "replay_endpoint": events() } });
     let engine = Router::new()
         .route("/v1/models", get(Json(json!({ "data": [{ "id": MODEL, "root": folder.path() }] }))))
         .route("/kv_event_sources", get(Json(sources)))
@@ -179,8 +174,7 @@ async fn logs_and_metrics_report_a_changed_prefix_but_no_key() {
     let (_engine, engine_port) = ScriptedEngine::start(folder.path(), 0, |_: &str| Ok("Yes.".into())).await;
     let [keys, log] = ["keys", "log"].map(|name| folder.path().join(name));
     std::fs::write(&keys, "s3cret-right").expect("the folder is writable");
-    let (address, file) =
-        (format!("127.0.0.1:{}", free_port().await), File::create(&log).expect("a new file"));
+    let (address, file) = (format!("127.0.0.1:{}", free_port()), File::create(&log).expect("a new file"));
     let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}"), "--listen", &address])
         .args(
@@ -228,7 +222,7 @@ async fn logs_and_metrics_report_waits_and_clients_that_give_up() {
     let (engine, engine_port) =
         ScriptedEngine::start(folder.path(), 0, |_: &str| Ok(scripted::HANG.into())).await;
     let log = folder.path().join("log");
-    let address = format!("127.0.0.1:{}", free_port().await);
+    let address = format!("127.0.0.1:{}", free_port());
     let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}"), "--listen", &address])
         .args(["--engine-requests", "1"])
