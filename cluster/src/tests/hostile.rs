@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures::FutureExt;
 use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::discovery_client::DiscoveryClient;
@@ -13,8 +14,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::harness::{
-    CLUSTER, Member, block, declare_down, electing, eventually, leader_of, sees, start_cluster, steady,
-    wait_for,
+    CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, leader_of, sees, start_cluster,
+    steady, wait_for,
 };
 use crate::config::Tuning;
 use crate::raft::forgeries::Forger;
@@ -209,6 +210,32 @@ fn a_wrong_address_does_not_last() {
 }
 
 #[test]
+fn abandoned_admissions_do_not_exceed_the_limit_of_pending_nodes() {
+    let members = start_cluster(steady());
+    let leader = &members[leader_of(&members, GroupId::CONTROL)];
+    let group = leader.group(GroupId::CONTROL);
+    leader.block_on(async |cluster| {
+        let admit = async |number: usize| {
+            let node_uuid = (number as u128).to_le_bytes().to_vec().into();
+            let admit = v1::AdmitNode { node_uuid, name: format!("fake-{number}"), ..Default::default() };
+            cluster.0.node.gate.propose(&group, &command::new(Body::AdmitNode(admit)), LIMIT).await
+        };
+        for number in 1..PENDING_NODES_MAX {
+            admit(number).await;
+        }
+
+        // One place is left. Each of these callers gives up before its command can be committed.
+        for number in 100..120 {
+            admit(number).now_or_never();
+        }
+        // After this command, all earlier ones are applied.
+        group.propose(&command::new(Body::AdvanceTime(v1::AdvanceTime {}))).await;
+
+        assert_eq!(cluster.nodes().len(), 3 + PENDING_NODES_MAX);
+    });
+}
+
+#[test]
 fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
     let mut members = start_cluster(steady());
     let leader = &members[leader_of(&members, GroupId::CONTROL)];
@@ -251,6 +278,10 @@ fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
             client.clone().propose_command(proposal(GroupId::CONTROL, admit(number))).await.map(drop)
         });
         tokio::join!(futures::future::join_all(joins), futures::future::join_all(proposals));
+        // With a slow disk, the concurrent calls time out before they have filled all places.
+        for number in 2_000..2_000 + PENDING_NODES_MAX as u128 {
+            join(number, String::new()).await.ok();
+        }
         let (epoch, command) = (CLUSTER.0.to_vec().into(), admit(3).encode_to_vec().into());
         let ordered = futures::stream::iter([v1::OrderedProposal { epoch, group_id: 0, command }]);
         client

@@ -13,7 +13,8 @@ mod versions;
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::{ClusterId, GroupId, Incarnation, NamespaceId, NodeId, Tier, v1};
+use futures::FutureExt;
+use hearth_proto::{ClusterId, DirectoryGroups, GroupId, Incarnation, NamespaceId, NodeId, Tier, v1};
 
 use crate::config::Tuning;
 use crate::error::{JoinError, MemberError, StartError};
@@ -22,7 +23,7 @@ use crate::raft::AddressSource;
 pub(crate) use harness::copy_dir;
 use harness::{
     CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, in_time, key, leader_of, sees,
-    start_cluster, steady,
+    start_alone, start_cluster, steady,
 };
 
 fn voters(member: &Member, group: GroupId) -> usize {
@@ -235,6 +236,24 @@ fn a_node_can_change_its_address() {
     // The current leader sends the log to the new address.
     members[0].source.add(block(8), Tier::Host);
     eventually("a report made after the move", || sees(&members[2], 8, &[(1, Tier::Host)]));
+}
+
+#[test]
+fn a_scan_of_the_directory_waits_for_an_abandoned_one() {
+    let member = start_alone(steady(), DirectoryGroups::ONE);
+    eventually("the directory", || member.cluster().is_ready() && member.cluster().holds_directory());
+    let scan = || member.cluster().replica_totals(Instant::now() + LIMIT);
+
+    // The only blocking thread of this runtime is busy, so a scan that begins there cannot end.
+    let busy_runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    busy_runtime.spawn_blocking(move || released.recv());
+    assert!(busy_runtime.block_on(async { scan().now_or_never() }).is_none());
+
+    let second = member.block_on(async |_| tokio::time::timeout(Duration::from_millis(500), scan()).await);
+    assert!(second.is_err(), "two scans run at the same time");
+    drop(release);
+    member.block_on(async |_| scan().await).unwrap();
 }
 
 #[test]

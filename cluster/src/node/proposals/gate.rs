@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{LogIndex, NodeId, v1};
+use prost::Message;
 use tokio::sync::Semaphore;
 use v1::RefusalReason;
 
@@ -25,8 +26,8 @@ pub(crate) struct ProposalGate {
     reads: Arc<Reads>,
     /// The newest command version that this node knows.
     command_version: u32,
-    /// Held while this leader admits a node, so that concurrent admissions do not exceed their limit.
-    admission: Semaphore,
+    /// Held from the check of an admission until its result, so that concurrent admissions do not exceed their limit.
+    admission: Arc<Semaphore>,
 }
 
 impl ProposalGate {
@@ -36,7 +37,7 @@ impl ProposalGate {
         reads: Arc<Reads>,
         command_version: u32,
     ) -> Self {
-        Self { control, groups, reads, command_version, admission: Semaphore::new(1) }
+        Self { control, groups, reads, command_version, admission: Arc::new(Semaphore::new(1)) }
     }
 
     /// Checks a command, and proposes it to a group on this node. A command that fails a check does not enter the log,
@@ -123,12 +124,21 @@ impl ProposalGate {
     /// Admissions are proposed one at a time, so that concurrent ones cannot exceed that limit.
     async fn propose_within_limits(&self, group: &Group, command: &v1::Command) -> ProposalResult {
         let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
-        let _permit = self.admission.acquire().await;
+        let permit = self.admission.clone().acquire_owned().await;
         if !self.control.read().may_admit(admit) {
             let detail = "too many nodes have joined without registering; retry in a minute".into();
             return refusal(v1::CommandRefused { reason: RefusalReason::Limit.into(), detail });
         }
-        group.propose(command).await
+
+        // The command may be committed after its caller has given up, and only then counts towards the limit. So a task
+        // keeps the permit. It ends when the command is applied or discarded, or when the group stops.
+        let pending = group.begin_propose(command.encode_to_vec().into()).await;
+        let waiting = tokio::spawn(async move {
+            let result = pending.outcome().await;
+            drop(permit);
+            result
+        });
+        waiting.await.unwrap_or(ProposalResult::Unknown)
     }
 }
 

@@ -189,7 +189,7 @@ pub(crate) struct Group {
     /// The running time of the group, which also advances between commands.
     time: GroupTime,
     state_check: StateCheck,
-    snapshot_receiver: tokio::sync::Mutex<SnapshotReceiver>,
+    snapshot_receiver: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     staleness: Mutex<StalenessTracker>,
     /// False until the data folder is known to be current.
     may_vote: AtomicBool,
@@ -305,7 +305,7 @@ impl Group {
             time_ms: machine.time_ms(),
             time,
             state_check,
-            snapshot_receiver: tokio::sync::Mutex::new(snapshot_receiver),
+            snapshot_receiver: Arc::new(tokio::sync::Mutex::new(snapshot_receiver)),
             staleness: Mutex::default(),
             machine,
             may_vote: AtomicBool::new(false),
@@ -435,7 +435,7 @@ impl Group {
         self.raft.read().clone()
     }
 
-    pub(super) fn snapshot_receiver(&self) -> &tokio::sync::Mutex<SnapshotReceiver> {
+    pub(super) fn snapshot_receiver(&self) -> &Arc<tokio::sync::Mutex<SnapshotReceiver>> {
         &self.snapshot_receiver
     }
 

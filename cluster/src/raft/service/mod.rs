@@ -17,7 +17,7 @@ use openraft::raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, 
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{MutexGuard, Notify, watch};
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -414,7 +414,9 @@ impl Raft for RaftService {
             Ok(received) => received?,
             Err(_) => return Err(Status::deadline_exceeded("the snapshot did not arrive in time")),
         };
-        let verified = verify_received(&received.file, group.id()).await?;
+
+        // The verification and the installation continue if the sender disconnects, so each of them keeps the lock.
+        let (verified, receiver) = verify_received(&received.file, group.id(), receiver).await?;
         self.check_received_snapshot(&group, &vote, &meta, &verified).map_err(implausible)?;
 
         // The installation continues even if the sender disconnects, because the file is in use until it ends.
@@ -423,6 +425,7 @@ impl Raft for RaftService {
         let installation = tokio::spawn(async move {
             let answer = raft.install_full_snapshot(vote, snapshot).await;
             drop(received);
+            drop(receiver);
             answer
         });
         let installed = installation.await.map_err(stopped)?;
@@ -443,22 +446,29 @@ impl Raft for RaftService {
 }
 
 /// Locks the receiver of a group's snapshots, or refuses the call while a transfer is in progress.
-fn lock_snapshot_receiver(group: &Group) -> Result<MutexGuard<'_, SnapshotReceiver>, Status> {
-    let receiver = group.snapshot_receiver().try_lock();
+fn lock_snapshot_receiver(group: &Group) -> Result<OwnedMutexGuard<SnapshotReceiver>, Status> {
+    let receiver = group.snapshot_receiver().clone().try_lock_owned();
     receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))
 }
 
 /// Restores the state in a received snapshot on a blocking thread, which verifies the file, and keeps that state for the
 /// installation. Installing a damaged snapshot would stop the group on this node, although the damage is at the sender.
-async fn verify_received(snapshot: &SnapshotFile, group: GroupId) -> Result<VerifiedSnapshot, Status> {
+///
+/// The thread holds `receiver` while it works, so that no second copy of the state is restored at the same time.
+async fn verify_received(
+    snapshot: &SnapshotFile,
+    group: GroupId,
+    receiver: OwnedMutexGuard<SnapshotReceiver>,
+) -> Result<(VerifiedSnapshot, OwnedMutexGuard<SnapshotReceiver>), Status> {
     let received = snapshot.clone();
-    match spawn_blocking(move || verify(&received, group)).await {
-        Ok(Ok(verified)) => Ok(verified),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
+    let verifying = spawn_blocking(move || (verify(&received, group), receiver));
+    let (result, receiver) = verifying.await.map_err(|error| Status::data_loss(error.to_string()))?;
+    match result {
+        Ok(verified) => Ok((verified, receiver)),
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             Err(Status::failed_precondition(error.to_string()))
         }
-        Ok(Err(error)) => Err(Status::data_loss(error.to_string())),
-        Err(join_error) => Err(Status::data_loss(join_error.to_string())),
+        Err(error) => Err(Status::data_loss(error.to_string())),
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct DirectoryNode {
     /// The blocks that nodes have announced, and that the directory may not list yet.
     announced: Mutex<AnnounceCache>,
     /// Held during a scan of the directory.
-    scan: Semaphore,
+    scan: Arc<Semaphore>,
     relay: Arc<RelaySender>,
 }
 
@@ -42,7 +42,7 @@ impl DirectoryNode {
             reads: parts.reads.clone(),
             proposer: parts.proposer.clone(),
             announced: Mutex::default(),
-            scan: Semaphore::new(1),
+            scan: Arc::new(Semaphore::new(1)),
         }
     }
 

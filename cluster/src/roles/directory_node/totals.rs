@@ -43,14 +43,19 @@ impl DirectoryNode {
     /// without refreshing it. Scans run one at a time on a blocking thread. Fails if the copy is replaced during the
     /// scan.
     pub(crate) async fn replica_totals(&self) -> Result<ReplicaTotals, ReadError> {
-        let _permit = self.scan.acquire().await;
+        let permit = self.scan.clone().acquire_owned().await;
         let assignment = assignment_of(&self.control, &self.used_bytes());
         let policy = ReplicationPolicy::of(&self.control.read());
         let scan = DirectoryScan { assignment, policy, serving: self.serving_incarnations() };
 
         let set = self.set.clone();
-        let scanned = spawn_blocking(move || scan.totals(&set)).await;
-        let scanned = scanned.map_err(|error| ReadError::NoDirectory { detail: error.to_string() })?;
+        // The scan continues if its caller gives up, so the thread keeps the permit.
+        let scanning = spawn_blocking(move || {
+            let totals = scan.totals(&set);
+            drop(permit);
+            totals
+        });
+        let scanned = scanning.await.map_err(|error| ReadError::NoDirectory { detail: error.to_string() })?;
         // A node that was demoted meanwhile may have scanned an empty copy.
         if let Ok(totals) = scanned
             && self.is_whole()
