@@ -79,12 +79,10 @@ impl ServerState {
         let (bytes, byte_memory) = received?;
 
         let is_long = bytes.len() > LONG_PROMPT_BYTES;
-        let (value_count, bytes) = if is_long {
-            let counting = tokio::task::spawn_blocking(|| (count_values(&bytes, None), bytes));
-            counting.await.map_err(panic_error)?
-        } else {
-            (count_values(&bytes, None), bytes)
-        };
+        // The reservation stays with the bytes, because a thread continues to count after the client has disconnected.
+        let count = move || (count_values(&bytes, None), bytes, byte_memory);
+        let (value_count, bytes, byte_memory) =
+            if is_long { tokio::task::spawn_blocking(count).await.map_err(panic_error)? } else { count() };
         if value_count > JSON_VALUES_MAX {
             let message = format!("the body has {value_count} values; send at most {JSON_VALUES_MAX}");
             return Err(ApiError { message, kind: ErrorKind::TooLarge });
