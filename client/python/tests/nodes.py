@@ -42,11 +42,11 @@ def free_port() -> int:
     """Returns a free loopback port."""
     with _ports_lock:
         for port in _ports:
-            with socket.socket() as probe:
-                try:
-                    probe.bind(("127.0.0.1", port))
-                except OSError:
-                    continue
+            # Like a node, this probe accepts a port in the state TIME_WAIT. So a node's ports are consecutive.
+            try:
+                socket.create_server(("127.0.0.1", port)).close()
+            except OSError:
+                continue
             return port
     raise AssertionError(f"all {PORTS} ports of the tests are in use")
 

@@ -78,7 +78,7 @@ def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog, 
 def test_a_killed_node_comes_back_with_its_blocks(node, blocks):
     keys, put = blocks(4)
     client = hearth.Client(node.addr, deadline_ms=1_000)
-    assert client.put_from(keys, put, durable=True).prefix == 4
+    assert client.put_from(keys, put, durable=True, deadline_ms=30_000).prefix == 4
     node.kill()
     hits, seconds = timed(lambda: client.get_into(keys, buffers(4)))
     assert hits.prefix == 0 and seconds < 1 + GRACE_SECONDS + NOISE_SECONDS

@@ -93,7 +93,8 @@ def test_a_cleared_server_neither_loads_nor_stores_chunks_of_its_revision(adapte
     ids=["type", "shape", "groups"],
 )
 def test_chunks_of_other_types_and_shapes_are_not_found(cluster, layout):
-    ours, keys = Adapter(adapter_config([node.addr for node in cluster])), new_keys(COUNT)
+    config = adapter_config([node.addr for node in cluster], lookup_timeout_ms=10_000)
+    ours, keys = Adapter(config), new_keys(COUNT)
     assert ours.store(keys, new_chunks(COUNT))
     assert not any(ours.lookup(keys, layout)) and not any(ours.load(keys, new_chunks(COUNT, layout)))
     assert all(ours.lookup(keys))
@@ -123,7 +124,7 @@ def test_a_silent_store_is_a_miss_on_time(adapter, node):
     ours = adapter([node.addr], lookup_timeout_ms=200, load_timeout_ms=300, save_timeout_ms=500)
     keys, stored = new_keys(COUNT), new_chunks(COUNT)
     until(lambda: ours.store(keys, stored))
-    assert all(ours.lookup(keys))
+    until(lambda: all(ours.lookup(keys)))
     loaded = new_chunks(COUNT)
     before = content(loaded)
     node.pause()

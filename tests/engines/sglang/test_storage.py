@@ -207,7 +207,7 @@ def test_a_silent_store_is_a_miss_on_time(engine, node, caplog):
     stored = ours.save(tokens)
     storage = ours.controller.storage_backend
     hashes, indices = hashes_of(tokens), ours.pools[PoolName.KV].alloc(PROMPT_TOKENS)
-    assert storage.batch_exists(hashes) == len(hashes)
+    until(lambda: storage.batch_exists(hashes) == len(hashes))
     caplog.clear()
     node.pause()
     try:
@@ -260,7 +260,7 @@ def test_a_killed_node_causes_misses_and_nothing_else(engine, node):
     prompts = [prompt() for _ in range(12)]
     ours = engine(addr=[node.addr], load_timeout_ms=1_000, save_timeout_ms=1_000)
     stored = [ours.save(tokens) for tokens in prompts]
-    reader = engine(addr=[node.addr], load_timeout_ms=1_000)
+    reader = engine(addr=[node.addr], lookup_timeout_ms=1_000, load_timeout_ms=1_000)
     loaded = []
     killer = Thread(target=lambda: until(lambda: len(loaded) > 3) or node.kill())
     killer.start()

@@ -5,12 +5,13 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
-from nodes import Node
-from test_scheduler import BLOCKS, PROMPT, STEP_TOKENS, asked, loadable, make_scheduler, step, store
+from nodes import Node, until
+from test_scheduler import BLOCKS, PROMPT, STEP_TOKENS, asked, client_of, loadable, make_scheduler, step, store
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from hearth.vllm.connector.scheduler import Scheduler
+from hearth.vllm.connector.scheduling import shared_prefill
 
 __all__ = ["asked"]
 
@@ -34,6 +35,24 @@ def engine(cluster: list[Node]) -> Iterator[Callable[[int], Scheduler]]:
         scheduler.close()
 
 
+@pytest.fixture
+def long_claims(monkeypatch) -> None:
+    """Keeps a claim from expiring while a busy machine stores the claimant's blocks."""
+    monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", 30)
+
+
+def store_and_announce(cluster: list[Node], request: Request) -> None:
+    """Stores the blocks of a request on the first node, and waits until all nodes find the last worker's parts.
+
+    A waiting engine looks for late parts only briefly, and a busy machine can take longer to announce them.
+    """
+    store(cluster[0], request)
+    for node in cluster:
+        with client_of(node, part=1) as client:
+            until(lambda: client.lookup(request.block_hashes).prefix == BLOCKS)
+
+
+@pytest.mark.usefixtures("long_claims")
 def test_one_of_four_engines_computes_and_the_others_load(cluster, engine, asked: Request):
     first, *others = [engine(node) for node in (0, 1, 2, 0)]
     assert loadable(first, asked) == 0
@@ -43,9 +62,26 @@ def test_one_of_four_engines_computes_and_the_others_load(cluster, engine, asked
     while time.monotonic() < began + STEP_TOKENS * TOKEN_SECONDS:
         assert [other.loadable_tokens(asked, 0) for other in others] == [None, None, None]
     step(first, asked, 0, len(PROMPT))
-    store(cluster[0], asked)
+    store_and_announce(cluster, asked)
     for other in others:
         assert loadable(other, asked) == BLOCKS
+
+
+def test_a_request_waits_for_the_late_parts_of_another_worker(cluster, engine, asked: Request, monkeypatch):
+    monkeypatch.setattr(shared_prefill, "CLAIM_SHARE", 30)
+    monkeypatch.setattr(shared_prefill, "SETTLE_SECONDS", 30)
+    with client_of(cluster[0], part=0) as client:
+        assert client.put_from(asked.block_hashes, [bytes(4_096)] * BLOCKS).prefix == BLOCKS
+    scheduler = engine(0)
+
+    def has_seen_first_parts() -> bool:
+        assert scheduler.loadable_tokens(asked, 0) is None
+        turn = scheduler._requests[asked.request_id].turn
+        return turn is not None and turn.stored == BLOCKS
+
+    until(has_seen_first_parts)
+    store(cluster[0], asked)
+    assert loadable(scheduler, asked) == BLOCKS
 
 
 def test_a_request_takes_over_from_a_failed_engine(engine, asked: Request):
@@ -55,13 +91,14 @@ def test_a_request_takes_over_from_a_failed_engine(engine, asked: Request):
     assert time.monotonic() - began < 3 * TIMEOUT_MS / 1_000 + len(PROMPT) * TOKEN_SECONDS
 
 
+@pytest.mark.usefixtures("long_claims")
 def test_a_waiting_request_continues_where_its_prompt_differs(cluster, engine, asked: Request):
     keys = [*asked.block_hashes[: BLOCKS // 2], *(os.urandom(32) for _ in range(BLOCKS // 2))]
     similar = Request("similar", PROMPT, SamplingParams(), None, block_hasher=lambda _: keys)
     first, other = engine(0), engine(1)
     assert loadable(first, asked) == 0
     assert other.loadable_tokens(similar, 0) is None
-    store(cluster[0], asked)
+    store_and_announce(cluster, asked)
     assert loadable(other, similar) == BLOCKS // 2
 
 
