@@ -174,7 +174,8 @@ async fn logs_and_metrics_report_a_changed_prefix_but_no_key() {
     let (_engine, engine_port) = ScriptedEngine::start(folder.path(), 0, |_: &str| Ok("Yes.".into())).await;
     let [keys, log] = ["keys", "log"].map(|name| folder.path().join(name));
     std::fs::write(&keys, "s3cret-right").expect("the folder is writable");
-    let (address, file) = (format!("127.0.0.1:{}", free_port()), File::create(&log).expect("a new file"));
+    let address = format!("127.0.0.1:{}", free_port());
+    let file = File::create(&log).expect("a new file");
     let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}"), "--listen", &address])
         .args(
