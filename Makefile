@@ -128,7 +128,7 @@ DEMO_DIR := $(CARGO_TARGET_DIR)/$(if $(filter dev,$(DEMO_PROFILE)),debug,$(DEMO_
 .PHONY: demo test-build test planted-bugs test-faults test-repeat docs
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 demo: setup
-	@echo "demo: compiling Hearth. The first time, this takes five to nine minutes on two cores; JOBS=N uses N cores."
+	@echo "demo: compiling Hearth. The first time, this takes five to twelve minutes on two cores; JOBS=N uses N cores."
 	cargo build $(CARGO_FLAGS) --profile $(DEMO_PROFILE) --workspace --bin hearthd --bin hearth-bench
 	"$(DEMO_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
