@@ -68,7 +68,7 @@ WORDS_EXEMPT = (
     # The format of stored histories has a field `said`.
     "chaos/src/linearizability/history.rs",
     # The ZMTP specification calls its handshake a greeting.
-    "service-common/src/zmtp.rs",
+    "server/service-common/src/zmtp.rs",
     # The list above.
     "scripts/style.py",
 )

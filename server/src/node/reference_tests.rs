@@ -111,7 +111,7 @@ fn every_call_has_a_rule() {
     for source in [
         include_str!("../http/mod.rs"),
         include_str!("../http/console/mod.rs"),
-        include_str!("../../../router/service/src/http.rs"),
+        include_str!("../../router-service/src/http.rs"),
     ] {
         let routes = source.split(".route(").skip(1);
         calls.extend(routes.map(|route| route.split('"').nth(1).expect("a path").to_owned()));
