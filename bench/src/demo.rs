@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_client::{Client, ClientConfig};
-use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{CheckError, HearthStore, Progress, ReplayArgs, ReplayReport};
 
 use crate::Verdict;

@@ -227,7 +227,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
 
 /// Replaces this process with `hearth-bench-scale`. Returns only if that fails.
 fn exec_scale(options: &[OsString]) -> anyhow::Result<Verdict> {
-    let Ok(program) = hearth_tests::sibling_binary("hearth-bench-scale") else {
+    let Ok(program) = hearth_harness::sibling_binary("hearth-bench-scale") else {
         anyhow::bail!("this benchmark needs the program hearth-bench-scale; run `make build` in a clone");
     };
     let mut command = std::process::Command::new(program);

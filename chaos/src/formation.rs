@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

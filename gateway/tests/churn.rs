@@ -17,7 +17,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt;
-use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, http_get};
+use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster, http_get};
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use hearth_client::{Chain, Client, ClientConfig, PutBlock, PutOptions, RequestError};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get};
 use hearth_proto::AckLevel;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get};
 
 use crate::support::{hearth, start_nodes, start_nodes_with};
 
@@ -272,7 +272,7 @@ async fn floods_of_values_and_of_failures_are_bounded() {
         [("/query", "unknown"), ("/query", "instance_id"), ("/query", "lora_id"), ("/register", "token_ids")]
     {
         let body = format!(r#"{{"model": "m", "{key}": [{numbers}]}}"#);
-        let (code, answer) = hearth_tests::http_post(node.http_port, path, body.as_bytes(), TIMEOUT)
+        let (code, answer) = hearth_harness::http_post(node.http_port, path, body.as_bytes(), TIMEOUT)
             .await
             .expect("the node answers");
         assert!(code == 413, "{path} {key}: {answer}");

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use hearth_tests::{TIMEOUT, sibling_binary};
+use hearth_harness::{TIMEOUT, sibling_binary};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{start_nodes, wait_until};

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, sibling_binary};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, sibling_binary};
 
 /// The root of the repository.
 fn repository() -> PathBuf {

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hearth_client::{Chain, Client};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command, http_get};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command, http_get};
 use serde_json::Value;
 
 /// Longest time for which a node answers `/metrics` with the same text.

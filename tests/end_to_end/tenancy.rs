@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use hearth_client::{CallError, Chain, ClaimGrant, ClaimStatus, Client, PrefillDecision, WatchResult};
+use hearth_harness::blocks::{chain, get_all, get_until_found, put_all};
+use hearth_harness::{NodeOptions, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 use hearth_proto::limits::{REPLICAS_MAX, SECTOR_BYTES};
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{AckLevel, Priority, Retention};
-use hearth_tests::blocks::{chain, get_all, get_until_found, put_all};
-use hearth_tests::{NodeOptions, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 use serde_json::Value;
 
 use crate::support::{hearth, hearth_ok, start_nodes, start_nodes_with, wait_until};
@@ -260,7 +260,7 @@ async fn count_hits(client: &Client, chain: &Chain, len: usize) -> usize {
 async fn wait_pinned(cluster: &TestCluster, index: usize, bytes: usize) -> anyhow::Result<()> {
     let port = cluster.nodes[index].http_port;
     TestCluster::wait_until("the store has applied the pins", TIMEOUT, async || {
-        let metrics = hearth_tests::http_get(port, "/metrics", TIMEOUT).await;
+        let metrics = hearth_harness::http_get(port, "/metrics", TIMEOUT).await;
         let wanted = format!("hearth_pinned_bytes {bytes}");
         metrics.is_ok_and(|(_, metrics)| metrics.lines().any(|line| line == wanted))
     })

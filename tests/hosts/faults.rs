@@ -2,7 +2,7 @@
 
 use hearth_client::GpuPath;
 use hearth_fake_host::{HostKind, Link, NicActivity, Refusal};
-use hearth_tests::{TIMEOUT, TestCluster};
+use hearth_harness::{TIMEOUT, TestCluster};
 
 use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu};
 use crate::worker::Worker;
@@ -144,7 +144,7 @@ async fn a_worker_without_the_connection_manager_uses_tcp_and_logs_why() {
 async fn the_probe_of_the_fabric_names_the_dead_link_of_its_own_host() {
     let scenario = Scenario::start(HostKind::RoceOneSubnet).await;
     scenario.engine_host.set_link("mlx5_5", false);
-    let mut command = hearth_tests::hearth_command(&scenario.cluster.nodes[0].control_address());
+    let mut command = hearth_harness::hearth_command(&scenario.cluster.nodes[0].control_address());
     command.envs(scenario.engine_host.environment()).args(["fabric", "probe", "--blocks=1", "-o", "json"]);
     let output = command.output().expect("the program starts");
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");

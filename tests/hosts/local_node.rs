@@ -2,7 +2,7 @@
 
 use hearth_client::GpuPath;
 use hearth_fake_host::{HostDescription, HostKind, Refusal};
-use hearth_tests::{TIMEOUT, TestCluster};
+use hearth_harness::{TIMEOUT, TestCluster};
 
 use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu};
 use crate::worker::{BLOCK_BYTES, BLOCKS, LOCAL_NODE_VARIABLE, SHORT_IDLE_VARIABLE, Worker};

@@ -1,4 +1,4 @@
-//! Real nodes and workers on fake hosts with several GPUs and NICs (`fabric/fake-host`): which NIC carries which bytes,
+//! Real nodes and workers on fake hosts with several GPUs and NICs (`testkit/fake-host`): which NIC carries which bytes,
 //! and what happens if a NIC refuses or fails.
 
 mod bundle;

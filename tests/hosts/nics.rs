@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use hearth_client::{GpuPath, PrefetchResult, PrefetchTarget};
 use hearth_fake_host::{FakeFabric, HostKind, NicActivity};
+use hearth_harness::blocks::chain;
+use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, NodeId, Tier};
-use hearth_tests::blocks::chain;
-use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster};
 
 use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu, node_on};
 use crate::worker::{BLOCK_BYTES, BLOCKS, SHORT_IDLE_VARIABLE, Worker};

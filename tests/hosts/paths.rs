@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 
 use hearth_client::GpuPath;
 use hearth_fake_host::{FakeFabric, HostDescription, HostKind, NicActivity, Refusal, WriteFault};
-use hearth_tests::blocks::{blocks, chain};
-use hearth_tests::{ClusterOptions, TestCluster};
+use hearth_harness::blocks::{blocks, chain};
+use hearth_harness::{ClusterOptions, TestCluster};
 
 use crate::scenario::{SEED, Scenario, node_on};
 use crate::worker::{BLOCK_BYTES, BLOCKS, LoadReport, Worker};

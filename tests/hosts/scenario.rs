@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use hearth_fake_host::{FakeFabric, FakeHost, HostDescription, HostKind, NicActivity};
+use hearth_harness::blocks::chain;
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::chain;
-use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 
 use crate::worker::{BLOCK_BYTES, BLOCKS, Worker};
 

@@ -14,8 +14,8 @@ use hearth_client::{
 };
 use hearth_fake_cuda::FakeCuda;
 use hearth_fake_host::FakeHost;
-use hearth_tests::blocks::{blocks, chain};
-use hearth_tests::{TIMEOUT, TestCluster};
+use hearth_harness::blocks::{blocks, chain};
+use hearth_harness::{TIMEOUT, TestCluster};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};

@@ -12,8 +12,8 @@ use hearth_fabric::{
     BlockStatus, Connection, ConnectionOptions, GetItem, PlantedBug, Transport, measure_rdma_writes,
 };
 use hearth_fake_cuda::FakeCuda;
+use hearth_harness::blocks::blocks;
 use hearth_proto::{Incarnation, Urgency};
-use hearth_tests::blocks::blocks;
 
 use super::*;
 

@@ -9,9 +9,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Tier};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_workload::content;
 
 const DRIVE_BYTES: u64 = 7_680_000_000_000;

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use cable::Cable;
 use hearth_client::{Client, ClientConfig, PrefetchResult, PrefetchTarget, RdmaDevices, TransportKind};
+use hearth_harness::blocks::{ChainGetResult, chain, get_all, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster, free_port, http_get};
 use hearth_proto::limits::{DEADLINE_GRACE_MS, SLAB_DATA_OFFSET_BYTES};
 use hearth_proto::{AckLevel, NodeId, Tier};
-use hearth_tests::blocks::{ChainGetResult, chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TestCluster, free_port, http_get};
 
 const NODE: &str = "10.8.0.2:7403";
 const CLIENT: [u8; 4] = [10, 8, 0, 1];

@@ -20,8 +20,8 @@ use hearth_fabric::{
     Transport, copy_thread_count, default_socket_dir, measure_rdma_writes, socket_path,
 };
 use hearth_fake_cuda::FakeCuda;
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_proto::{Incarnation, Urgency};
-use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, Goal};
 
 use super::FabricResults;

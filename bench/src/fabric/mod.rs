@@ -13,8 +13,8 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use hearth_fabric::{BlockBuf, Connection, ConnectionOptions, default_socket_dir, socket_path};
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, Goal};
 use serde_json::json;
 

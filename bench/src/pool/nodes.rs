@@ -11,11 +11,11 @@ use hearth_client::{
     BlockBuf, Chain, Client, ClientConfig, GetOptions, GetResult, Hit, LookupResult, PutBlock, PutOptions,
     PutResult,
 };
+use hearth_harness::blocks::chain;
+use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use hearth_proto::limits::{EXTENT_BYTES, SECTOR_BYTES};
 use hearth_proto::{BlockKey, NodeId, Tier, v1};
 use hearth_replication::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulationReport};
-use hearth_tests::blocks::chain;
-use hearth_tests::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use hearth_workload::content;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

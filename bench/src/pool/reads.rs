@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use futures::future::try_join_all;
 use hearth_client::{Chain, Client, ClientConfig};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{ClusterOptions, Network, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::limits::EXTENT_BYTES;
 use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, Network, NodeOptions, TIMEOUT, TestCluster};
 use hearth_workload::{Figure, Goal};
 
 use crate::measure::percentile;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_client::{BlockBuf, Client, GetOptions, GetResult, PutOptions, PutResult};
+use hearth_harness::blocks::{blocks, chain};
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_proto::{AckLevel, BlockKey};
-use hearth_tests::blocks::{blocks, chain};
-use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, content};
 
 use crate::{ReportArgs, Verdict};

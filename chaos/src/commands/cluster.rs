@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use hearth_chaos::simulation_runner::{SeedResult, run_seeds, sum_figure};
-use hearth_tests::sibling_binary;
+use hearth_harness::sibling_binary;
 
 use super::{EXIT_VIOLATION, command_line, write_json};
 

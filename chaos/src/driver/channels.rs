@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_client::{Client, ClientConfig};
+use hearth_harness::TIMEOUT;
 use hearth_proto::{GroupId, v1};
-use hearth_tests::TIMEOUT;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};

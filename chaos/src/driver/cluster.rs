@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use hearth_tests::{
+use hearth_harness::{
     ClusterOptions, FakeClock, Network, NodeNetwork, NodeOptions, TIMEOUT, TestCluster, hearth_command,
 };
 use tokio::sync::watch;

@@ -1,6 +1,6 @@
 //! The faults that the driver can inject, and what they need from the machine.
 
-use hearth_tests::{FakeClock, PartitionSupport, detect_partition_support};
+use hearth_harness::{FakeClock, PartitionSupport, detect_partition_support};
 
 /// Time by which the clock of a node is ahead or behind after [`Fault::WrongClock`]: an hour.
 pub(super) const WRONG_CLOCK_OFFSET_MS: i64 = 3_600_000;

@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use hearth_harness::blocks::{chain_in, get_all};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get_from};
 use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::v1::{ListPurgesRequest, StartPurgeRequest};
 use hearth_proto::{AckLevel, LayoutId, NodeId};
-use hearth_tests::blocks::{chain_in, get_all};
-use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get_from};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Resource;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use hearth_client::{Client, ClientConfig, Tls, TransportKind};
-use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{
     CertificateAuthority, NodeOptions, NodeProcess, POLL_INTERVAL, TIMEOUT, free_port, sibling_binary,
 };
+use hearth_proto::AckLevel;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures::FutureExt;
 use hearth_client::{ClaimStatus, Client, ClientConfig};
+use hearth_harness::TIMEOUT;
+use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{AckLevel, Priority, Retention, v1};
-use hearth_tests::TIMEOUT;
-use hearth_tests::blocks::{chain, get_all, put_all};
 
 use super::attacks::hello;
 use super::connection::{AttackScript, Attacker};

@@ -23,7 +23,7 @@ PORTS_PER_RESERVATION = 100
 def _reserved_ports() -> Iterator[int]:
     """Yields ports that other test programs do not use, even while a node restarts and does not listen.
 
-    A program reserves a range by listening on its first port until the program ends, like `tests/harness/ports.rs`.
+    A program reserves a range by listening on its first port until the program ends, like `testkit/harness/src/ports.rs`.
     """
     reservations = []
     for first in range(FIRST_PORT, FIRST_PORT + PORTS, PORTS_PER_RESERVATION):

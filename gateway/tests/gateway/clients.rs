@@ -204,7 +204,7 @@ async fn clients_and_engines_use_tls() {
     Fixture::write_keys(folder.path(), "tls.key", &issued.signing_key.serialize_pem());
     let (_, engine_port) = ScriptedEngine::start(folder.path(), 0, yes).await;
     // A gateway with TLS is the engine of another one.
-    let (port, log) = (hearth_tests::free_port(), folder.path().join("log"));
+    let (port, log) = (hearth_harness::free_port(), folder.path().join("log"));
     let _inner = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args([
             "--engine",

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
-use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, free_port, hearth_command};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, free_port, hearth_command};
 
 use crate::support::{hearth, start_nodes, wait_not_ready};
 

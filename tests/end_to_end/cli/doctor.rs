@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use hearth_client::{Client, ClientConfig, Tls};
-use hearth_proto::v1::NodeState;
-use hearth_tests::{
+use hearth_harness::{
     CertificateAuthority, ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster,
     free_port, sibling_binary,
 };
+use hearth_proto::v1::NodeState;
 use serde_json::Value;
 
 use crate::support::{start_nodes_with, wait_until};

@@ -6,7 +6,7 @@ mod doctor;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hearth_tests::{NodeOptions, TIMEOUT, hearth_command, http_get};
+use hearth_harness::{NodeOptions, TIMEOUT, hearth_command, http_get};
 use serde_json::Value;
 
 use crate::support::{hearth, read_metrics, start_nodes, start_nodes_with, wait_until};

@@ -1,9 +1,9 @@
 //! A node that answers its clients, but exchanges no metadata with the cluster.
 
 use hearth_client::{Client, ClientConfig};
+use hearth_harness::TIMEOUT;
+use hearth_harness::blocks::{chain, put_all};
 use hearth_proto::{AckLevel, NodeId};
-use hearth_tests::TIMEOUT;
-use hearth_tests::blocks::{chain, put_all};
 use rustix::process::Resource;
 
 use crate::support::{hearth, start_nodes, wait_not_ready, wait_until, wait_visible};

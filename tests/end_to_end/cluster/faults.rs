@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, ClientConfig};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 
 use crate::support::{is_visible, start_nodes, wait_until, wait_visible};
 
@@ -117,7 +117,7 @@ async fn a_dead_cluster_is_a_miss_to_an_engine() {
         assert_eq!(got.misses.len(), blocks.len());
         assert!(got.overrun <= OVERRUN_MAX, "INV-HARMLESS: {:?}", got.overrun);
         let options = hearth_client::PutOptions { timeout: Some(timeout), ..Default::default() };
-        let payload = hearth_tests::blocks::blocks(&blocks, BLOCK);
+        let payload = hearth_harness::blocks::blocks(&blocks, BLOCK);
         let (overrun, results) = measure_overrun(timeout, client.put(&blocks, &payload, options)).await;
         assert!(overrun <= OVERRUN_MAX, "INV-HARMLESS: {overrun:?}");
         let results = results.expect("a put that fails is no error");

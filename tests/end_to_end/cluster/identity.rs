@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig, DiscoveryError};
+use hearth_harness::blocks::{chain, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 
 use crate::support::{
     copy_folder, hearth, hearth_ok, read_metrics, start_nodes_with, wait_not_ready, wait_until, wait_visible,

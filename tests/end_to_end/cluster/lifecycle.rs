@@ -3,12 +3,12 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use hearth_proto::v1::NodeState;
-use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{
     ClusterOptions, FakeClock, NodeHosts, NodeOptions, NodeProcess, TIMEOUT, TestCluster, can_replace_hosts,
 };
+use hearth_proto::v1::NodeState;
+use hearth_proto::{AckLevel, v1};
 
 use crate::support::{copy_folder, hearth_ok, start_nodes_with, wait_until};
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use hearth_harness::blocks::{chain, get_until_found, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_until_found, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
 

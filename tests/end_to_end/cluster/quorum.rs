@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig};
+use hearth_harness::blocks::{chain, get_all};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, get_all};
-use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
 
 use crate::support::{start_nodes, wait_not_ready, wait_until, wait_visible};
 
@@ -61,7 +61,7 @@ async fn a_dead_voter_does_not_flood_the_logs_of_the_others() {
     .await;
     let logged = |cluster: &TestCluster| -> u64 {
         let len =
-            |node: &hearth_tests::NodeProcess| std::fs::metadata(node.log_path()).map_or(0, |m| m.len());
+            |node: &hearth_harness::NodeProcess| std::fs::metadata(node.log_path()).map_or(0, |m| m.len());
         cluster.nodes[..2].iter().map(len).sum()
     };
     let before = logged(&cluster);

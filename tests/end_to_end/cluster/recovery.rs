@@ -4,12 +4,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hearth_client::Client;
-use hearth_proto::AckLevel;
-use hearth_proto::v1::{ClusterPolicy, NamespaceSpec, NodeState};
-use hearth_tests::blocks::{chain, get_all};
-use hearth_tests::{
+use hearth_harness::blocks::{chain, get_all};
+use hearth_harness::{
     ClusterOptions, TIMEOUT, TestCluster, hearth_command, http_get, http_post, sibling_binary,
 };
+use hearth_proto::AckLevel;
+use hearth_proto::v1::{ClusterPolicy, NamespaceSpec, NodeState};
 
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
 

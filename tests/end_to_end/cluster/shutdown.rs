@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, ClientConfig, PutOptions};
-use hearth_proto::AckLevel;
-use hearth_tests::blocks::{blocks, chain, get_all, put_all};
-use hearth_tests::{
+use hearth_harness::blocks::{blocks, chain, get_all, put_all};
+use hearth_harness::{
     NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearth_command, hearthd_binary,
     http_get, measure_overrun,
 };
+use hearth_proto::AckLevel;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::task::JoinSet;
 

@@ -1,9 +1,9 @@
 //! Tests of storage nodes, which hold no directory and ask the directory nodes.
 
 use hearth_client::{Chain, Client};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{TIMEOUT, http_get};
 use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{TIMEOUT, http_get};
 
 use crate::support::{hearth, hearth_ok, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible};
 

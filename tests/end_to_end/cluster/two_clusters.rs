@@ -1,9 +1,9 @@
 //! Seeds that lose their disks while other members remain, and addresses that pass to another cluster (INV-MEMBER).
 
 use hearth_client::{Client, ClientConfig, PutOptions, PutResult};
+use hearth_harness::blocks::{blocks, chain, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{blocks, chain, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 
 use crate::support::{hearth, is_visible, start_nodes_with, wait_not_ready, wait_visible};
 

@@ -1,7 +1,7 @@
 //! Tests of the router commands of `hearth`.
 
+use hearth_harness::TestCluster;
 use hearth_router::catalog::hashes::local_hashes;
-use hearth_tests::TestCluster;
 use serde_json::json;
 
 use super::engine::Engine;

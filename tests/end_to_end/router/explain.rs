@@ -1,9 +1,9 @@
 //! Tests of the reasons for misses: what happened to blocks in the stores of nodes and in engines.
 
 use hearth_client::{Chain, PutOptions};
+use hearth_harness::blocks::{blocks, chain};
+use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Retention, hex};
-use hearth_tests::blocks::{blocks, chain};
-use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 use serde_json::{Value, json};
 
 use super::engine::Engine;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster, http_get, http_post};
 use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
-use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 
 use super::engine::{Engine, batch, stored};

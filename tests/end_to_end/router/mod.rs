@@ -8,7 +8,7 @@ mod placement;
 pub(crate) mod stored;
 mod takeover;
 
-use hearth_tests::{TIMEOUT, http_post};
+use hearth_harness::{TIMEOUT, http_post};
 use serde_json::{Value, json};
 
 use self::engine::Engine;

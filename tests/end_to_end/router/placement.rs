@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use hearth_harness::{TIMEOUT, TestCluster, http_get, http_post};
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{
     Chain, LookupPrefixRequest, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest,
     ReportMeasurementsRequest, StoredChain, Tier, Urgency, WorkerMatch,
 };
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
-use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -166,7 +166,7 @@ async fn a_placement_plan_loads_blocks_from_nodes() {
     let keys = hashes.iter().map(key).collect();
     let stored_chain = hearth_client::Chain::from_keys(keys).expect("a chain");
     let client = cluster.client(0).await.expect("a client");
-    hearth_tests::blocks::put_all(&client, &stored_chain, 65_536, hearth_proto::AckLevel::Host)
+    hearth_harness::blocks::put_all(&client, &stored_chain, 65_536, hearth_proto::AckLevel::Host)
         .await
         .expect("the blocks are stored");
 

@@ -4,13 +4,13 @@
 use std::time::Instant;
 
 use hearth_client::{Chain, Client, RouteError};
+use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::router::{
     self, EngineLayout, HashFunction, KeySeries, LookupPrefixResponse, MissReason, PlacePromptRequest,
     PrefixHashing, PromptTokens, ReportEngineRequest, ReportMeasurementsRequest,
 };
 use hearth_proto::{AckLevel, hex};
 use hearth_router::stored::{HashedPrompt, StoredLayout};
-use hearth_tests::{TIMEOUT, TestCluster};
 use serde_json::json;
 
 use super::engine::Engine;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use hearth_harness::{TIMEOUT, TestCluster, http_get, http_post};
 use hearth_proto::router::{
     LookupPrefixRequest, PlacePromptRequest, PromptTokens, ReportCompletionRequest, ReportEngineRequest,
 };
-use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request};

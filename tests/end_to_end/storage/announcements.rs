@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 
 use crate::support::{start_nodes_with, wait_until};
 

@@ -1,9 +1,9 @@
 //! Tests of puts and gets through all nodes, and of durable blocks after restarts.
 
 use hearth_client::{GetOptions, GetResult, PrefetchResult, PrefetchTarget, RequestError};
+use hearth_harness::blocks::{chain, get_all, get_until_found, put_all};
+use hearth_harness::{NodeOptions, TIMEOUT};
 use hearth_proto::{AckLevel, NodeId, Tier};
-use hearth_tests::blocks::{chain, get_all, get_until_found, put_all};
-use hearth_tests::{NodeOptions, TIMEOUT};
 use hearth_workload::content;
 use tokio::task::{JoinSet, LocalSet};
 

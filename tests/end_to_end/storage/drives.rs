@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::process::Command;
 
+use hearth_harness::blocks::{chain, get_all};
+use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, get_all};
-use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 
 use crate::support::{hearth, read_metrics, start_nodes_with, wait_until};
 

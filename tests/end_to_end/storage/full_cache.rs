@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use hearth_client::{BlockBuf, Client, GetOptions, GetResult};
+use hearth_harness::blocks::chain;
+use hearth_harness::{ClusterOptions, FakeClock, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Retention, v1};
-use hearth_tests::blocks::chain;
-use hearth_tests::{ClusterOptions, FakeClock, NodeOptions, TIMEOUT, TestCluster};
 
 use super::small_nodes::{
     BLOCKS, MIB, assert_readable, count_durable, count_durable_on, put_chains, replica_nodes, small_node,

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use hearth_client::{Chain, Client, ClientConfig, PutOptions, PutResult};
+use hearth_harness::blocks::{ChainGetResult, blocks, chain, get_all, put_all};
+use hearth_harness::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, http_get, measure_overrun};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{ChainGetResult, blocks, chain, get_all, put_all};
-use hearth_tests::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, http_get, measure_overrun};
 use tempfile::TempDir;
 
 use crate::support::{wait_until, wait_visible};

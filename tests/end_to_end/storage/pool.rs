@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hearth_client::{BlockBuf, Client, ClientConfig, GetOptions, GetResult};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 
 use super::small_nodes::{BLOCKS, MIB, put_chains};
 use crate::support::{hearth_ok, wait_until, wait_visible};

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use hearth_client::{Chain, Client, GetOptions, GetResult, NotStoredReason, PutBlock, PutOptions, PutResult};
+use hearth_harness::blocks::chain;
+use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Retention, Tier};
-use hearth_tests::blocks::chain;
-use hearth_tests::{TIMEOUT, TestCluster};
 
 use crate::support::{read_metrics, start_nodes, wait_until, wait_visible};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hearth_client::{Chain, Client, PutOptions, PutResult};
+use hearth_harness::blocks::{blocks, chain, get_all, get_until_found, put_all};
+use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
-use hearth_tests::blocks::{blocks, chain, get_all, get_until_found, put_all};
-use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 
 use super::small_nodes::{replica_nodes, wait_drained};
 use crate::support::{read_metrics, start_nodes_with, wait_until, wait_visible};

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use hearth_client::{Chain, Client};
+use hearth_harness::blocks::{chain, get_until_found, put_all};
+use hearth_harness::{NodeOptions, TestCluster};
 use hearth_proto::{AckLevel, Tier};
-use hearth_tests::blocks::{chain, get_until_found, put_all};
-use hearth_tests::{NodeOptions, TestCluster};
 
 use crate::support::wait_until;
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use hearth_harness::blocks::chain;
+use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::v1::StoreStatus;
-use hearth_tests::blocks::chain;
-use hearth_tests::{TIMEOUT, TestCluster};
 
 use super::small_nodes::{
     BLOCKS, MIB, assert_readable, count_durable, put_chains, replica_nodes, small_node, wait_drained,

@@ -5,9 +5,9 @@ use std::fs::File;
 use std::io::Read;
 
 use hearth_client::{CallError, Chain, Client, RouteError};
+use hearth_harness::blocks::{chain, chain_in, get_all, get_until_found, put_all};
+use hearth_harness::{CertificateAuthority, NodeProcess, TIMEOUT};
 use hearth_proto::{AckLevel, LayoutId, router};
-use hearth_tests::blocks::{chain, chain_in, get_all, get_until_found, put_all};
-use hearth_tests::{CertificateAuthority, NodeProcess, TIMEOUT};
 use hearth_workload::content;
 
 use super::{BLOCK, config, start_alone};
@@ -217,7 +217,7 @@ async fn a_purge_waits_for_a_disk_tier_that_is_switched_off() {
     cluster.nodes[0].kill().expect("the node runs");
     let capacity = std::mem::replace(&mut cluster.nodes[0].options.nvme_capacity, "0".into());
     cluster.launch_all().await.expect("the node returns");
-    let mut purge = hearth_tests::hearth_command(&address)
+    let mut purge = hearth_harness::hearth_command(&address)
         .args(["purge", "--layout-model=a"])
         .spawn()
         .expect("it starts");

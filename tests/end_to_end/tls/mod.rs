@@ -13,9 +13,9 @@ use hearth_client::{
     CallError, Client, ClientConfig, DiscoveryError, FailureCause, LookupError, Replica, StoreBreaker, Tls,
 };
 use hearth_fabric::{Connection, ConnectionOptions, Transport};
+use hearth_harness::blocks::{chain, get_all, get_until_found, put_all};
+use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, BlockKey, Priority, v1};
-use hearth_tests::blocks::{chain, get_all, get_until_found, put_all};
-use hearth_tests::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;

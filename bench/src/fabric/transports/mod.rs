@@ -8,8 +8,8 @@ pub(crate) mod tcp_peer;
 use std::ops::Range;
 
 use futures::future::BoxFuture;
+use hearth_harness::blocks::chain;
 use hearth_proto::BlockKey;
-use hearth_tests::blocks::chain;
 use hearth_workload::content;
 
 use crate::measure::TransferSample;

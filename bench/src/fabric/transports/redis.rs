@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use hearth_tests::free_port;
+use hearth_harness::free_port;
 
 use super::{BlockSet, BlockTransport, TestBlocks};
 use crate::measure::{Stopwatch, TransferSample};

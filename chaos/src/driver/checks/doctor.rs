@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::ensure;
-use hearth_tests::hearth_command;
+use hearth_harness::hearth_command;
 use hearth_workload::Figure;
 
 use crate::driver::checker::{ActiveFault, COSTLY_POLL_INTERVAL, CheckReport, Checker, Symptom};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, PutOptions, PutResult};
+use hearth_harness::blocks::{blocks, chain, get_all};
+use hearth_harness::{TIMEOUT, measure_overrun};
 use hearth_proto::{AckLevel, NodeId, Priority};
-use hearth_tests::blocks::{blocks, chain, get_all};
-use hearth_tests::{TIMEOUT, measure_overrun};
 use hearth_workload::Figure;
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};

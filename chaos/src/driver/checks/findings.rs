@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_client::{Chain, Client};
-use hearth_tests::OVERRUN_MAX;
-use hearth_tests::blocks::get_all;
+use hearth_harness::OVERRUN_MAX;
+use hearth_harness::blocks::get_all;
 use hearth_workload::Figure;
 use parking_lot::Mutex;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use hearth_harness::blocks::{chain_in, put_all};
+use hearth_harness::{NodeProcess, TIMEOUT, TestCluster, http_get_from, http_post_to};
 use hearth_proto::{AckLevel, LayoutId};
-use hearth_tests::blocks::{chain_in, put_all};
-use hearth_tests::{NodeProcess, TIMEOUT, TestCluster, http_get_from, http_post_to};
 use hearth_workload::Figure;
 
 use crate::driver::checker::{CheckReport, Checker};

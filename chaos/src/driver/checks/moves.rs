@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use hearth_client::{Chain, Client, PutOptions, PutResult};
+use hearth_harness::blocks::{blocks, chain_in, get_all};
+use hearth_harness::{POLL_INTERVAL, TIMEOUT};
 use hearth_proto::{AckLevel, LayoutId, NodeId, Priority, v1};
-use hearth_tests::blocks::{blocks, chain_in, get_all};
-use hearth_tests::{POLL_INTERVAL, TIMEOUT};
 use hearth_workload::Figure;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use hearth_client::{CallError, Chain, ClaimGrant, ClaimStatus, Client};
+use hearth_harness::blocks::{chain_in, put_all};
+use hearth_harness::{POLL_INTERVAL, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, LayoutId, NodeId, v1};
-use hearth_tests::blocks::{chain_in, put_all};
-use hearth_tests::{POLL_INTERVAL, TIMEOUT, TestCluster};
 use hearth_workload::Figure;
 
 use crate::driver::checker::CheckReport;

@@ -11,9 +11,9 @@ mod writer;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::GroupId;
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
-use hearth_tests::{TIMEOUT, TestCluster};
 use hearth_workload::{Figure, Goal};
 
 use self::claims_and_pins::ClaimsAndPins;

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use hearth_harness::TIMEOUT;
 use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::v1::propose_command_response::Result as Answer;
 use hearth_proto::{BlockDelta, BlockId, BlockKey, GroupId, NamespaceId, Tier, v1};
-use hearth_tests::TIMEOUT;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;

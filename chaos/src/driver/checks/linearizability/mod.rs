@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use hearth_tests::TIMEOUT;
+use hearth_harness::TIMEOUT;
 use hearth_workload::Figure;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;

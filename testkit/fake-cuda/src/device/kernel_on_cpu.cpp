@@ -78,7 +78,7 @@ void __threadfence() {}
 #define __global__
 #define __launch_bounds__(threads)
 #define __shared__ static
-#include "../../../src/drivers/cuda/move_block.cu"
+#include "../../../../fabric/src/drivers/cuda/move_block.cu"
 
 namespace {
 

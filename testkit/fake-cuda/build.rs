@@ -14,5 +14,5 @@ fn main() {
         .compile("kernel_on_cpu");
     println!("cargo::rustc-cdylib-link-arg=-Wl,-soname,libcuda.so.1");
     println!("cargo::rerun-if-changed={KERNEL_ON_CPU}");
-    println!("cargo::rerun-if-changed=../src/drivers/cuda/move_block.cu");
+    println!("cargo::rerun-if-changed=../../fabric/src/drivers/cuda/move_block.cu");
 }

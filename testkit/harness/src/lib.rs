@@ -2,7 +2,7 @@
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
-//! use hearth_tests::{ClusterOptions, TestCluster};
+//! use hearth_harness::{ClusterOptions, TestCluster};
 //! let cluster = TestCluster::start(ClusterOptions::default()).await?;
 //! let client = cluster.client(0).await?;
 //! # Ok(())
