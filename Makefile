@@ -47,7 +47,7 @@ setup:
 
 python-environment: setup
 	@scripts/setup.sh python
-	@scripts/venv.sh "$(PYTHON_DIR)" client/python/tests/requirements.txt
+	@scripts/venv.sh "$(PYTHON_DIR)" python/tests/requirements.txt
 
 dist-environment:
 	@scripts/setup.sh python dist $(if $(filter-out $(shell uname -m),$(ARCH)),emulator)
@@ -73,14 +73,15 @@ build: release-programs
 # Writes the Python package with the optimised native module, for the benchmarks.
 release-python-package: release-programs
 	rm -rf "$(RELEASE_DIR)/python"
-	cp -r client/python/python "$(RELEASE_DIR)/python"
+	mkdir "$(RELEASE_DIR)/python"
+	cp -r python/hearth "$(RELEASE_DIR)/python"
 	cp "$(RELEASE_DIR)/lib_hearth.so" "$(RELEASE_DIR)/python/hearth/_hearth.abi3.so"
 
 # Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.
 bench-python: release-python-package peers-environment
 	@scripts/setup.sh mooncake
 	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(RELEASE_DIR)/python" \
-		"$(PYTHON_DIR)/venv/bin/python" -B client/python/bench/move_blocks.py
+		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py
 
 # Measures the time that the gateway adds, with the tokenizer of SmolLM2 and the chat template of the gateway's tests.
 # The client is from the dev profile, because its own time is subtracted.
@@ -102,7 +103,7 @@ kernel: python-environment
 wheel: python-environment
 	rm -rf "$(PYTHON_DIR)/wheel"
 	CARGO_TARGET_DIR="$(PYTHON_DIR)/target" "$(PYTHON_DIR)/venv/bin/maturin" build --quiet --release $(CARGO_FLAGS) \
-		--manifest-path client/python/Cargo.toml --out "$(PYTHON_DIR)/wheel"
+		--manifest-path python/Cargo.toml --out "$(PYTHON_DIR)/wheel"
 	@ls "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
 
 # ARCH=aarch64 or ARCH=x86_64 builds for another architecture than that of this host.
@@ -191,7 +192,7 @@ lint-rust: setup
 lint-python: python-environment
 	"$(PYTHON_DIR)/venv/bin/ruff" check --no-cache
 	"$(PYTHON_DIR)/venv/bin/ruff" format --no-cache --check
-	cd client/python && "$(PYTHON_DIR)/venv/bin/mypy" --cache-dir "$(PYTHON_DIR)/mypy"
+	cd python && "$(PYTHON_DIR)/venv/bin/mypy" --cache-dir "$(PYTHON_DIR)/mypy"
 
 lint-dependencies: setup
 	scripts/cargo_deny.sh "$(CACHE_DIR)/cargo-deny" --locked check bans licenses sources

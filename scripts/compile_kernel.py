@@ -14,7 +14,7 @@ OPTIONS = [b"--gpu-architecture=compute_75", b"--std=c++17"]
 
 
 def load_compiler() -> ctypes.CDLL:
-    """Loads NVRTC from the package that `client/python/tests/requirements.txt` pins."""
+    """Loads NVRTC from the package that `python/tests/requirements.txt` pins."""
     folder = Path(distribution("nvidia-cuda-nvrtc-cu11").locate_file("nvidia/cuda_nvrtc/lib"))
     # NVRTC opens this library by its name, which works only if it is loaded already.
     ctypes.CDLL(str(folder / "libnvrtc-builtins.so.11.8"))

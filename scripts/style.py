@@ -186,7 +186,7 @@ def planted_bugs_in_logic(files: Files) -> Iterator[Violation]:
 # Structure
 
 CRATE_ROOTS = ("lib.rs", "main.rs")
-PYTHON_PACKAGE = "client/python/python/hearth"
+PYTHON_PACKAGE = "python/hearth"
 TYPE = re.compile(r"^(?:pub(?:\(.*?\))? )?(?:unsafe )?(?:struct|enum|trait|type|union) (\w+)", re.MULTILINE)
 
 

@@ -7,13 +7,14 @@
 # of an environment, so a wheel that is installed there has no effect.
 PACKAGE_DIR := $(DEBUG_DIR)/python
 PYTHON_TEST_ENV := HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(PACKAGE_DIR)"
-PYTHON_TESTS = cd client/python && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
+PYTHON_TESTS = cd python/tests && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
 .PHONY: python-package test-python
 python-package: setup
 	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples
 	rm -rf "$(PACKAGE_DIR)"
-	cp -r client/python/python "$(PACKAGE_DIR)"
+	mkdir "$(PACKAGE_DIR)"
+	cp -r python/hearth "$(PACKAGE_DIR)"
 	cp "$(DEBUG_DIR)/lib_hearth.so" "$(PACKAGE_DIR)/hearth/_hearth.abi3.so"
 
 test-python: python-package python-environment
@@ -105,7 +106,7 @@ test-gpu-host: vllm-newest-environment
 
 # Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
 gpu-host-figures: vllm-newest-environment
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../python/tests $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment
@@ -177,7 +178,7 @@ test-dist-release: python-package python-environment dist-environment
 
 # Writes the golden files of the version in Cargo.toml, and fails if they exist.
 golden: python-package python-environment
-	$(RELEASE_TESTS) PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/client/python/tests" "$(PYTHON_DIR)/venv/bin/python" write_golden.py
+	$(RELEASE_TESTS) PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/python/tests" "$(PYTHON_DIR)/venv/bin/python" write_golden.py
 	cargo test $(CARGO_FLAGS) --workspace --lib write_golden_snapshots -- --ignored
 
 # Packages, the chart, alerts and the console
@@ -238,7 +239,7 @@ test-gpu: test-gpu-python
 
 # Tests transfers to and from a GPU from Python. Tensors are tested if the environment has torch.
 test-gpu-python: python-package python-environment
-	export HEARTH_CUDA=libcuda.so.1 && $(PYTHON_TESTS) tests/test_gpu.py $(PYTEST_FLAGS)
+	export HEARTH_CUDA=libcuda.so.1 && $(PYTHON_TESTS) test_gpu.py $(PYTEST_FLAGS)
 
 # Runs the check of a host from the archive of `make gpu-bundle` on fake hosts.
 test-gpu-bundle: test-build python-environment

@@ -96,12 +96,12 @@ class Release:
     def write_wheel(self) -> None:
         """Writes a wheel with the Python packages, and with the programs as their scripts."""
         tree = self.work / "wheel"
-        source = ROOT / "client/python"
+        source = ROOT / "python"
         project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
         # In the names of a wheel's files, a hyphen separates the fields.
         name = f"{project['name'].replace('-', '_')}-{self.version}"
 
-        shutil.copytree(source / "python", tree, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        shutil.copytree(source / "hearth", tree / "hearth", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
         shutil.copytree(ROOT / "bench/agents/hearth_agents", tree / "hearth_agents", ignore=shutil.ignore_patterns("__pycache__"))
         install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
         for program in PROGRAMS:

@@ -2,7 +2,7 @@
 NICs, and from a second host. Each case runs on idle GPUs and beside matrix multiplications.
 
 A case fails if a byte is wrong, if a block is missing, or if a load takes a slower path than the host should have. Rates are
-reported and have no limit. `run.sh` starts this program with the modules of `client/python/tests` on its path.
+reported and have no limit. `run.sh` starts this program with the modules of `python/tests` on its path.
 """
 
 import argparse

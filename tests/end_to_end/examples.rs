@@ -42,7 +42,7 @@ async fn python_example_reads_the_blocks_that_it_stored() {
     let node = start_node(folder.path()).await;
     let package = folder.path().join("hearth");
     fs::create_dir(&package).expect("a folder");
-    let sources = fs::read_dir(repository().join("client/python/python/hearth")).expect("the sources");
+    let sources = fs::read_dir(repository().join("python/hearth")).expect("the sources");
     for source in sources.map(|entry| entry.expect("an entry")) {
         symlink(source.path(), package.join(source.file_name())).expect("a link");
     }

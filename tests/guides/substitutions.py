@@ -45,7 +45,7 @@ VARIABLES = {
 
 QUICKSTART = Guide("docs/quickstart.md", (NO_WHEEL, TINY_QUICKSTART_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=5)
 README = Guide("README.md", section_count=3)
-PYTHON = Guide("client/python/README.md")
+PYTHON = Guide("python/README.md")
 VLLM = Guide("docs/integrations/vllm.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_DEADLINES))
 LMCACHE = Guide("docs/integrations/lmcache.md", (TINY_MODEL, VLLM_ON_CPU, LMCACHE_ON_CPU, LONG_DEADLINES))

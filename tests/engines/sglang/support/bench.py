@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-sys.path.append(str(Path(__file__).parents[4] / "client/python/tests"))
+sys.path.append(str(Path(__file__).parents[4] / "python/tests"))
 
 from engine import Engine, hashes_of
 from models import PAGE_TOKENS

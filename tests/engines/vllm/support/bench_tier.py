@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-sys.path += [str(Path(__file__).parents[1] / folder) for folder in (".", "without_engine", "../../../client/python/tests")]
+sys.path += [str(Path(__file__).parents[1] / folder) for folder in (".", "without_engine", "../../../python/tests")]
 
 import test_tier
 from nodes import Node

@@ -391,7 +391,7 @@ assert not {"hearth.vllm.connector", "vllm.v1.engine.core", "vllm.v1.worker.gpu_
 
 def test_a_new_process_loads_the_plugin_through_its_entry_point_without_the_connector(tmp_path: Path):
     """The process has imported no other part of vLLM, so that the plugin would run into any cycle of imports."""
-    project = tomllib.loads((Path(__file__).parents[4] / "client" / "python" / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((Path(__file__).parents[4] / "python" / "pyproject.toml").read_text())["project"]
     metadata = tmp_path / "hearth_kv.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Name: hearth_kv\nVersion: 1\n")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[3]
 ENGINES = "vllm", "sglang", "lmcache"
 
 
@@ -24,6 +24,6 @@ def test_the_table_lists_exactly_the_pinned_releases():
 @pytest.mark.parametrize("engine", ENGINES)
 def test_an_adapter_warns_about_all_but_the_pinned_releases(engine: str):
     """The adapters cannot be imported without their engines."""
-    source = "".join(file.read_text() for file in ROOT.glob(f"client/python/python/hearth/{engine}/*.py"))
+    source = "".join(file.read_text() for file in ROOT.glob(f"python/hearth/{engine}/*.py"))
     (tested,) = re.findall(r"^TESTED = (.*)$", source, re.MULTILINE)
     assert set(re.findall(r'"(.+?)"', tested)) == {release for _, release in pinned_releases(engine)}

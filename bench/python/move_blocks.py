@@ -1,6 +1,6 @@
 """Measures puts and gets through a node, next to Mooncake's store and copies to and from shared memory.
 
-    HEARTHD=.../hearthd MOONCAKE=.../python python bench/move_blocks.py
+    HEARTHD=.../hearthd MOONCAKE=.../python python bench/python/move_blocks.py
 
 `MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`. Without it, Mooncake is not
 measured. All systems move the same bytes in turns, and every block is compared. The results are medians. The CPU time
@@ -22,7 +22,7 @@ import numpy as np
 
 import hearth
 
-sys.path.append(str(Path(__file__).parents[1] / "tests"))
+sys.path.append(str(Path(__file__).parents[2] / "python/tests"))
 
 from mooncake import Mooncake, cpu_seconds
 from nodes import Node

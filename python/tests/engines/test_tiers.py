@@ -8,7 +8,7 @@ import pytest
 from hearth.engine import tiers
 from hearth.engine.tiers import TIERS_FASTEST_FIRST, slowest_tier
 
-PROTOCOL = Path(__file__).parents[4] / "proto/proto/hearth/v1/directory.proto"
+PROTOCOL = Path(__file__).parents[3] / "proto/proto/hearth/v1/directory.proto"
 
 
 def test_the_tiers_are_those_of_the_protocol_in_its_order() -> None:

@@ -4,13 +4,13 @@ import ast
 import re
 from pathlib import Path
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[3]
 
 
 def accepted_settings() -> set[str]:
     """Returns the fields of all classes of settings. The adapters cannot be imported without their engines."""
     names = set()
-    for file in ROOT.glob("client/python/python/hearth/*/settings.py"):
+    for file in ROOT.glob("python/hearth/*/settings.py"):
         classes = [node for node in ast.parse(file.read_text()).body if isinstance(node, ast.ClassDef)]
         for settings in classes:
             for member in settings.body:

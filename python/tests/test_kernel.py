@@ -10,7 +10,7 @@ import pytest
 
 import hearth
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 KERNEL = ROOT / "fabric/src/drivers/cuda/move_block.ptx"
 
 

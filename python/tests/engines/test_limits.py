@@ -8,7 +8,7 @@ import pytest
 from hearth import client
 from hearth.engine import hints
 
-LIMITS_DIR = Path(__file__).parents[4] / "proto/src/limits"
+LIMITS_DIR = Path(__file__).parents[3] / "proto/src/limits"
 
 
 def protocol_limit(name: str) -> int:

@@ -43,7 +43,7 @@ def test_blocks_come_back_as_they_were_put(client, blocks):
 
 
 def test_the_example_reads_the_blocks_that_it_stored(cluster):
-    example = Path(__file__).parents[3] / "examples/python/put_and_get.py"
+    example = Path(__file__).parents[2] / "examples/python/put_and_get.py"
     subprocess.run([sys.executable, example, cluster[0].addr], check=True)
 
 
