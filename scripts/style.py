@@ -176,7 +176,7 @@ PLANTED_BUG_LINE = re.compile(r" *planted_bug!\(\w+ => .*\);")
 def planted_bugs_in_logic(files: Files) -> Iterator[Violation]:
     """Finds planted bugs that are not one line of their own."""
     for path, text in rust_without_tests(files).items():
-        if path.startswith("chaos/planted-bugs/"):
+        if path == "proto/src/planted_bugs.rs":
             continue
         for match in PLANTED_BUG_USE.finditer(text):
             if not PLANTED_BUG_LINE.fullmatch(match[0]):

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hearth_chaos::simulation_runner::run_seed;
 use hearth_cluster::planted_bugs::PlantedBug;
-use hearth_planted_bugs::assert_all_found;
+use hearth_seeds::assert_all_found;
 
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 60;

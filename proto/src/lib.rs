@@ -31,10 +31,10 @@ pub mod frame;
 mod ids;
 pub mod layout;
 pub mod limits;
+mod planted_bugs;
 mod prefetch;
 mod retention;
 mod text;
-mod urgency;
 
 use std::sync::LazyLock;
 
@@ -47,9 +47,8 @@ pub use ids::{
 };
 pub use layout::{Layout, LayoutId};
 pub use prefetch::{prefetch, prefetch_address};
-pub use retention::{AckLevel, CopyPurpose, Priority, Retention, Tier};
+pub use retention::{AckLevel, CopyPurpose, Priority, Retention, Tier, Urgency};
 pub use text::{hex, json, size};
-pub use urgency::Urgency;
 
 /// Whether this process acts as the next release, for the test of rolling upgrades. It then offers one frame version and
 /// one command version more than this release defines.

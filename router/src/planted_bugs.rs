@@ -1,6 +1,6 @@
 //! Planted bugs of the index and the catalog, for `tests/planted_bugs.rs`.
 
-hearth_planted_bugs::planted_bugs! {
+hearth_proto::planted_bugs! {
     /// The table points to the new location of moved blocks before the blocks are there.
     TableUpdatedBeforeMove,
     /// A lookup does not retry if the block moved meanwhile, and misses it.

@@ -4,8 +4,8 @@ mod scenarios;
 
 use std::panic::catch_unwind;
 
-use hearth_planted_bugs::assert_all_found;
 use hearth_router::planted_bugs::PlantedBug;
+use hearth_seeds::assert_all_found;
 
 /// Interleavings of one scenario within which a bug must be found.
 const ORDERS: usize = 2_000;

@@ -1,6 +1,6 @@
 //! Planted bugs of the store, for `store/tests/planted_bugs.rs`.
 
-hearth_planted_bugs::planted_bugs! {
+hearth_proto::planted_bugs! {
     /// A write submits its footer first, and completes before the payload is written.
     FooterBeforePayload,
     /// A read accepts a record of any generation if the record's own checksum matches.

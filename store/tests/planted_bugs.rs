@@ -2,7 +2,7 @@
 
 use std::panic::catch_unwind;
 
-use hearth_planted_bugs::assert_all_found;
+use hearth_seeds::assert_all_found;
 use hearth_store::planted_bugs::PlantedBug;
 use hearth_store::sim::{SimulationOptions, run};
 

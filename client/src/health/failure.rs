@@ -8,9 +8,8 @@ use std::mem::{Discriminant, discriminant};
 use std::{fmt, io};
 
 use hearth_fabric::{ConnectError, ConnectionError, VerbsError};
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::frame::{FrameError, GoodbyeReason};
-use hearth_proto::{ClusterId, ClusterLabel, NodeId, TraceId, WrongCluster, v1};
+use hearth_proto::{ClusterId, ClusterLabel, NodeId, TraceId, WrongCluster, planted_bug, v1};
 use hearth_tls::CertificateRefusal;
 use tonic::{Code, Status, TimeoutExpired};
 

@@ -1,6 +1,6 @@
 //! Planted bugs of the client, for `chaos/tests/planted_bugs.rs`.
 
-hearth_planted_bugs::planted_bugs! {
+hearth_proto::planted_bugs! {
     /// A client follows a seed into any other cluster.
     StrangerFollowed,
     /// A call does not state the cluster that it is meant for.

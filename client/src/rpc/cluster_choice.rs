@@ -9,8 +9,7 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{ClusterId, ClusterLabel, WrongCluster};
+use hearth_proto::{ClusterId, ClusterLabel, WrongCluster, planted_bug};
 use tokio::time::timeout_at;
 
 use super::seed_comparison::{CLUSTER_ANSWER_TIMEOUT, SeedVerdict, ask_for_cluster};

@@ -17,8 +17,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{Classified, ErrorKind, TraceParent, v1};
+use hearth_proto::{Classified, ErrorKind, TraceParent, planted_bug, v1};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};

@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{GroupId, NodeId, v1};
+use hearth_proto::{GroupId, NodeId, planted_bug, v1};
 
 use crate::config::{ClusterConfig, VOTERS_TARGET};
 use crate::membership::{Introductions, Registration};

@@ -1,6 +1,6 @@
 //! Planted bugs of the cluster, for `chaos/tests/planted_bugs.rs`.
 
-hearth_planted_bugs::planted_bugs! {
+hearth_proto::planted_bugs! {
     /// A vote is acknowledged before it is on disk.
     VoteNotSynced,
     /// Log entries are acknowledged before they are on disk.

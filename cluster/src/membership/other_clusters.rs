@@ -15,9 +15,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::{NODE_TEXT_BYTES_MAX, SEED_CALL_VALID};
-use hearth_proto::{ClusterEpoch, ClusterLabel, v1};
+use hearth_proto::{ClusterEpoch, ClusterLabel, planted_bug, v1};
 use parking_lot::Mutex;
 
 use super::introductions::Introductions;

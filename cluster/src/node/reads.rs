@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, try_join_all};
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
-use hearth_proto::{GroupId, LogIndex, v1};
+use hearth_proto::{GroupId, LogIndex, planted_bug, v1};
 use tonic::Request;
 use v1::freshness::Kind;
 use v1::read_index_response::Result as ReadIndexReply;

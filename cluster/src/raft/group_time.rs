@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::NodeId;
+use hearth_proto::{NodeId, planted_bug};
 use parking_lot::Mutex;
 
 use super::types::Vote;

@@ -17,8 +17,7 @@ mod tests;
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{BlockId, GroupId, v1};
+use hearth_proto::{BlockId, GroupId, planted_bug, v1};
 use siphasher::sip::SipHasher13;
 
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};

@@ -14,8 +14,8 @@
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::planted_bug;
 
 use super::memory::ScatterList;
 use super::revocation::{InFlightCopy, WritePermission};

@@ -30,8 +30,8 @@ use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
+use hearth_proto::planted_bug;
 use tokio::sync::oneshot;
 
 use crate::drivers::cuda::{Context, DeviceRegion, Kernel, Stream, ordinal_of};

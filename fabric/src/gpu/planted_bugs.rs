@@ -1,6 +1,6 @@
 //! Planted bugs of the GPU transport, for `fabric/tests/gpu` and `tests/lab`. Each removes one wait.
 
-hearth_planted_bugs::planted_bugs! {
+hearth_proto::planted_bugs! {
     /// The kernel of a load does not wait for the copies of its block and its pieces to the GPU.
     KernelBeforeUpload,
     /// A load ends, and its slot is reused, before its kernel has completed.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -13,12 +13,11 @@ mod tests;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::frame::{
     BlockStatus, Body, Get, GetBlock, GetEntry, KeysRequest, PutDone, Retain, TierBits,
 };
 use hearth_proto::limits::{CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, CONNECTION_REQUESTS_MAX};
-use hearth_proto::{BlockKey, Generation, Incarnation, Retention, Tier, Urgency};
+use hearth_proto::{BlockKey, Generation, Incarnation, Retention, Tier, Urgency, planted_bug};
 
 use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
 pub use crate::transport::RequestOutcome;

@@ -29,7 +29,7 @@ fn every_missing_wait_is_found() {
     // The remaining bug needs an RDMA device: see `tests/lab/gpu.rs`.
     let bugs: Vec<_> =
         PlantedBug::ALL.iter().filter(|bug| **bug != PlantedBug::SlotReusedBeforeConfirmation).collect();
-    hearth_planted_bugs::assert_all_found(&bugs, |bug| failure_with(&format!("{bug:?}")));
+    hearth_seeds::assert_all_found(&bugs, |bug| failure_with(&format!("{bug:?}")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,10 +1,12 @@
 //! Storage tiers, acknowledgement levels and retention of blocks, and their ranks.
 
 mod rank;
+mod urgency;
 
 use std::fmt;
 
 pub use self::rank::CopyPurpose;
+pub use self::urgency::Urgency;
 use crate::ids::IdError;
 use crate::router;
 

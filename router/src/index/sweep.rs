@@ -3,7 +3,7 @@
 //! While a sweep is in progress, a writer may move blocks to a run that the sweep has already visited. The writer
 //! then applies the operation to the blocks that it moves.
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{RwLock, RwLockReadGuard};

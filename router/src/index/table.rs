@@ -3,7 +3,7 @@
 //! Readers take no locks. Writers lock one of four groups of shards, once for all of their changes in it.
 
 use crossbeam_epoch::Guard;
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::runs::{OFFSET_BITS, RUN_NUMBER_BITS};
 use crate::keyed_hash::keyed_hash;

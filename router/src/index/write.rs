@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crossbeam_epoch::Guard;
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::runs::{BLOCKS_MAX, ENTRIES_MIN, HeldInterval, Run, RunBody, RunCounts};
 use super::sweep::SweepAction;

@@ -2,7 +2,7 @@
 
 use hearth_store::RankedBlock;
 
-hearth_planted_bugs::planted_bugs! {
+hearth_proto::planted_bugs! {
     /// The source of a move releases a block before the directory lists it on the target.
     ReleasedBeforeListed,
     /// The source of a move releases a block that the target has not acknowledged.

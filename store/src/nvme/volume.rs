@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::SECTOR_BYTES;
+use hearth_proto::planted_bug;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::device::{CompletionCallback, Device, Request};

@@ -7,9 +7,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, Generation, Tier, Urgency};
+use hearth_proto::{BlockId, Generation, Tier, Urgency, planted_bug};
 use tokio::sync::watch;
 
 use crate::arena::{HostBlock, Lease, SlotMut};

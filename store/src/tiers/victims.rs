@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;

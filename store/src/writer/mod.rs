@@ -17,7 +17,7 @@ use std::sync::Arc;
 use batch::Batch;
 pub(crate) use commit_thread::{CommitQueue, CommitThread};
 use compress::compress;
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 use tokio::sync::oneshot;
 
 use crate::arena::HostBlock;

@@ -3,6 +3,7 @@
 //! Fixed seeds repeat the same histories in every run. With these seeds, each commit also tries new histories, and all
 //! runs of one commit try the same ones.
 
+use std::fmt::Debug;
 use std::io::Write;
 use std::ops::Range;
 use std::process::Command;
@@ -44,4 +45,20 @@ fn seed_of_commit() -> Option<u64> {
     let output = Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;
     let hash = String::from_utf8(output.stdout).ok()?;
     u64::from_str_radix(hash.get(..COMMIT_DIGITS)?, 16).ok()
+}
+
+/// Calls `find` for each bug, and prints the result: the name of the simulation that found the bug.
+///
+/// # Panics
+/// If `find` returns `None` for any bug.
+#[allow(clippy::print_stdout)]
+pub fn assert_all_found<B: Copy + Debug>(bugs: &[B], find: impl Fn(B) -> Option<String>) {
+    let mut not_found = Vec::new();
+    for &bug in bugs {
+        match find(bug) {
+            Some(found_by) => println!("{bug:?}: {found_by}"),
+            None => not_found.push(bug),
+        }
+    }
+    assert!(not_found.is_empty(), "no simulation finds {not_found:?}");
 }

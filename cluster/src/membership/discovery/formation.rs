@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::{SEED_CALL_INTERVAL, SeedFailure};
 

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, SEED_CALL_VALID, SEED_TIMEOUT};
-use hearth_proto::v1;
 use hearth_proto::v1::discovery_server::{Discovery, DiscoveryServer};
 use hearth_proto::{Classified, ClusterName, ErrorKind};
+use hearth_proto::{planted_bug, v1};
 use hearth_tls::Tls;
 use parking_lot::Mutex;
 use tonic::service::Routes;

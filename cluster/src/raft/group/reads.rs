@@ -6,8 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::LogIndex;
+use hearth_proto::{LogIndex, planted_bug};
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::metrics::WaitError;
 use openraft::raft::linearizable_read::LinearizerOption;

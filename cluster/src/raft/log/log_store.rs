@@ -6,8 +6,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::GroupId;
+use hearth_proto::{GroupId, planted_bug};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};

@@ -6,10 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt};
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::RAFT_HEARTBEAT_MS;
 use hearth_proto::v1::raft_client::RaftClient;
-use hearth_proto::{GroupId, NodeId, v1};
+use hearth_proto::{GroupId, NodeId, planted_bug, v1};
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};

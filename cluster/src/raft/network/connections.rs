@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, NODE_TEXT_BYTES_MAX, NODES_MAX, RAFT_ELECTION_MS_MAX};
 use hearth_proto::v1::announce_client::AnnounceClient;
 use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::raft_client::RaftClient;
-use hearth_proto::{ClusterEpoch, NodeId, v1};
+use hearth_proto::{ClusterEpoch, NodeId, planted_bug, v1};
 use hearth_tls::Tls;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;

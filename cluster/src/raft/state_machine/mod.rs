@@ -12,8 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures::{Stream, TryStreamExt};
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{GroupId, v1};
+use hearth_proto::{GroupId, planted_bug, v1};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::{
-    BlockId, Fingerprint, GroupId, Incarnation, LogIndex, NodeId, RemoteDurability, Tier, v1,
+    BlockId, Fingerprint, GroupId, Incarnation, LogIndex, NodeId, RemoteDurability, Tier, planted_bug, v1,
 };
 use smallvec::SmallVec;
 use v1::NodeState;

@@ -6,8 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::NodeId;
+use hearth_proto::{NodeId, planted_bug};
 
 use crate::config::VOTERS_TARGET;
 use crate::raft::Members;

@@ -1,7 +1,6 @@
 //! Commands of the control group for operators: draining and removing nodes, and finalizing command versions.
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{NodeId, limits, v1};
+use hearth_proto::{NodeId, limits, planted_bug, v1};
 use v1::{NodeState, RefusalReason};
 
 use super::{Control, is_retired, is_serving};

@@ -15,8 +15,7 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use bytes::Bytes;
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{ClusterId, DirectoryGroups, Incarnation, NodeId, limits, v1};
+use hearth_proto::{ClusterId, DirectoryGroups, Incarnation, NodeId, limits, planted_bug, v1};
 use prost::Message;
 use rustc_hash::FxHashMap;
 use v1::command::Body;

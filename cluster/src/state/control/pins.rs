@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{BlockId, BlockKey, NamespaceId, limits, v1};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, limits, planted_bug, v1};
 use prost::Message;
 use smallvec::SmallVec;
 use v1::RefusalReason;

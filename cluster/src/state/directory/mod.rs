@@ -22,9 +22,8 @@ mod slot_index;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::PURGE_RANGES;
-use hearth_proto::{BlockId, Fingerprint, Incarnation, NodeId, Tier, v1};
+use hearth_proto::{BlockId, Fingerprint, Incarnation, NodeId, Tier, planted_bug, v1};
 use smallvec::SmallVec;
 use v1::RefusalReason;
 use v1::command::Body;

@@ -6,8 +6,7 @@
 
 use std::ops::Range;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{BlockId, Fingerprint, Incarnation, NodeId, Tier, v1};
+use hearth_proto::{BlockId, Fingerprint, Incarnation, NodeId, Tier, planted_bug, v1};
 use v1::RefusalReason;
 
 use super::block_table::{RANGES, SlotReplica, digest, hash, range_of};

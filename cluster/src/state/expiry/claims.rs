@@ -3,8 +3,7 @@
 use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{BlockId, Fingerprint, limits, v1};
+use hearth_proto::{BlockId, Fingerprint, limits, planted_bug, v1};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use v1::RefusalReason;

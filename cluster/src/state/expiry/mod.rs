@@ -8,8 +8,7 @@ pub(super) mod claims;
 
 use std::collections::BTreeSet;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{BlockId, BlockKey, Fingerprint, NamespaceId, limits, v1};
+use hearth_proto::{BlockId, BlockKey, Fingerprint, NamespaceId, limits, planted_bug, v1};
 use v1::RefusalReason;
 use v1::command::Body;
 

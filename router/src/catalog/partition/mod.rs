@@ -7,8 +7,7 @@ mod worker_registry;
 
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::Tier;
+use hearth_proto::{Tier, planted_bug};
 
 pub use self::memory::EvictionCounts;
 pub(in crate::catalog) use self::memory::MemoryBudget;

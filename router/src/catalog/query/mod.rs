@@ -5,9 +5,8 @@ mod result;
 
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{Classified, ErrorKind};
+use hearth_proto::{Classified, ErrorKind, planted_bug};
 
 pub use self::missing_blocks::{MissCause, PrefixEnd, WorkerEviction};
 pub use self::result::{InstanceMatch, QueryResult, RankMatch, TierPrefix, WorkerMatch};

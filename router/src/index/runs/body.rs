@@ -10,7 +10,7 @@
 
 use std::ops::Range;
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::OFFSET_BITS;
 use super::holders::{HeldInterval, MemberSet, is_held, merge_equal_intervals};

@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
-use hearth_planted_bugs::planted_bug;
 use hearth_pool::{OtherCopy, OwnCopy, PoolMember, ReleaseReason, TierSpace, is_only_voter};
-use hearth_proto::{BlockId, CopyPurpose, NamespaceId, Priority, v1};
+use hearth_proto::{BlockId, CopyPurpose, NamespaceId, Priority, planted_bug, v1};
 use hearth_store::{EvictionReason, RankedBlock, Store};
 use parking_lot::Mutex;
 use tokio::time::Instant;

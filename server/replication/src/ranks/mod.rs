@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::v1::{BlockRank, EvictionQueue, RankSource};
-use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, NodeId, Retention, v1};
+use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, NodeId, Retention, planted_bug, v1};
 use hearth_store::Store;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};

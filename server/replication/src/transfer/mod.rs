@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
-use hearth_planted_bugs::planted_bug;
 use hearth_pool::REPORT_INTERVAL;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{RAFT_HEARTBEAT_MS, REPORT_LINGER_MAX};
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, planted_bug, v1};
 use hearth_store::{BlockCopy, GetError, RankedBlock};
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -28,8 +28,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use free_runs::FreeRuns;
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::planted_bug;
 pub(crate) use record_table::Record;
 use record_table::RecordTable;
 use reservation::ReservedRange;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::SpaceMap;
 

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_planted_bugs::planted_bug;
 use hearth_proto::limits::SECTOR_BYTES;
+use hearth_proto::planted_bug;
 
 use super::request::{CompletionCallback, ReadCompletion, Request, Urgency};
 use crate::arena::{HostBlock, Slot, SlotMut};

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Instant;
 
-use hearth_planted_bugs::planted_bug;
+use hearth_proto::planted_bug;
 
 use super::request::Request;
 use super::stopped;

@@ -14,9 +14,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::Generation;
 use hearth_proto::limits::SECTOR_BYTES;
+use hearth_proto::{Generation, planted_bug};
 use parking_lot::Mutex;
 
 use super::StoreConfig;

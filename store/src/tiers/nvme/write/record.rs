@@ -3,8 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use hearth_planted_bugs::planted_bug;
-use hearth_proto::{AckLevel, Priority};
+use hearth_proto::{AckLevel, Priority, planted_bug};
 
 use super::{WriteJob, WriterMessage};
 use crate::arena::HostBlock;

@@ -1,14 +1,14 @@
 //! Planted bugs: mistakes that a test switches on, to prove that the simulations find them.
 //!
-//! A crate lists its bugs with [`planted_bugs!`] in its module `planted_bugs`. Each mistake is one line with
-//! [`planted_bug!`], and the code around that line is complete and correct without it. Without the crate's feature
-//! `planted-bugs`, the compiler removes the line. The tests call [`assert_all_found`].
+//! A crate lists its bugs with `planted_bugs!` in its module `planted_bugs`. Each mistake is one line with
+//! `planted_bug!`, and the code around that line is complete and correct without it. Without the crate's feature
+//! `planted-bugs`, the compiler removes the line. The tests call `hearth_seeds::assert_all_found`.
 //!
 //! ```
-//! use hearth_planted_bugs::planted_bug;
+//! use hearth_proto::planted_bug;
 //!
 //! mod planted_bugs {
-//!     hearth_planted_bugs::planted_bugs! {
+//!     hearth_proto::planted_bugs! {
 //!         /// A deleted block stays in the cache.
 //!         DeleteIgnored,
 //!     }
@@ -25,8 +25,6 @@
 //!     assert_eq!(cache, [2]);
 //! }
 //! ```
-
-use std::fmt::Debug;
 
 /// Defines the enum `PlantedBug` with the bugs of the calling crate.
 ///
@@ -78,20 +76,4 @@ macro_rules! planted_bug {
             $mistake;
         }
     };
-}
-
-/// Calls `find` for each bug, and prints the result: the name of the simulation that found the bug.
-///
-/// # Panics
-/// If `find` returns `None` for any bug.
-#[allow(clippy::print_stdout)]
-pub fn assert_all_found<B: Copy + Debug>(bugs: &[B], find: impl Fn(B) -> Option<String>) {
-    let mut not_found = Vec::new();
-    for &bug in bugs {
-        match find(bug) {
-            Some(found_by) => println!("{bug:?}: {found_by}"),
-            None => not_found.push(bug),
-        }
-    }
-    assert!(not_found.is_empty(), "no simulation finds {not_found:?}");
 }
