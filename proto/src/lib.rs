@@ -39,7 +39,7 @@ mod text;
 use std::sync::LazyLock;
 
 pub use block::{BlockDelta, BlockId, BlockKey, PrefixHash, RemoteDurability};
-pub use directory::{DirectoryGroups, DirectoryGroupsError, Fingerprint};
+pub use directory::{DirectoryGroups, DirectoryGroupsError, Fingerprint, is_only_voter};
 pub use error::{Classified, ErrorKind};
 pub use ids::{
     ClusterEpoch, ClusterId, ClusterLabel, ClusterName, Generation, GroupId, IdError, Incarnation, LogIndex,

@@ -10,7 +10,7 @@
 //! | `http` | health, the export of metrics, and the web console |
 //! | `telemetry` | metrics, logs and traces |
 //! | `peers` | connections to the block services of other nodes |
-//! | `replication` | replicas of new blocks, repairs, drains |
+//! | `pool` | the connection of `hearth-pool` to Raft, gRPC and the fabric |
 //!
 //! The router of a node is the crate `hearth-router-service`.
 //!
@@ -49,7 +49,7 @@ mod grpc;
 mod http;
 mod node;
 mod peers;
-mod replication;
+mod pool;
 pub mod telemetry;
 
 pub use node::{Endpoints, MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory, process};

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use anyhow::anyhow;
-use hearth_replication::simulation::{self, RequestOutcome, Scenario, SimulatedRequest, SimulationReport};
+use hearth_pool::simulation::{self, RequestOutcome, Scenario, SimulatedRequest, SimulationReport};
 use hearth_workload::{Figure, Goal};
 
 use super::ideal::IdealCache;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use hearth_replication::simulation::{RequestOutcome, SimulatedRequest};
+use hearth_pool::simulation::{RequestOutcome, SimulatedRequest};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -13,9 +13,9 @@ use hearth_client::{
 };
 use hearth_harness::blocks::chain;
 use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
+use hearth_pool::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulationReport};
 use hearth_proto::limits::{EXTENT_BYTES, SECTOR_BYTES};
 use hearth_proto::{BlockKey, NodeId, Tier, v1};
-use hearth_replication::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulationReport};
 use hearth_workload::content;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
+use hearth_pool::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulatedRequest};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
-use hearth_replication::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulatedRequest};
 
 use super::ideal::{IdealCache, count_requests_using};
 use super::sessions::PoolWorkload;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_replication::simulation::{Scenario, SimulatedRequest, simulate, simulate_seed};
+use hearth_pool::simulation::{Scenario, SimulatedRequest, simulate, simulate_seed};
 
 #[test]
 fn full_clusters_with_faults_violate_no_invariant() {

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use hearth_pool::is_only_voter;
 use hearth_proto::limits::{NODES_MAX, SLOW_NODES_MAX};
-use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, v1};
+use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, is_only_voter, v1};
 use hearth_tls::Tls;
 use parking_lot::RwLock;
 

@@ -1,7 +1,9 @@
 //! Partitioning of the directory into Raft groups.
 
 mod fingerprint;
+mod voters;
 
+pub use self::voters::is_only_voter;
 use crate::error::{Classified, ErrorKind};
 use crate::limits::DIRECTORY_GROUPS_MAX;
 use crate::{BlockKey, GroupId};

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::catalog::{FindingScope, KINDS};
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
-use crate::replication::{Pool, ReplicationCounters};
+use crate::pool::{Pool, ReplicationCounters};
 use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, refused_puts};
 
 /// Time for which an event stays a finding. The facts of these findings call it "the last minute".

@@ -14,8 +14,8 @@ use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
 use crate::findings::NodeObserver;
-use crate::replication::Pool;
-use crate::replication::purge::Purger;
+use crate::pool::Pool;
+use crate::pool::purge::Purger;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.

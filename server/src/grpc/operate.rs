@@ -9,7 +9,7 @@ use hearth_service_common::grpc::request::{deadline_of, refresh_deadline_of};
 use hearth_service_common::grpc::status::{self, malformed, refused};
 use tonic::{Request, Response, Status};
 
-use crate::replication::drain::{BlockTotals, HandoffCheck, ProgressTracker};
+use crate::pool::drain::{BlockTotals, HandoffCheck, ProgressTracker};
 
 /// Changes are committed by the control group. Lists come from this node's copy of its state.
 pub(crate) struct OperateService {

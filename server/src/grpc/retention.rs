@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use hearth_cluster::Cluster;
+use hearth_pool::PrefetchTarget;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, NodeId, v1};
-use hearth_replication::PrefetchTarget;
 use hearth_service_common::grpc::request::{
     deadline_of, keys_of, namespace_of, pin_id_of, refresh_deadline_of,
 };
@@ -13,7 +13,7 @@ use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 
-use crate::replication::Pool;
+use crate::pool::Pool;
 
 /// Commits pins by Raft. The store of each node receives them when the node
 /// applies the log entry.

@@ -12,7 +12,7 @@ use metrics::gauge;
 use parking_lot::Mutex;
 
 use crate::findings::NodeObserver;
-use crate::replication::{Pool, ReplicationCounters};
+use crate::pool::{Pool, ReplicationCounters};
 use crate::telemetry::metrics::NodeMetrics;
 
 /// Time between two checks for faults, and thus the precision of their timestamps.

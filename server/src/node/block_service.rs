@@ -11,9 +11,9 @@ use hearth_fabric::{
     Arena, BlockService, BlockStatus, Caller, GetHit, GetRequest, PeerInfo, PutAck, PutRequest,
     RequestSummary, TierBits, TransportKind,
 };
+use hearth_pool::{IncomingCopy, RetainOutcome};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
 use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retention, Tier, v1};
-use hearth_replication::{IncomingCopy, RetainOutcome};
 use hearth_service_common::metrics::latency::LatencyTimer;
 use hearth_service_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
 use hearth_store::{
@@ -23,9 +23,9 @@ use hearth_store::{
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
-use crate::replication::Pool;
-use crate::replication::drain::PutAdmission;
-use crate::replication::purge::{Purger, PutSender};
+use crate::pool::Pool;
+use crate::pool::drain::PutAdmission;
+use crate::pool::purge::{Purger, PutSender};
 use crate::telemetry;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
 

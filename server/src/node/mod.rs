@@ -26,8 +26,8 @@ use hearth_cluster::{
     BootstrapError, Cluster, ClusterConfig, DataDir, IdentityError, JoinError, Member, MemberError,
     NodeAddresses, ProposeError, StartError,
 };
+use hearth_pool::PoolConfig;
 use hearth_proto::limits::CONNECTION_DRAIN_MS_MAX;
-use hearth_replication::PoolConfig;
 use hearth_store::{NumaNode, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
@@ -42,9 +42,9 @@ use self::store_adapters::{DirectoryCopies, StoreKeeper, StoreSource};
 use crate::config::Config;
 use crate::findings::NodeObserver;
 use crate::peers::OwnRails;
-use crate::replication::drain::PutAdmission;
-use crate::replication::purge::{DISK_TIER_FOLDER, Purger, read_mark};
-use crate::replication::{ClusterHost, Pool};
+use crate::pool::drain::PutAdmission;
+use crate::pool::purge::{DISK_TIER_FOLDER, Purger, read_mark};
+use crate::pool::{ClusterHost, Pool};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority. It is short,
 /// because the node begins its work as a member only after an attempt has succeeded.

@@ -27,8 +27,8 @@ use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
-use crate::replication::PoolService;
-use crate::replication::drain::{HandoffCheck, ProgressTracker};
+use crate::pool::PoolService;
+use crate::pool::drain::{HandoffCheck, ProgressTracker};
 use crate::telemetry::metrics::transfers::TransferMetrics;
 
 /// Memory for gRPC requests and answers in progress, except for those of nodes with a certificate.

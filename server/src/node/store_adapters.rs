@@ -14,7 +14,7 @@ use hearth_proto::{BlockDelta, BlockId, RemoteDurability, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
 
-use crate::replication::Pool;
+use crate::pool::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream};
 use hearth_client::{CallError, Client, StatusError};
-use hearth_pool::PoolSummary;
+use hearth_pool::policy::PoolSummary;
 use hearth_proto::router::{PromptTokens, ServedModel};
 use hearth_proto::{GroupId, v1};
 use hearth_server::findings::{self, StatusAnswer};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_cluster::Cluster;
-use hearth_pool::PoolSummary;
+use hearth_pool::policy::PoolSummary;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 use super::status_relay::ReportedStatuses;
 use crate::findings;
-use crate::replication::drain::ProgressTracker;
+use crate::pool::drain::ProgressTracker;
 
 /// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait
 /// for it.

@@ -10,7 +10,7 @@ use hearth_store::StoreStats;
 use metrics::gauge;
 
 use super::transfers::{GET_MISSES, PUT_CONFLICTS, refused_puts};
-use crate::replication::ReplicationCounters;
+use crate::pool::ReplicationCounters;
 
 /// The faults that a node has observed since its start.
 #[derive(Default)]

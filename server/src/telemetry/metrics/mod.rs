@@ -18,7 +18,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use self::faults::FaultHistory;
-use crate::replication::{Pool, ReplicationCounters, describe_pool_metrics, refresh_pool_metrics};
+use crate::pool::{Pool, ReplicationCounters, describe_pool_metrics, refresh_pool_metrics};
 
 /// Sources of the exported metrics.
 pub(crate) struct NodeMetrics {

@@ -1,0 +1,417 @@
+//! Moves: a node that lacks space gives the blocks that it would evict next to nodes with space or less valuable blocks.
+//! A node beyond its write budget does the same with the blocks that wait for it.
+//!
+//! Eviction takes a chain from its end, and a move from its start. If moves fall behind, the node therefore loses the
+//! ends of chains, and the moved blocks stay useful.
+//!
+//! *Invariants*: The source releases a block only after the target has acknowledged it on its last tier (INV-ACK) and the
+//! directory lists it there, so every lookup finds a location. A move that fails at any step leaves the block on its
+//! source, and at worst a surplus copy on the target. The source keeps no record of a move, so a crash needs no recovery.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use hearth_cluster::assignment::NodeReplica;
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, planted_bug, v1};
+use hearth_store::RankedBlock;
+use parking_lot::Mutex;
+use rustc_hash::FxHashSet;
+use tokio::sync::{Notify, mpsc};
+
+use crate::CALL_BLOCKS_MAX;
+use crate::context::{ARRIVAL_LIFETIME, NodeContext, STALE_REPORT_TIME};
+use crate::counters::SharedCount;
+use crate::host::Host;
+use crate::policy::{PoolMember, REPORT_INTERVAL, ReleaseReason, Successor, TierSpace};
+use crate::transfer::{
+    CopyOutcome, EndedTransfer, LISTING_GRACE, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers,
+};
+
+/// Number of pieces that are moved at a time. A piece is a set of blocks that are chosen together. Some pieces are being
+/// copied while others wait for the directory.
+const PIECES_MAX: usize = 4;
+/// Limit of the bytes in a piece, in multiples of the bytes that may be in flight. The blocks of one request stay
+/// together, so the last request of a piece may exceed the limit.
+const PIECE_WINDOWS_MAX: u64 = 4;
+/// Pause after a check that has found nothing to move, so that a stream of puts causes few checks.
+const IDLE_PAUSE: Duration = Duration::from_millis(50);
+/// Time for which the directory may list a moving block on both nodes. The source waits for the listing of the copy and for
+/// the other nodes, and these then have to apply the release.
+const DOUBLE_LISTING_TIME: Duration = LISTING_TIMEOUT.saturating_add(LISTING_GRACE.saturating_mul(2));
+const _: () = assert!(
+    DOUBLE_LISTING_TIME.as_millis() < ARRIVAL_LIFETIME.as_millis(),
+    "the target of a move must keep its copy while the directory lists the source too"
+);
+const _: () = assert!(
+    DOUBLE_LISTING_TIME.as_millis() + REPORT_INTERVAL.as_millis() <= STALE_REPORT_TIME.as_millis(),
+    "the source of a move counts the block until its first report after the release"
+);
+
+/// The moves of a node.
+pub(crate) struct Moves<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
+    /// Payload bytes that targets have stored.
+    pub(crate) moved_bytes: SharedCount,
+    chosen: Mutex<ChosenBlocks>,
+    /// Held while a piece is chosen, which takes too long to hold `chosen`.
+    choosing: Mutex<()>,
+    wakeup: Notify,
+}
+
+/// The blocks of the pieces in progress. Their space counts as free.
+#[derive(Default)]
+struct ChosenBlocks {
+    ids: FxHashSet<BlockId>,
+    bytes: u64,
+}
+
+/// The targets that take no further blocks of a namespace in one piece.
+type ClosedTargets = Mutex<BTreeSet<(NodeId, NamespaceId)>>;
+
+impl<H: Host> Moves<H> {
+    pub(crate) fn new(node: Arc<NodeContext<H>>, transfers: Arc<Transfers<H>>) -> Self {
+        Self {
+            node,
+            transfers,
+            moved_bytes: SharedCount::default(),
+            chosen: Mutex::default(),
+            choosing: Mutex::default(),
+            wakeup: Notify::new(),
+        }
+    }
+
+    /// Wakes a task that checks whether the node lacks space, and moves blocks if so. Does not wait for that task.
+    pub(crate) fn wake(&self) {
+        self.wakeup.notify_one();
+    }
+
+    /// Removes a block from the chosen blocks, whether it has left this node or not, so that it can be chosen again. Must
+    /// be called exactly once for each block of a piece.
+    fn finish(&self, block: &RankedBlock) {
+        let mut chosen = self.chosen.lock();
+        let was_chosen = chosen.ids.remove(&block.id);
+        assert!(was_chosen, "a block is in one piece, and finishes once");
+        chosen.bytes -= u64::from(block.payload_len);
+    }
+
+    /// Runs [`PIECES_MAX`] concurrent loops that move blocks while the node lacks space. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        join_all((0..PIECES_MAX).map(|_| self.move_pieces())).await;
+    }
+
+    /// Waits until the node may lack space, chooses a piece, which is a set of blocks that move together, and moves it.
+    /// Repeats this for ever.
+    async fn move_pieces(self: &Arc<Self>) {
+        loop {
+            self.wakeup.notified().await;
+            let this = Arc::clone(self);
+            let piece = self.node.host.run_blocking(move || this.choose_piece()).await;
+            if piece.is_empty() {
+                tokio::time::sleep(IDLE_PAUSE).await;
+                continue;
+            }
+
+            // The node may need more space than this piece frees, so another loop is woken to choose the next piece
+            // meanwhile.
+            self.wake();
+            let released_count = self.move_piece(piece).await;
+            if released_count == 0 {
+                // The same blocks would fail again until the coordinator names new targets, in its answer to the next
+                // report.
+                tokio::time::sleep(REPORT_INTERVAL).await;
+            }
+            self.wake();
+        }
+    }
+
+    /// Chooses the next blocks to move, in the order in which they are sent, and marks them as chosen. The caller must
+    /// call [`Self::finish`] for each. The result is empty if nothing needs to move or can move.
+    fn choose_piece(&self) -> Vec<RankedBlock> {
+        let _choosing = self.choosing.lock();
+        let bytes_max = PIECE_WINDOWS_MAX * self.node.config.window_bytes;
+        let piece = if self.node.store.last_tier().has_deferred_writes {
+            self.choose_deferred(bytes_max)
+        } else {
+            self.choose_coldest(bytes_max)
+        };
+
+        let mut chosen = self.chosen.lock();
+        for block in &piece {
+            chosen.ids.insert(block.id);
+            chosen.bytes += u64::from(block.payload_len);
+        }
+        piece
+    }
+
+    /// Chooses about `bytes_max` of the blocks that wait in memory because this node has used up its write budget.
+    /// Chooses none if all targets are beyond their budgets too.
+    fn choose_deferred(&self, bytes_max: u64) -> Vec<RankedBlock> {
+        let are_all_over_budget =
+            self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget));
+        if are_all_over_budget {
+            return Vec::new();
+        }
+        self.node.store.deferred(bytes_max, |id| self.must_stay(id))
+    }
+
+    /// Chooses the blocks that the store would evict next, as many as the node lacks space for, up to about `bytes_max`.
+    /// Chooses none unless some target would accept the least valuable block.
+    fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
+        // The blocks that were chosen for other moves are about to leave, so their space counts as free.
+        let chosen_bytes = self.chosen.lock().bytes;
+        let bytes_to_move = self.node.with_member(|member, space, now| {
+            member.bytes_to_move(TierSpace { free_bytes: space.free_bytes + chosen_bytes, ..space }, now)
+        });
+        if bytes_to_move == 0 {
+            return Vec::new();
+        }
+        let Some(lowest) = self.node.lowest_rank() else { return Vec::new() };
+        if !self.node.has_target_for(&lowest) {
+            return Vec::new();
+        }
+
+        let mut piece = self.node.store.coldest(bytes_to_move.min(bytes_max), |id| self.must_stay(id));
+        // Adjacent blocks with an equal time of last use count as the chain of one request. Each chain moves from its
+        // start, because eviction takes it from its end.
+        for chain in piece.chunk_by_mut(RankedBlock::is_used_with) {
+            chain.sort_by_key(|block| block.depth);
+        }
+        piece
+    }
+
+    /// Whether a block must not be chosen for a move, because it is in another piece or has just arrived as a copy. The
+    /// sender of such a copy may still withdraw it, which works only while the copy is on this node.
+    fn must_stay(&self, id: &BlockId) -> bool {
+        let is_chosen = self.chosen.lock().ids.contains(id);
+        is_chosen || self.node.arrivals.lock().purpose_of(id).is_some()
+    }
+
+    /// Moves the blocks of a piece to other nodes. A block of which other nodes have enough copies is released without a
+    /// transfer, and a block that no target would accept stays. Returns how many blocks have left this node.
+    async fn move_piece(&self, piece: Vec<RankedBlock>) -> usize {
+        let ids: Vec<BlockId> = piece.iter().map(|block| block.id).collect();
+        let Some(replicas) = self.node.host.find_replicas(&ids).await else {
+            for block in &piece {
+                self.finish(block);
+            }
+            return 0;
+        };
+
+        let mut surplus = Vec::new();
+        let mut transfers: Vec<Transfer> = Vec::new();
+        for (block, replicas) in piece.iter().zip(&replicas) {
+            if self.node.may_release(block, replicas, ReleaseReason::Surplus) {
+                surplus.push(*block);
+                continue;
+            }
+            let previous_target = transfers.last().map(|transfer| transfer.target);
+            let planned = self
+                .node
+                .with_member(|member, _, _| self.plan_move(member, block, replicas, previous_target));
+            match planned {
+                Some(transfer) => transfers.push(transfer),
+                None => self.finish(block),
+            }
+        }
+
+        // Blocks are released while later ones are still being copied. The channel holds at most one entry for each block
+        // of the piece.
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let (surplus_count, (), moved_count) = tokio::join!(
+            self.release_surplus(surplus),
+            self.copy_piece(transfers, sender),
+            self.release_piece(receiver)
+        );
+        surplus_count + moved_count
+    }
+
+    /// Releases blocks of which other nodes seem to have enough copies, if a second lookup confirms that. Ends the moves
+    /// of all `blocks`, and returns how many were released.
+    async fn release_surplus(&self, blocks: Vec<RankedBlock>) -> usize {
+        if blocks.is_empty() {
+            return 0;
+        }
+        // While another node moves a replica, the directory lists it twice, so the block only seems to have a surplus
+        // copy. After this wait, such a move has ended.
+        if blocks.iter().any(|block| self.node.replicas_of(block.id.namespace) > 1) {
+            tokio::time::sleep(DOUBLE_LISTING_TIME).await;
+        }
+
+        let ids: Vec<BlockId> = blocks.iter().map(|block| block.id).collect();
+        let replicas = self.node.host.find_replicas(&ids).await.unwrap_or_default();
+        let mut released_count = 0;
+        for (block, replicas) in blocks.iter().zip(&replicas) {
+            if !self.node.may_release(block, replicas, ReleaseReason::Surplus) {
+                continue;
+            }
+            if self.node.store.release_moved(block) {
+                released_count += 1;
+            }
+        }
+
+        for block in &blocks {
+            self.finish(block);
+        }
+        released_count
+    }
+
+    /// Chooses the target of a block, records the move in `member`, and returns the transfer; `None` if no target would
+    /// accept the block. `previous_target`, the target of the block before, is preferred, so that a chain stays on one
+    /// node.
+    fn plan_move(
+        &self,
+        member: &mut PoolMember,
+        block: &RankedBlock,
+        replicas: &[NodeReplica],
+        previous_target: Option<NodeId>,
+    ) -> Option<Transfer> {
+        let same_target = member.target_for(&block.rank, |target| {
+            previous_target == Some(NodeId(target.node_id)) && self.may_move_to(target, block, replicas)
+        });
+        let target = match same_target {
+            Some(target) => target,
+            None => member.target_for(&block.rank, |target| self.may_move_to(target, block, replicas))?,
+        };
+
+        let ack = if target.is_durable { AckLevel::Durable } else { AckLevel::Host };
+        let target = NodeId(target.node_id);
+        member.record_move(target.0, block.payload_len.into());
+        Some(Transfer { block: *block, target, purpose: CopyPurpose::Move, ack })
+    }
+
+    /// Whether a block may move to `target`. The target must have none of the block's `replicas`, and must be in this
+    /// node's zone if the policy requires several replicas.
+    fn may_move_to(&self, target: &v1::NodeSpace, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
+        // Replicas are in different zones, and stay so if each moves within its own.
+        let keeps_zones =
+            target.zone == self.node.config.zone || self.node.replicas_of(block.id.namespace) == 1;
+        keeps_zones && replicas.iter().all(|replica| replica.node.0 != target.node_id)
+    }
+
+    /// Copies the blocks of a piece, and sends each result to `copied`, in the order of the transfers.
+    async fn copy_piece(&self, transfers: Vec<Transfer>, copied: mpsc::UnboundedSender<EndedTransfer>) {
+        let closed = ClosedTargets::default();
+        let copies = stream::iter(transfers).map(|transfer| self.copy_moved_block(transfer, &closed));
+        let mut copies = copies.buffered(TARGET_BLOCKS_MAX);
+        while let Some(copy) = copies.next().await {
+            copied.send(copy).expect("the receiver runs until the sender is dropped");
+        }
+    }
+
+    /// Copies one block of a piece to its target, and returns the outcome.
+    ///
+    /// `closed` has the pairs of a target and a namespace for which this piece sends nothing more. The block is skipped
+    /// if its pair is there, and the pair is added if the target is full or fails.
+    async fn copy_moved_block(&self, transfer: Transfer, closed: &ClosedTargets) -> EndedTransfer {
+        let destination = (transfer.target, transfer.block.id.namespace);
+        let bytes = u64::from(transfer.block.payload_len);
+        let is_closed = closed.lock().contains(&destination);
+        let outcome =
+            if is_closed { CopyOutcome::Unneeded } else { self.transfers.copy_block(&transfer).await };
+
+        match outcome {
+            CopyOutcome::Stored => self.moved_bytes.add(bytes),
+            CopyOutcome::AlreadyThere | CopyOutcome::Refused => {}
+            // Nothing was sent, so other blocks may move in place of this one.
+            CopyOutcome::Unneeded => self.node.with_member(|member, _, _| member.cancel_move(bytes)),
+            CopyOutcome::Full => {
+                closed.lock().insert(destination);
+            }
+            // Other pieces avoid the target too, until the coordinator names it again.
+            CopyOutcome::Outranked | CopyOutcome::Unacknowledged => {
+                closed.lock().insert(destination);
+                self.node.with_member(|member, _, _| member.drop_target(transfer.target.0));
+            }
+        }
+        EndedTransfer { transfer, outcome }
+    }
+
+    /// Receives the ended transfers of a piece from `copied`, and releases the blocks that their targets have newly
+    /// stored. All other blocks stay on this node. Returns the number of released blocks.
+    async fn release_piece(&self, mut copied: mpsc::UnboundedReceiver<EndedTransfer>) -> usize {
+        let mut released_count = 0;
+        let mut batch = Vec::new();
+        while copied.recv_many(&mut batch, CALL_BLOCKS_MAX).await > 0 {
+            let mut stored = Vec::new();
+            let mut removed = Vec::new();
+            for EndedTransfer { transfer, outcome } in batch.drain(..) {
+                // Only a new copy replaces the one on this node. A copy that the target had before may be another replica
+                // that the policy requires.
+                if outcome == CopyOutcome::Stored {
+                    stored.push(transfer);
+                    continue;
+                }
+                // The target may have the copy, which must not outlive a client's removal of the block.
+                if outcome == CopyOutcome::Unacknowledged {
+                    planted_bug!(ReleasedWithoutAck => self.node.store.release_moved(&transfer.block));
+                    if self.node.was_removed(&transfer.block.id) {
+                        removed.push(transfer);
+                    }
+                }
+                self.finish(&transfer.block);
+            }
+            self.transfers.withdraw(&removed).await;
+            released_count += self.release_stored(&stored).await;
+        }
+        released_count
+    }
+
+    /// Releases blocks that their targets have stored, once the directory lists the copies. Withdraws the copies of blocks
+    /// that have changed meanwhile. Returns the number of released blocks.
+    async fn release_stored(&self, stored: &[Transfer]) -> usize {
+        if stored.is_empty() {
+            return 0;
+        }
+        let store = &self.node.store;
+        planted_bug!(ReleasedBeforeListed => for copy in stored { store.release_moved(&copy.block); });
+        let first_listed = self.transfers.await_listing(stored).await;
+        // Lookups on other nodes must find the new copies too before the blocks disappear here.
+        tokio::time::sleep(LISTING_GRACE).await;
+        // The directory is read again, because the first copies were listed long before the last ones, and may be gone
+        // again.
+        let ids: Vec<BlockId> = stored.iter().map(|transfer| transfer.block.id).collect();
+        let listed = self.node.host.find_replicas(&ids).await.unwrap_or_else(|| vec![Vec::new(); ids.len()]);
+
+        let mut released_count = 0;
+        let mut withdrawn = Vec::new();
+        for (index, transfer) in stored.iter().enumerate() {
+            let block = &transfer.block;
+            let successor =
+                Successor { node: transfer.target, is_durable: transfer.ack == AckLevel::Durable };
+            let may_release = transfer.is_listed_in(&first_listed[index])
+                && self.node.may_release(block, &listed[index], ReleaseReason::Moved(successor));
+            let is_released = if may_release { store.release_moved(block) } else { false };
+            if is_released {
+                released_count += 1;
+            } else if self.has_changed(block) {
+                withdrawn.push(*transfer);
+            }
+        }
+
+        self.transfers.withdraw(&withdrawn).await;
+        for transfer in &withdrawn {
+            // A use of the block may have been sent to the withdrawn copy instead of a replica, so the rank is sent
+            // again.
+            store.mark_rank_changed(&transfer.block.id);
+        }
+
+        // The blocks can be chosen again only now, so that the withdrawal cannot hit the copy of a later move.
+        for transfer in stored {
+            self.finish(&transfer.block);
+        }
+        released_count
+    }
+
+    /// Whether a block was used, pinned, replaced or removed since it was chosen, so that its copy must be withdrawn. An
+    /// eviction does not count, because the copy on the target should then stay.
+    fn has_changed(&self, block: &RankedBlock) -> bool {
+        match self.node.store.ranked(&block.id) {
+            Some(current) => !block.is_unchanged_in(&current),
+            None => self.node.was_removed(&block.id),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Reports of this node's space to the coordinator, whose answers contain the targets and the quotas of namespaces.
+//!
+//! Without a coordinator the node keeps its last quotas. It keeps its targets for a few seconds, which covers an election,
+//! and then moves nothing, because the directory could not list a move.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hearth_proto::{NamespaceId, v1};
+use parking_lot::Mutex;
+use tokio::time::MissedTickBehavior;
+
+use crate::context::NodeContext;
+use crate::copies::moves::Moves;
+use crate::host::Host;
+use crate::node::usage::PoolUsage;
+use crate::policy::{PoolCoordinator, REPORT_INTERVAL};
+use crate::transfer::Transfers;
+
+/// Sends the reports of this node, and answers those of all nodes while it is the coordinator.
+pub struct SpaceReports<H> {
+    node: Arc<NodeContext<H>>,
+    transfers: Arc<Transfers<H>>,
+    moves: Arc<Moves<H>>,
+    usage: Arc<PoolUsage<H>>,
+    coordinator: Mutex<PoolCoordinator>,
+}
+
+impl<H: Host> SpaceReports<H> {
+    pub(crate) fn new(
+        node: Arc<NodeContext<H>>,
+        transfers: Arc<Transfers<H>>,
+        moves: Arc<Moves<H>>,
+        usage: Arc<PoolUsage<H>>,
+    ) -> Self {
+        Self { node, transfers, moves, usage, coordinator: Mutex::default() }
+    }
+
+    /// Handles the report of a node while this node is the coordinator. The answer has the targets for that node's moves,
+    /// and its shares of the quotas of namespaces.
+    pub fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
+        let quotas = self.node.host.quotas();
+        self.coordinator.lock().report(report, &quotas, self.node.started_at.elapsed())
+    }
+
+    /// Periodically reports this node's space to the coordinator, applies the answer, and wakes the moves, which may have
+    /// new targets. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(REPORT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let this = Arc::clone(&self);
+            let report = self.node.host.run_blocking(move || this.build_report()).await;
+            // The default answer has no targets, so the previous ones expire without a coordinator.
+            let answer = self.send_report(report).await.unwrap_or_default();
+            let this = Arc::clone(&self);
+            self.node.host.run_blocking(move || this.apply_answer(answer)).await;
+            self.moves.wake();
+        }
+    }
+
+    /// Builds the report to the coordinator: this node's space, its usage by each namespace with a quota, and the nodes
+    /// that it cannot reach.
+    fn build_report(&self) -> v1::ReportSpaceRequest {
+        let moved_bytes = self.node.arrivals.lock().recently_moved_bytes();
+        let mut namespaces = Vec::new();
+        for spec in self.node.host.quotas() {
+            let id = NamespaceId(spec.namespace_id);
+            let incoming_bytes = moved_bytes.get(&id).copied().unwrap_or(0);
+            namespaces.push(v1::NamespaceSpace { incoming_bytes, ..self.node.store.namespace_space(id) });
+        }
+        v1::ReportSpaceRequest {
+            space: Some(self.node_space()),
+            namespaces,
+            unreachable_node_ids: self.transfers.unreachable_node_ids(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the space that this node offers to others, and the rank of the block that it would evict next. A node that
+    /// accepts no blocks reports only its id.
+    fn node_space(&self) -> v1::NodeSpace {
+        let node_id = self.node.host.node_id().0;
+        // This comes before the early return, because the call also refreshes the cached rank that other parts of the
+        // node read.
+        let lowest = self.node.lowest_rank();
+        let Some(record) = self.node.accepting_node() else {
+            return v1::NodeSpace { node_id, ..Default::default() };
+        };
+        let is_over_budget = self.node.store.last_tier().is_over_budget;
+        self.node.with_member(|member, space, now| v1::NodeSpace {
+            node_id,
+            zone: record.zone,
+            is_durable: self.node.store.has_nvme(),
+            capacity_bytes: space.capacity_bytes,
+            free_bytes: if self.node.is_directory_full() { 0 } else { member.offered_bytes(space, now) },
+            lowest,
+            turnover: member.turnover(),
+            is_over_budget,
+        })
+    }
+
+    /// Delivers a report to the coordinator, which may be this node, and returns the answer. Returns `None` if there is
+    /// no coordinator, or if it does not answer.
+    async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
+        let coordinator = self.node.host.coordinator()?;
+        if coordinator == self.node.host.node_id() {
+            return Some(self.coordinate(report));
+        }
+        self.node.host.report_space(report).await
+    }
+
+    /// Applies the coordinator's answer: the targets for moves and overflowing puts, and this node's shares of the
+    /// quotas. Also updates the statistics of evictions, which depend on the targets.
+    fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
+        let targets = if self.node.config.is_pooled { answer.targets } else { Vec::new() };
+        self.node.with_member(|member, _, now| member.set_targets(targets, now));
+        self.usage.record_evictions();
+        self.apply_shares(&answer.shares);
+    }
+
+    /// Sets the quotas of the store to this node's `shares` of the cluster-wide quotas. A namespace that is missing in
+    /// `shares` keeps its previous quota. If it had none, it gets the quota of the whole cluster.
+    fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
+        let last_quotas = self.node.quotas.lock().clone();
+        let mut quotas = BTreeMap::new();
+        for spec in self.node.host.quotas() {
+            let id = NamespaceId(spec.namespace_id);
+            let quota_bytes = match shares.iter().find(|share| share.namespace_id == id.0) {
+                Some(share) => share.quota_bytes,
+                None => last_quotas.get(&id).copied().unwrap_or(spec.quota_bytes),
+            };
+            quotas.insert(id, quota_bytes);
+        }
+
+        // A lower quota evicts blocks, and until the store has its pins, a pinned block looks like any other.
+        if quotas != last_quotas && self.node.has_pins() {
+            self.node.store.set_quotas(&quotas);
+            *self.node.quotas.lock() = quotas;
+        }
+    }
+}

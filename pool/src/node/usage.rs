@@ -1,0 +1,133 @@
+//! This node's part in the figures of the whole cache, for its status and its metrics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_proto::limits::SLOW_NODES_MAX;
+use hearth_proto::{NodeId, v1};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::context::NodeContext;
+use crate::copies::moves::Moves;
+use crate::copies::popular::PopularCopies;
+use crate::counters::SharedCount;
+use crate::host::Host;
+use crate::policy::DecayingSum;
+
+/// Half-life of the recent figures. The documentation of `PoolStatus` in `pool.proto` states this value.
+const HALF_LIFE: Duration = Duration::from_secs(300);
+/// Time for which a node counts as slow after the last report of a client. Clients name slow nodes in their
+/// lookups, and never report that a node has recovered.
+const SLOW_REPORT_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Counters since the start, and recent figures.
+pub struct PoolUsage<H> {
+    node: Arc<NodeContext<H>>,
+    moves: Arc<Moves<H>>,
+    popular: Arc<PopularCopies<H>>,
+    pub(crate) overflow_bytes: SharedCount,
+    avoidable_evictions: SharedCount,
+    recent: Mutex<RecentUsage>,
+    /// The time of the last report about each node that was ever slow.
+    slow_nodes: Mutex<BTreeMap<u64, Instant>>,
+}
+
+/// The number of evictions and the sum of the ages of their blocks, in which old ones count less.
+struct RecentUsage {
+    evictions: DecayingSum,
+    evicted_idle_ms: DecayingSum,
+    /// The counters of the store that the sums include.
+    counted_evictions: u64,
+    counted_idle_ms: u64,
+}
+
+impl Default for RecentUsage {
+    fn default() -> Self {
+        let sum = DecayingSum::new(HALF_LIFE);
+        Self { evictions: sum, evicted_idle_ms: sum, counted_evictions: 0, counted_idle_ms: 0 }
+    }
+}
+
+impl<H: Host> PoolUsage<H> {
+    pub(crate) fn new(
+        node: Arc<NodeContext<H>>,
+        moves: Arc<Moves<H>>,
+        popular: Arc<PopularCopies<H>>,
+    ) -> Self {
+        Self {
+            node,
+            moves,
+            popular,
+            overflow_bytes: SharedCount::default(),
+            avoidable_evictions: SharedCount::default(),
+            recent: Mutex::default(),
+            slow_nodes: Mutex::default(),
+        }
+    }
+
+    /// Records the nodes that a client finds slow. Ids of unknown nodes are ignored.
+    pub fn record_slow_nodes(&self, node_ids: &[u64]) {
+        for id in node_ids.iter().take(SLOW_NODES_MAX) {
+            if self.node.host.node(NodeId(*id)).is_some() {
+                self.slow_nodes.lock().insert(*id, Instant::now());
+            }
+        }
+    }
+
+    /// Returns the nodes that a client has found slow at any time since this node started. The metrics need them to reset
+    /// the series of nodes that have recovered.
+    pub fn ever_slow_node_ids(&self) -> Vec<u64> {
+        self.slow_nodes.lock().keys().copied().collect()
+    }
+
+    /// Payload bytes of the puts that this node has directed to other nodes.
+    pub fn overflow_bytes(&self) -> u64 {
+        self.overflow_bytes.value()
+    }
+
+    /// Returns this node's capacity, evictions, moves and slow peers, for its status and its metrics.
+    pub fn status(&self) -> v1::PoolStatus {
+        let tier = self.node.store.last_tier();
+        let now = self.node.started_at.elapsed();
+        let popular_copy_bytes = self.popular.copy_bytes();
+
+        let recent = self.recent.lock();
+        let slow_nodes = self.slow_nodes.lock();
+        let still_slow = slow_nodes.iter().filter(|(_, at)| at.elapsed() < SLOW_REPORT_LIFETIME);
+        v1::PoolStatus {
+            capacity_bytes: tier.capacity_bytes,
+            used_bytes: tier.used_bytes,
+            recent_evictions: recent.evictions.value(now),
+            recent_evicted_idle_ms: recent.evicted_idle_ms.value(now),
+            moved_bytes: self.moves.moved_bytes.value(),
+            avoidable_evictions: self.avoidable_evictions.value(),
+            popular_copy_bytes,
+            slow_node_ids: still_slow.map(|(id, _)| *id).collect(),
+        }
+    }
+
+    /// Adds the store's evictions since the previous call to the recent figures. They also count as avoidable if another
+    /// node would accept the block that the store evicts next, because moves could then have saved the evicted blocks.
+    pub(crate) fn record_evictions(&self) {
+        let tier = self.node.store.last_tier();
+        let now = self.node.started_at.elapsed();
+
+        let mut recent = self.recent.lock();
+        let count = tier.evictions - recent.counted_evictions;
+        let idle_ms = tier.evicted_idle_ms - recent.counted_idle_ms;
+        recent.counted_evictions = tier.evictions;
+        recent.counted_idle_ms = tier.evicted_idle_ms;
+        recent.evictions.add(count, now);
+        recent.evicted_idle_ms.add(idle_ms, now);
+        drop(recent);
+
+        if count > 0
+            && let Some(lowest) = self.node.lowest_rank()
+            && self.node.has_target_for(&lowest)
+        {
+            self.avoidable_evictions.add(count);
+        }
+    }
+}

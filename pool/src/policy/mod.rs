@@ -1,0 +1,37 @@
+//! The decisions that make one cache of the stores of all nodes: which blocks move where, and how the limits of
+//! namespaces are divided.
+//!
+//! ```text
+//!             report: free space, lowest rank         ┌─────────────────┐
+//!        ┌───────────────────────────────────────────►│ PoolCoordinator │ on the leader of the control group
+//!        │    answer: a few targets, shares of quotas └─────────────────┘
+//! ┌──────┴─────┐       copy with the rank             ┌────────────┐
+//! │ PoolMember │─────────────────────────────────────►│ PoolMember │ is_outranked
+//! └────────────┘       may_release                    └────────────┘
+//! ```
+//!
+//! A put lands on the writer's own node. That node keeps some space free by moving the blocks that it would evict next
+//! to a node with free space or with clearly less valuable blocks. A put that does not fit meanwhile overflows to such a
+//! node. Each node reports to one coordinator and calls a few targets, whatever the size of the cluster.
+//!
+//! This module does no I/O, and time is an argument, so simulations run the code of the nodes. The rest of the crate
+//! connects it to the store and the network.
+//!
+//! *Source*: Feeley et al., *Implementing Global Memory Management in a Workstation Cluster*, SOSP 1995, for the moves to
+//! the nodes with the oldest blocks and for the coordinator. Dahlin et al., *Cooperative Caching*, OSDI 1994, for moving
+//! only last copies.
+
+mod coordinator;
+mod decaying_sum;
+mod member;
+mod rank;
+mod release;
+mod shares;
+mod summary;
+
+pub use coordinator::{PoolCoordinator, TARGETS_MAX};
+pub use decaying_sum::DecayingSum;
+pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, would_accept};
+pub use rank::{is_clearly_below, is_outranked};
+pub use release::{OtherCopy, OwnCopy, ReleaseReason, Successor, may_release};
+pub use summary::PoolSummary;

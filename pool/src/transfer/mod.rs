@@ -1,0 +1,273 @@
+//! The transfer of a copy to another node, which is the same for all purposes.
+//!
+//! A transfer waits in the one queue, reads its block behind all reads of clients, and sends it with its purpose and its
+//! rank. It counts as a use on neither node (INV-RANK). What happens to the block meanwhile reaches the target afterwards.
+
+mod queue;
+mod ranks;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_cluster::assignment::NodeReplica;
+use hearth_proto::frame::BlockStatus;
+use hearth_proto::limits::{RAFT_HEARTBEAT_MS, REPORT_LINGER_MAX};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, planted_bug, v1};
+use hearth_store::{BlockCopy, GetError, RankedBlock};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub(crate) use self::queue::TARGET_BLOCKS_MAX;
+use self::queue::TransferQueue;
+pub(crate) use self::ranks::OutgoingRank;
+use crate::CALL_BLOCKS_MAX;
+use crate::context::NodeContext;
+use crate::host::{CopyAck, Host, OutgoingCopy};
+use crate::policy::REPORT_INTERVAL;
+
+/// Longest time for reading a block, and again for sending it. It is long, because the read waits behind those of clients.
+const COPY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which nothing is sent to a node that has failed, so that the waiting transfers do not each run into a timeout.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+/// Time for which the reports name a node that has failed, which is then no target of moves and overflowing puts.
+const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
+const _: () = assert!(
+    FAILURE_PAUSE.as_millis() <= UNREACHABLE_PAUSE.as_millis(),
+    "`unreachable_node_ids` removes the records on which the pause depends"
+);
+const _: () = assert!(
+    REPORT_INTERVAL.as_millis() < UNREACHABLE_PAUSE.as_millis(),
+    "the coordinator learns of a failure only from a report"
+);
+/// Longest wait for the directory to list copies. In a large cluster, a target delays its report of a block by up to
+/// [`REPORT_LINGER_MAX`].
+pub(crate) const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    REPORT_LINGER_MAX.as_millis() < LISTING_TIMEOUT.as_millis(),
+    "the directory lists a copy only after the target's report"
+);
+/// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
+pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(RAFT_HEARTBEAT_MS);
+/// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
+const LISTING_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The sending side of transfers.
+pub(crate) struct Transfers<H> {
+    node: Arc<NodeContext<H>>,
+    queue: TransferQueue,
+    /// The nodes that have not answered, with the time of the failure.
+    failed_at: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+/// A block that is to be copied.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Transfer {
+    pub(crate) block: RankedBlock,
+    pub(crate) target: NodeId,
+    pub(crate) purpose: CopyPurpose,
+    pub(crate) ack: AckLevel,
+}
+
+/// The result of a transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyOutcome {
+    /// The target has stored a new copy.
+    Stored,
+    /// The target had the block before.
+    AlreadyThere,
+    /// Nothing was sent, because this node no longer has the block, or because the block of a move has changed.
+    Unneeded,
+    /// The target is full of more valuable blocks.
+    Outranked,
+    /// The target takes no such block now: it is beyond its write budget or the quota, or lacks memory.
+    Full,
+    /// The target can never store this block.
+    Refused,
+    /// A disk or the network has failed. The target may have the copy.
+    Unacknowledged,
+}
+
+/// A transfer with its result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EndedTransfer {
+    pub(crate) transfer: Transfer,
+    pub(crate) outcome: CopyOutcome,
+}
+
+impl Transfer {
+    /// Whether the replicas of the block in the directory include the copy. A durable copy counts only once it is
+    /// listed on disk.
+    pub(crate) fn is_listed_in(&self, replicas: &[NodeReplica]) -> bool {
+        replicas
+            .iter()
+            .any(|replica| replica.node == self.target && (replica.nvme || self.ack == AckLevel::Host))
+    }
+}
+
+impl<H: Host> Transfers<H> {
+    pub(crate) fn new(node: Arc<NodeContext<H>>) -> Self {
+        Self { queue: TransferQueue::new(node.config.window_bytes), failed_at: Mutex::default(), node }
+    }
+
+    /// Changes the limit on the rate of all transfers together. Zero selects the default rate.
+    pub(crate) fn set_rate(&self, bytes_per_second: u64) {
+        self.queue.set_rate(bytes_per_second);
+    }
+
+    /// Returns the number of waiting prefetches, popular copies and moves. Replicas and drains are left out, because the
+    /// backlog of repairs counts them.
+    pub(crate) fn count_other_than_repairs(&self) -> usize {
+        self.queue.count_waiting(&[CopyPurpose::Prefetch, CopyPurpose::Popular, CopyPurpose::Move])
+    }
+
+    /// Records that a transfer to a node has failed, which pauses the transfers to it and names it in the next reports.
+    fn record_failure(&self, node: NodeId) {
+        self.failed_at.lock().insert(node, Instant::now());
+    }
+
+    /// Whether a node has failed so recently that nothing is sent to it.
+    fn is_paused(&self, node: NodeId) -> bool {
+        self.failed_at.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
+    }
+
+    /// The nodes that have failed so recently that nothing is sent to them.
+    pub(crate) fn paused_nodes(&self) -> Vec<NodeId> {
+        let failed_at = self.failed_at.lock();
+        failed_at.iter().filter(|(_, at)| at.elapsed() < FAILURE_PAUSE).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the nodes to which a transfer has failed within [`UNREACHABLE_PAUSE`], and forgets older failures. The
+    /// reports name these nodes, so that the coordinator does not choose them as targets.
+    pub(crate) fn unreachable_node_ids(&self) -> Vec<u64> {
+        let mut failed_at = self.failed_at.lock();
+        failed_at.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
+        failed_at.keys().map(|node| node.0).collect()
+    }
+
+    /// Runs the queue, without which no transfer gets its turn. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.queue.run().await;
+    }
+
+    /// Waits for the turn of a transfer in the queue, reads the block, and sends it to the target. Returns when the
+    /// target has answered or the transfer has failed. A target that does not answer is paused, and transfers to it fail
+    /// without being sent.
+    ///
+    /// *Cancel safety*: the target may have stored the copy.
+    pub(crate) async fn copy_block(&self, transfer: &Transfer) -> CopyOutcome {
+        let Transfer { block: chosen, target, purpose, ack } = *transfer;
+        let _permit = self.queue.acquire(purpose, target, chosen.payload_len.into()).await;
+        if self.is_paused(target) {
+            return CopyOutcome::Unacknowledged;
+        }
+
+        let read_deadline = Instant::now() + COPY_TIMEOUT;
+        let read = self.node.store.read_copy(&chosen.id, read_deadline.into_std()).await;
+        let BlockCopy { lease, block } = match read {
+            Ok(Some(copy)) => copy,
+            Ok(None) | Err(GetError::Closed) => return CopyOutcome::Unneeded,
+            Err(_) => return CopyOutcome::Unacknowledged,
+        };
+        // This node releases a moved block only if it is unchanged. The copy of a changed block would be withdrawn, so
+        // it is not sent.
+        if purpose == CopyPurpose::Move && !chosen.is_unchanged_in(&block) {
+            return CopyOutcome::Unneeded;
+        }
+
+        planted_bug!(RankNotSent => let block = crate::planted_bugs::as_just_used(block));
+        let copy = OutgoingCopy { target, purpose, ack, block, lease };
+        let status = match self.node.host.send_copy(copy, Instant::now() + COPY_TIMEOUT).await {
+            Ok(CopyAck { existed: false }) => return CopyOutcome::Stored,
+            Ok(CopyAck { existed: true }) => return CopyOutcome::AlreadyThere,
+            Err(status) => status,
+        };
+
+        tracing::debug!(node = %target, block = %chosen.id.key, ?purpose, ?status, "cannot copy a block");
+        match status {
+            BlockStatus::Outranked => CopyOutcome::Outranked,
+            BlockStatus::Full | BlockStatus::Overloaded => CopyOutcome::Full,
+            BlockStatus::BadRequest | BlockStatus::TooLarge | BlockStatus::Corrupt => CopyOutcome::Refused,
+            _ => {
+                self.record_failure(target);
+                CopyOutcome::Unacknowledged
+            }
+        }
+    }
+
+    /// Polls the directory until it lists each of the `copies` on its target, for at most [`LISTING_TIMEOUT`]. Returns
+    /// the replicas that were last seen for each block. The caller must check them, because they may still lack the copy.
+    pub(crate) async fn await_listing(&self, copies: &[Transfer]) -> Vec<Vec<NodeReplica>> {
+        let deadline = Instant::now() + LISTING_TIMEOUT;
+        let mut pause = LISTING_INTERVAL;
+        let mut replicas = vec![Vec::new(); copies.len()];
+        let mut unlisted_indexes: Vec<usize> = (0..copies.len()).collect();
+        while !unlisted_indexes.is_empty() && Instant::now() < deadline {
+            tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
+            pause *= 2;
+
+            let ids: Vec<BlockId> = unlisted_indexes.iter().map(|&index| copies[index].block.id).collect();
+            let listings = self.node.host.find_replicas(&ids).await.unwrap_or_default();
+            for (&index, listed) in unlisted_indexes.iter().zip(listings) {
+                replicas[index] = listed;
+            }
+
+            // A block that this node no longer has need not wait.
+            unlisted_indexes.retain(|&index| {
+                let copy = &copies[index];
+                !copy.is_listed_in(&replicas[index]) && self.node.store.contains(&copy.block.id).any()
+            });
+        }
+        replicas
+    }
+
+    /// Updates the copies of blocks that clients have removed, used or given another retention on this node since their
+    /// transfers were planned.
+    ///
+    /// Clients could not know of the copies yet, so their changes have reached only this node. The copy of a removed
+    /// block is withdrawn, and the copy of any other changed block receives the current rank.
+    pub(crate) async fn correct_copies(&self, copies: &[Transfer]) {
+        let mut removed = Vec::new();
+        let mut changed = Vec::new();
+        let mut with_new_retention = Vec::new();
+        for copy in copies {
+            let Some(current) = self.node.store.ranked(&copy.block.id) else {
+                // A block that this node has only evicted keeps its copy.
+                if self.node.was_removed(&copy.block.id) {
+                    removed.push(*copy);
+                }
+                continue;
+            };
+            if copy.block.is_unchanged_in(&current) {
+                continue;
+            }
+            let rank = OutgoingRank { target: copy.target, id: current.id, rank: current.rank };
+            changed.push(rank);
+            // With `RankSource::Copy`, the target keeps the stronger of two retentions. If a client has changed the
+            // retention, the rank is also sent with `RankSource::Retention`, which applies a weaker one too.
+            if copy.block.is_retained_in(&current) {
+                with_new_retention.push(rank);
+            }
+        }
+
+        tokio::join!(
+            self.withdraw(&removed),
+            self.send_ranks(v1::RankSource::Retention, with_new_retention),
+            self.send_ranks(v1::RankSource::Copy, changed)
+        );
+    }
+
+    /// Asks the targets of `copies` to remove them again. The calls are not repeated, so a target that does not answer
+    /// may keep its copies.
+    pub(crate) async fn withdraw(&self, copies: &[Transfer]) {
+        let mut by_target: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
+        for copy in copies {
+            by_target.entry(copy.target).or_default().push(copy.block.id);
+        }
+        for (target, ids) in by_target {
+            for ids in ids.chunks(CALL_BLOCKS_MAX) {
+                self.node.host.withdraw_copies(target, ids).await;
+            }
+        }
+    }
+}
