@@ -9,7 +9,6 @@ use hearth_client::{
     PutResult, TransportKind,
 };
 use hearth_proto::{AckLevel, BlockKey, LayoutId, NodeId, PrefixHash, Tier};
-use hearth_workload::content;
 
 use crate::deadline::{POLL_INTERVAL, TIMEOUT, measure_overrun};
 
@@ -43,7 +42,7 @@ pub fn blocks(chain: &Chain, len: usize) -> Vec<PutBlock> {
     let mut blocks = Vec::with_capacity(chain.len());
     for (index, key) in chain.keys().iter().enumerate() {
         let mut payload = vec![0; len];
-        content::fill(key, &mut payload);
+        hearth_content::fill(key, &mut payload);
         blocks.push(PutBlock::new(index, payload));
     }
     blocks
@@ -149,7 +148,7 @@ async fn get_and_verify(
     let mut wrong_index = None;
     let get = client.get(&lookup, buffers, options, |index, result| match result {
         GetResult::Hit(hit) => {
-            if content::verify(&chain.keys()[index], len, hit.buffer.as_slice()).is_err() {
+            if hearth_content::verify(&chain.keys()[index], len, hit.buffer.as_slice()).is_err() {
                 wrong_index = Some(index);
             }
             got.hits.push((index, hit.tier));

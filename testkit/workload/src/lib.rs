@@ -3,8 +3,7 @@
 //! A replay sends lookups, gets and puts as an inference engine would. It verifies every byte that it reads
 //! and compares the hit rate with that of an infinite cache.
 //!
-//! The crate is separate from `hearth-bench`, because the test harness uses [`content`], and `hearth-bench`
-//! uses the harness.
+//! The crate is separate from `hearth-bench`, because the tests and `hearth-chaos` use it too.
 //!
 //! | Where | What |
 //! |---|---|
@@ -32,7 +31,6 @@
 //!
 //! *Cancel safety*: dropping the future of [`run()`] ends the replay.
 
-pub mod content;
 pub mod engine;
 mod hearth_store;
 pub mod infinite_cache;
@@ -44,6 +42,7 @@ mod run;
 pub mod sessions;
 
 pub use engine::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
+pub use hearth_content as content;
 pub use hearth_store::{HearthStore, worker_clients};
 pub use options::ReplayArgs;
 pub use progress::Progress;

@@ -5,10 +5,10 @@
 //! time if the copy is limited by memory bandwidth. Processors without carry-less multiplication copy and checksum one
 //! piece after the other.
 //!
+//! This is a crate of its own, so that the dev profile can optimise it without the rest of the fabric.
+//!
 //! *Source*: "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel, 2009.
 #![allow(unsafe_code)] // Calls functions that need certain processor features.
-
-use crate::drivers::counters::count_cpu_bytes;
 
 /// Bytes that are copied before their checksum is computed, where one pass cannot do both. They fit into the nearest
 /// caches.
@@ -16,9 +16,8 @@ const PIECE_BYTES: usize = 16 << 10;
 
 /// Copies `from` to `to`, which has the same length, and returns the checksum `crc32` extended by the copied bytes. Pass
 /// zero as `crc32` for the first bytes of a block.
-pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
+pub fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     assert_eq!(to.len(), from.len(), "the source and the destination of a copy have the same length");
-    count_cpu_bytes(from.len());
     #[cfg(target_arch = "x86_64")]
     if folding::wide::is_supported() {
         // SAFETY: `copy` needs the processor features that it was compiled for. `is_supported` has checked them.
@@ -32,8 +31,7 @@ pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
 
 /// Returns the checksum `crc32` extended by `bytes`. Pass zero as `crc32` for the first bytes of a block. Where possible
 /// the bytes are prefetched, because they may be in no cache.
-pub(crate) fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
-    count_cpu_bytes(bytes.len());
+pub fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if folding::wide::is_supported() {
         // SAFETY: `checksum` needs the processor features that it was compiled for. `is_supported` has checked them.

@@ -4,6 +4,8 @@
 //! Generation and verification run at about the speed of memory, so that they do not distort the measurement
 //! of a store. The generators are not cryptographic. They only ensure that different blocks, and different
 //! offsets within a block, have different bytes.
+//!
+//! This is a crate of its own, so that the dev profile can optimise it alone.
 
 use hearth_proto::{BlockKey, Classified, ErrorKind};
 

@@ -36,13 +36,13 @@ const fn power(mut exponent: usize) -> i64 {
 /// One remainder in each lane stands for all bytes so far. Each step folds the remainders forward and adds its bytes.
 macro_rules! copy {
     ($($feature:tt),+) => {
-        pub(in crate::copy_crc32) fn is_supported() -> bool {
+        pub(crate) fn is_supported() -> bool {
             $(std::arch::is_x86_feature_detected!($feature))&&+
         }
 
         /// Copies `from` to `to`, which has the same length, and returns `crc32` extended by these bytes.
         $(#[target_feature(enable = $feature)])+
-        pub(in crate::copy_crc32) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
+        pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
             let (steps, rest) = from.as_chunks::<STEP_BYTES>();
             let (targets, last_target) = to.as_chunks_mut::<STEP_BYTES>();
             last_target.copy_from_slice(rest);
@@ -59,7 +59,7 @@ macro_rules! copy {
 
         /// Returns `crc32` extended by `bytes`.
         $(#[target_feature(enable = $feature)])+
-        pub(in crate::copy_crc32) fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
+        pub(crate) fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
             let (steps, rest) = bytes.as_chunks::<STEP_BYTES>();
             let mut remainders = None;
             for step in steps {
