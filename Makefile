@@ -92,7 +92,7 @@ bench-gateway: release-programs python-package
 		curl --silent --show-error --fail --location --create-dirs --output "$(GATEWAY_MODEL_DIR)/$$file" \
 			"https://huggingface.co/HuggingFaceTB/SmolLM2-135M-Instruct/resolve/main/$$file" || exit 1; \
 	done
-	cp gateway/tests/scripted/chat_template.jinja "$(GATEWAY_MODEL_DIR)"
+	cp tests/gateway/scripted/chat_template.jinja "$(GATEWAY_MODEL_DIR)"
 	"$(DEBUG_DIR)/examples/latency" "$(RELEASE_DIR)/hearth-gateway" "$(GATEWAY_MODEL_DIR)"
 
 # Compiles the GPU kernel. The result is committed, so that neither a build nor a user needs CUDA's compiler.

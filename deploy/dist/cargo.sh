@@ -15,15 +15,4 @@ esac
 target="$architecture-unknown-linux-gnu"
 [ -d "$(rustc --print sysroot)/lib/rustlib/$target" ] || rustup target add "$target" >&2
 
-compiler="${CARGO_TARGET_DIR:?}/zig-c++-$architecture"
-mkdir -p "$CARGO_TARGET_DIR"
-cat >"$compiler" <<END
-#!/bin/sh
-[ "\$1" != --version ] || exec echo "zig \$(python3 -m ziglang version) for $target.2.28"
-exec python3 -m ziglang c++ -target $architecture-linux-gnu.2.28 -g0 "\$@"
-END
-chmod +x "$compiler"
-ROCKSDB_LIB_DIR="$(CXX="$compiler" scripts/rocksdb.sh --release)"
-export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
-
 exec cargo-zigbuild "$command" --locked -j"${JOBS:-2}" --profile dist --target "$target.2.28" "$@"

@@ -24,7 +24,7 @@ mod node;
 pub mod planted_bugs;
 pub mod policy;
 mod ranks;
-#[cfg(feature = "simulation")]
+#[cfg(feature = "sim")]
 pub mod simulation;
 mod transfer;
 

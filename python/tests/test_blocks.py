@@ -44,7 +44,8 @@ def test_blocks_come_back_as_they_were_put(client, blocks):
 
 def test_the_example_reads_the_blocks_that_it_stored(cluster):
     example = Path(__file__).parents[2] / "examples/python/put_and_get.py"
-    subprocess.run([sys.executable, example, cluster[0].addr], check=True)
+    output = subprocess.check_output([sys.executable, example, cluster[0].addr], text=True)
+    assert "stored: [True, True]\nread: [True, True]" in output
 
 
 def test_missing_blocks_are_misses_and_the_rest_arrives(client, blocks):

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use hearth_harness::{TIMEOUT, sibling_binary};
+use hearth_harness::{TIMEOUT, program_path};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{start_nodes, wait_until};
 
 /// Returns the command of a small demo with its data in `folder`.
 fn demo(folder: &Path, flags: &[&str]) -> Command {
-    let mut command = Command::new(sibling_binary("hearth-bench").expect("hearth-bench is built"));
+    let mut command = Command::new(program_path("hearth-bench").expect("hearth-bench is built"));
     command
         .args(["demo", "--host-capacity", "256MiB", "--nvme-capacity", "512MiB", "--agents", "1"])
         .args(["--out".as_ref(), folder.join("report").as_os_str()])
@@ -109,7 +109,7 @@ async fn a_replay_verifies_every_byte_and_writes_a_report() {
     let [trace, broken, plot, json] =
         ["trace.jsonl", "broken.jsonl", "replay.svg", "replay.json"].map(|name| folder.path().join(name));
     let replay = |trace: &Path| {
-        let output = Command::new(sibling_binary("hearth-bench").expect("hearth-bench is built"))
+        let output = Command::new(program_path("hearth-bench").expect("hearth-bench is built"))
             .args(["replay", "--concurrency", "1", "--addr", &address])
             .args(["--trace".as_ref(), trace.as_os_str()])
             .args(["--plot".as_ref(), plot.as_os_str()])

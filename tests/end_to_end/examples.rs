@@ -1,16 +1,16 @@
 //! The programs in `examples/` work with a running node.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, sibling_binary};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, program_path};
 
 /// The root of the repository.
 fn repository() -> PathBuf {
     let crate_folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs the test");
-    Path::new(&crate_folder).join("..")
+    PathBuf::from(crate_folder)
 }
 
 async fn start_node(folder: &Path) -> NodeProcess {
@@ -30,32 +30,9 @@ fn stdout_of(command: &mut Command) -> String {
 async fn rust_example_reads_the_blocks_that_it_stored() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let node = start_node(folder.path()).await;
-    let example = sibling_binary("hearth-example").expect("hearth-example is built");
+    let example = program_path("hearth-example").expect("hearth-example is built");
     let text = stdout_of(Command::new(example).arg(node.control_address()));
     assert_eq!(text.matches("was read over").count(), 2, "{text}");
-}
-
-/// Imports the package from its sources and the library of this build, as an installed wheel would have them.
-#[tokio::test(flavor = "multi_thread")]
-async fn python_example_reads_the_blocks_that_it_stored() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let node = start_node(folder.path()).await;
-    let package = folder.path().join("hearth");
-    fs::create_dir(&package).expect("a folder");
-    let sources = fs::read_dir(repository().join("python/hearth")).expect("the sources");
-    for source in sources.map(|entry| entry.expect("an entry")) {
-        symlink(source.path(), package.join(source.file_name())).expect("a link");
-    }
-    let library = sibling_binary("lib_hearth.so").expect("the library is built");
-    symlink(library, package.join("_hearth.abi3.so")).expect("a link");
-    let text = stdout_of(
-        Command::new("python3")
-            .arg(repository().join("examples/python/put_and_get.py"))
-            .arg(node.control_address())
-            .env("PYTHONPATH", folder.path())
-            .env("PYTHONDONTWRITEBYTECODE", "1"),
-    );
-    assert!(text.contains("stored: [True, True]\nread: [True, True]"), "{text}");
 }
 
 /// `make test-vllm` starts real engines with these flags.
@@ -66,7 +43,7 @@ async fn vllm_example_passes_the_flags_of_the_cli() {
     let vllm = folder.path().join("vllm");
     fs::write(&vllm, "#!/bin/sh\nprintf '%s\\n' \"$@\"\n").expect("a script");
     fs::set_permissions(&vllm, fs::Permissions::from_mode(0o755)).expect("it is executable");
-    let cli = sibling_binary("hearth").expect("hearth is built");
+    let cli = program_path("hearth").expect("hearth is built");
     let path = format!(
         "{}:{}:{}",
         folder.path().display(),

@@ -21,7 +21,7 @@ SOURCES = [*(ROOT / "bench/src").rglob("*.rs"), *(ROOT / "chaos/src").rglob("*.r
 COMMAND_START = r"(?:`|^ *)(?:\w+=\S+ )*"
 BENCHMARK_COMMAND = re.compile(COMMAND_START + r"(hearth-(?:bench|chaos) [^`\n]+)", re.MULTILINE)
 MAKE_TARGET = re.compile(COMMAND_START + r"make (?:\w+=\S+ )*([a-z][\w-]*)", re.MULTILINE)
-STARTED_PROGRAM = re.compile(r'sibling_binary\("([^"]+)"\)')
+STARTED_PROGRAM = re.compile(r'program_path\("([^"]+)"\)')
 
 
 def find_cases(pattern: re.Pattern[str], files: Iterable[Path]) -> list:

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use hearth_chaos::simulation_runner::{SeedResult, run_seeds, sum_figure};
-use hearth_harness::sibling_binary;
+use hearth_harness::program_path;
 
 use super::{EXIT_VIOLATION, command_line, write_json};
 
@@ -55,7 +55,7 @@ pub(crate) struct ClusterArguments {
 /// Runs the histories of the requested seeds, each in a process of `hearth-chaos-cluster`, and prints the sums of their
 /// figures. Returns [`EXIT_VIOLATION`] if a history violates an invariant.
 pub(crate) fn main(arguments: &ClusterArguments) -> anyhow::Result<ExitCode> {
-    let program = sibling_binary("hearth-chaos-cluster")?;
+    let program = program_path("hearth-chaos-cluster")?;
     if let Some(seed) = arguments.seed {
         return run_one(&program, seed, arguments.verbose);
     }

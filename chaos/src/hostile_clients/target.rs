@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use hearth_client::{Client, ClientConfig, Tls, TransportKind};
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{
-    CertificateAuthority, NodeOptions, NodeProcess, POLL_INTERVAL, TIMEOUT, free_port, sibling_binary,
+    CertificateAuthority, NodeOptions, NodeProcess, POLL_INTERVAL, TIMEOUT, free_port, program_path,
 };
 use hearth_proto::AckLevel;
 use serde_json::json;
@@ -158,7 +158,7 @@ impl TargetGateway {
         write_gateway_files(folder.path())?;
 
         let engine_listener = TcpListener::bind("127.0.0.1:0").await?;
-        let process = Command::new(sibling_binary("hearth-gateway")?)
+        let process = Command::new(program_path("hearth-gateway")?)
             .arg(format!("--engine=one=http://{}", engine_listener.local_addr()?))
             .arg(format!("--listen=127.0.0.1:{port}"))
             .arg(format!("--config={}/gateway.toml", folder.path().display()))

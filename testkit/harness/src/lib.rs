@@ -31,6 +31,6 @@ pub use http::{http_get, http_get_from, http_post, http_post_to};
 pub use network::{Network, PartitionSupport, detect_partition_support};
 pub use node::{
     NodeHosts, NodeNetwork, NodeOptions, NodeProcess, can_replace_hosts, hearth_command, hearthd_binary,
-    sibling_binary,
+    program_path,
 };
 pub use ports::free_port;

@@ -417,7 +417,7 @@ fn clock_file(folder: &Path) -> PathBuf {
 /// # Errors
 /// The binary was not built.
 pub fn hearthd_binary() -> anyhow::Result<PathBuf> {
-    sibling_binary("hearthd")
+    program_path("hearthd")
 }
 
 /// Returns a command that runs `hearth` of this build with the node at `address`.
@@ -425,23 +425,29 @@ pub fn hearthd_binary() -> anyhow::Result<PathBuf> {
 /// # Panics
 /// The program was not built.
 pub fn hearth_command(address: &str) -> Command {
-    let mut command = Command::new(sibling_binary("hearth").expect("hearth is built"));
+    let mut command = Command::new(program_path("hearth").expect("hearth is built"));
     command.args(["--addr", address]).env("HEARTH_DEADLINE_MS", TIMEOUT.as_millis().to_string());
     command
 }
 
-/// Returns the path of a binary of this build. It is in the folder of the running program or in the parent folder.
+/// Returns the path of the program `name` of this build.
+///
+/// A test gets the path from Cargo, which has just built the program. Benchmarks use the programs in their own folder.
+/// Cargo keeps tests in another folder than programs, so a test never finds the program of an earlier build.
 ///
 /// # Errors
-/// The binary was not built.
-pub fn sibling_binary(name: &str) -> anyhow::Result<PathBuf> {
-    let running_program = std::env::current_exe()?;
-    // Cargo puts test programs into `deps/`, one folder below the binaries.
-    for folder in running_program.ancestors().skip(1).take(2) {
-        let path = folder.join(name);
-        if path.is_file() {
-            return Ok(path);
-        }
+/// The program was not built, or the test is not in the package that owns the program.
+pub fn program_path(name: &str) -> anyhow::Result<PathBuf> {
+    let variable = format!("CARGO_BIN_EXE_{name}");
+    if let Some(path) = std::env::var_os(&variable) {
+        return Ok(path.into());
     }
-    bail!("{name} was not built; run `cargo build --workspace --bins`")
+    let path = std::env::current_exe()?.with_file_name(name);
+    if !path.is_file() {
+        bail!(
+            "{} does not exist, and {variable} is not set: run `make build` for a benchmark, or `cargo test` for a test in tests/",
+            path.display()
+        );
+    }
+    Ok(path)
 }

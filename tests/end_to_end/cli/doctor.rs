@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use hearth_client::{Client, ClientConfig, Tls};
 use hearth_harness::{
     CertificateAuthority, ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster,
-    free_port, sibling_binary,
+    free_port, program_path,
 };
 use hearth_proto::v1::NodeState;
 use serde_json::Value;
@@ -44,7 +44,7 @@ impl Report {
 fn doctor(prelude: &str, arguments: &str) -> Report {
     let output = Command::new("sh")
         .args(["-ec", &format!("{prelude}\nexec \"$0\" doctor -o json {arguments}")])
-        .arg(sibling_binary("hearth").expect("hearth is built"))
+        .arg(program_path("hearth").expect("hearth is built"))
         .env("HEARTH_DEADLINE_MS", TIMEOUT.as_millis().to_string())
         .stderr(Stdio::inherit())
         .output()

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hearth_client::Client;
 use hearth_harness::blocks::{chain, get_all};
 use hearth_harness::{
-    ClusterOptions, TIMEOUT, TestCluster, hearth_command, http_get, http_post, sibling_binary,
+    ClusterOptions, TIMEOUT, TestCluster, hearth_command, http_get, http_post, program_path,
 };
 use hearth_proto::AckLevel;
 use hearth_proto::v1::{ClusterPolicy, NamespaceSpec, NodeState};
@@ -122,7 +122,7 @@ fn run_documented(part: &str, cluster: &TestCluster, index: usize) {
     let line = line.replace("/var/lib/hearth", &cluster.nodes[index].data_dir().display().to_string());
     let line = line.replace("hearth recover", "\"$0\" recover");
     let mut shell = Command::new("sh");
-    shell.args(["-c", &line]).arg(sibling_binary("hearth").expect("hearth is built"));
+    shell.args(["-c", &line]).arg(program_path("hearth").expect("hearth is built"));
     let output = shell.current_dir(cluster.folder()).output().expect("the shell runs");
     assert!(output.status.success(), "{line}: {output:?}");
 }

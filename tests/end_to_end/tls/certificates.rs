@@ -12,7 +12,7 @@ const UNKNOWN_AUTHORITY: &str = "is not signed by an authority in ca.crt";
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_commands_create_certificates_that_work() {
     let folder = tempfile::tempdir().expect("a folder");
-    let page = std::fs::read_to_string("../docs/operations/security.md").expect("the page exists");
+    let page = std::fs::read_to_string("docs/operations/security.md").expect("the page exists");
     let commands = page.split("```").nth(1).and_then(|block| block.strip_prefix("sh")).expect("commands");
     let run = |script: &str| {
         let output = Command::new("sh").args(["-ec", script]).current_dir(&folder).output().expect("a shell");

@@ -3,7 +3,7 @@
 use std::io;
 
 use hearth_proto::ClusterEpoch;
-use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
+use hearth_rocksdb::{ReadOptions, WriteBatch, WriteOptions};
 
 use super::database::{Database, EPOCH_KEY, LogBackend, io_error};
 #[cfg(feature = "sim")]

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearth_proto::{ClusterId, GroupId, NodeId};
+use hearth_rocksdb::{DB, DBRecoveryMode, Options};
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::{blank_ent, log_id};
-use rocksdb::{DB, DBRecoveryMode, Options};
 use tempfile::TempDir;
 
 use super::database::{Database, Identity};

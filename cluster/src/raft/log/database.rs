@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use hearth_proto::{ClusterEpoch, ClusterId, GroupId, NodeId};
-use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Options, WriteOptions};
+use hearth_rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Options, WriteOptions};
 
 use super::wal_check::{self, WalCheckError};
 
@@ -114,7 +114,8 @@ impl Database {
 
     /// Writes the identity record of a database that has none. Only a database without votes may lack it.
     fn write_first_identity(&self, identity: Identity) -> Result<(), OpenError> {
-        let has_votes = self.db().iterator_cf(self.vote(), rocksdb::IteratorMode::Start).next().is_some();
+        let has_votes =
+            self.db().iterator_cf(self.vote(), hearth_rocksdb::IteratorMode::Start).next().is_some();
         if has_votes {
             return Err(OpenError::Damaged("it has data but no identity record".into()));
         }
@@ -190,7 +191,7 @@ fn column_family_descriptor(name: &str) -> ColumnFamilyDescriptor {
     let mut options = Options::default();
     options.set_write_buffer_size(buffer_bytes);
     // Most of the data are hashes, which cannot be compressed.
-    options.set_compression_type(rocksdb::DBCompressionType::None);
+    options.set_compression_type(hearth_rocksdb::DBCompressionType::None);
     ColumnFamilyDescriptor::new(name, options)
 }
 
@@ -248,16 +249,16 @@ fn unreadable_identity() -> OpenError {
 }
 
 /// Converts an error of the database. Damage becomes `InvalidData`.
-pub(super) fn io_error(error: rocksdb::Error) -> io::Error {
+pub(super) fn io_error(error: hearth_rocksdb::Error) -> io::Error {
     match error.kind() {
-        rocksdb::ErrorKind::Corruption => io::Error::new(io::ErrorKind::InvalidData, error),
+        hearth_rocksdb::ErrorKind::Corruption => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => io::Error::other(error),
     }
 }
 
-fn open_error(error: rocksdb::Error) -> OpenError {
+fn open_error(error: hearth_rocksdb::Error) -> OpenError {
     match error.kind() {
-        rocksdb::ErrorKind::Corruption => OpenError::Damaged(error.into_string()),
+        hearth_rocksdb::ErrorKind::Corruption => OpenError::Damaged(error.into_string()),
         _ => OpenError::Io(io::Error::other(error)),
     }
 }

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use hearth_proto::{GroupId, NodeId, hex};
+use hearth_rocksdb::IteratorMode;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
@@ -16,7 +17,6 @@ use openraft::raft::{
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log_id;
 use parking_lot::RwLock;
-use rocksdb::IteratorMode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;

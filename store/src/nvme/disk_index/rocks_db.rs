@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rocksdb::{
+use hearth_rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME,
     IteratorMode, Options, WriteBatch, WriteOptions,
 };
@@ -293,15 +293,15 @@ fn synced() -> WriteOptions {
 }
 
 /// Classifies an error of RocksDB: the index is in use, the system refused an operation, or the index is damaged.
-fn open_error(dir: &Path, error: &rocksdb::Error) -> OpenError {
+fn open_error(dir: &Path, error: &hearth_rocksdb::Error) -> OpenError {
     let detail = error.to_string();
     let dir = dir.to_path_buf();
     // A locked index and a missing file are both I/O errors for RocksDB. Only the text distinguishes them.
     let is_locked = detail.contains("lock hold by current process") || detail.contains("While lock file");
     let is_file_missing = detail.contains("No such file");
     match error.kind() {
-        rocksdb::ErrorKind::IOError if is_locked => OpenError::InUse { dir, detail },
-        rocksdb::ErrorKind::IOError if !is_file_missing => OpenError::Io {
+        hearth_rocksdb::ErrorKind::IOError if is_locked => OpenError::InUse { dir, detail },
+        hearth_rocksdb::ErrorKind::IOError if !is_file_missing => OpenError::Io {
             operation: format!("open the index at {}", dir.display()),
             source: io::Error::other(detail),
         },

@@ -23,10 +23,10 @@ fn write_slab(dir: &Path) {
 
 /// Writes an empty index as these builds did.
 fn write_index(dir: &Path, format: u64) {
-    let mut options = rocksdb::Options::default();
+    let mut options = hearth_rocksdb::Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    let index = rocksdb::DB::open_cf(&options, dir.join("index"), ["blocks", "extents"]).unwrap();
+    let index = hearth_rocksdb::DB::open_cf(&options, dir.join("index"), ["blocks", "extents"]).unwrap();
     index.put("format", format.to_le_bytes()).unwrap();
     index.put("store", [0xab; 16]).unwrap();
     index.put("extent_bytes", (EXTENT_BYTES as u64).to_le_bytes()).unwrap();

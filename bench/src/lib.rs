@@ -25,6 +25,7 @@ mod fabric;
 mod measure;
 mod metadata;
 mod policy;
+#[cfg(feature = "sim")]
 mod pool;
 mod router;
 mod store;
@@ -42,10 +43,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use router::{index, simulation};
 use store::recovery;
-
-/// The allocator of hearthd, because some benchmarks run parts of hearthd in their own processes.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Measures Hearth, compares it with peers and physical limits, and verifies every answer.
 #[derive(Debug, Parser)]
@@ -72,7 +69,16 @@ enum Command {
     /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
     Policy(policy::PolicyArgs),
     /// Hit rate and read rate of several nodes, compared with one node of their capacity and with separate caches.
+    #[cfg(feature = "sim")]
     Pool(pool::PoolArgs),
+    /// Hit rate and read rate of several nodes, compared with one node of their capacity and with separate caches.
+    #[cfg(not(feature = "sim"))]
+    #[command(disable_help_flag = true)]
+    Pool {
+        /// Options of the benchmark; `--help` lists them.
+        #[arg(allow_hyphen_values = true)]
+        options: Vec<OsString>,
+    },
     /// Start, idle cost and recovery of a hundred hearthd processes, compared with ten.
     Processes(metadata::processes::ProcessesArgs),
     /// Fills a node, kills it, and reads every block back after recovery.
@@ -176,7 +182,8 @@ fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
     created.context("cannot create a temporary folder")
 }
 
-fn main() -> ExitCode {
+/// Runs the benchmark in the arguments of this process, and returns its exit status.
+pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG")
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
@@ -214,7 +221,13 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Metadata(args) => metadata::run(args).await,
         Command::MetadataNode(args) => metadata::run_node(args).await,
         Command::Policy(args) => policy::run(args).await,
+        #[cfg(feature = "sim")]
         Command::Pool(args) => pool::run(args).await,
+        #[cfg(not(feature = "sim"))]
+        Command::Pool { options } => {
+            let error = simulation_command("hearth-bench-pool")?.arg("pool").args(options).exec();
+            Err(error).context("cannot start hearth-bench-pool")
+        }
         Command::Processes(args) => metadata::processes::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
         Command::Scale { options } => exec_scale(&options),
@@ -225,12 +238,17 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
     }
 }
 
+/// Returns a command for the program `name`, which simulates time and is therefore not part of a release.
+fn simulation_command(name: &str) -> anyhow::Result<std::process::Command> {
+    let Ok(program) = hearth_harness::program_path(name) else {
+        anyhow::bail!("this benchmark needs the program {name}; run `make build` in a clone");
+    };
+    Ok(std::process::Command::new(program))
+}
+
 /// Replaces this process with `hearth-bench-scale`. Returns only if that fails.
 fn exec_scale(options: &[OsString]) -> anyhow::Result<Verdict> {
-    let Ok(program) = hearth_harness::sibling_binary("hearth-bench-scale") else {
-        anyhow::bail!("this benchmark needs the program hearth-bench-scale; run `make build` in a clone");
-    };
-    let mut command = std::process::Command::new(program);
+    let mut command = simulation_command("hearth-bench-scale")?;
     command.args(options);
     // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.
     command.env("MIMALLOC_ALLOW_THP", "0");

@@ -1,8 +1,6 @@
 //! A few histories of each kind, which every change must pass. `hearth-chaos` runs more.
 
-mod cluster_simulation;
 mod hostile_clients;
-mod pool;
 mod real_processes;
 
 /// A lock that every test with processes takes, so that the tests of this program do not slow each other down.

@@ -4,7 +4,7 @@
 //! tool. The n-th answer to a prompt calls the first of these tools that the agent offers. After the last step, and without
 //! tools, the answer is a text.
 
-#[path = "../tests/scripted/mod.rs"]
+#[path = "mod.rs"]
 mod scripted;
 
 use std::path::Path;

@@ -1,10 +1,11 @@
 //! Tests with a scripted engine: what it receives for the requests of agents, and what clients receive.
 
+mod churn;
 mod clients;
 mod engines;
 mod limits;
 mod models;
-#[path = "../scripted/mod.rs"]
+mod process;
 mod scripted;
 mod sessions;
 

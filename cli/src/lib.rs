@@ -27,7 +27,8 @@ use tracing_subscriber::EnvFilter;
 use crate::args::{Arguments, Command, ConnectionArgs, FabricCommand, OutputFormat};
 use crate::exit::ExitStatus;
 
-fn main() -> ExitCode {
+/// Runs the command in the arguments of this process, and returns its exit status.
+pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     start_logging();
     if let Command::Completion { shell } = arguments.command {

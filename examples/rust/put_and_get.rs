@@ -3,7 +3,7 @@
 //! Start a node with `hearthd`, and run the example with the node's address:
 //!
 //! ```sh
-//! cargo run -p hearth-example -- 127.0.0.1:7400
+//! cargo run --example put_and_get -- 127.0.0.1:7400
 //! ```
 
 use std::time::Duration;

@@ -145,7 +145,7 @@ impl Deployment {
         let address = address.unwrap_or_else(|| own_address(number));
         let word = format!("process-{number}.");
         let process = Command::new(std::env::current_exe().expect("a test has a file"))
-            .args(["serves_as_engine", "--exact", "--ignored"])
+            .args(["churn::serves_as_engine", "--exact", "--ignored"])
             .env(ADDRESS_VARIABLE, &address)
             .env(WORD_VARIABLE, &word)
             .stdout(Stdio::null())

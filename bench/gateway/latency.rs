@@ -29,7 +29,7 @@ const TOOLS: usize = 20;
 /// Lines of source code in the result of a tool. A turn then adds about 1,000 tokens.
 const RESULT_LINES: usize = 50;
 /// The text from which instructions, descriptions and results are taken.
-const SOURCE: &str = include_str!("../src/server.rs");
+const SOURCE: &str = include_str!("../../gateway/src/server.rs");
 /// The values of the label `stage` in the gateway's metrics.
 const STAGES: [&str; 4] = ["parse", "render", "tokenize", "place"];
 /// Index of `tokenize` in [`STAGES`].

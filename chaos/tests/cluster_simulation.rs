@@ -5,8 +5,6 @@ use std::path::Path;
 use hearth_chaos::simulation_runner::{SeedResult, run_seed, run_seeds, sum_figure};
 use hearth_seeds::commit_seeds;
 
-use crate::MACHINE_LOCK;
-
 /// Number of fixed seeds per test run.
 const SEEDS: u64 = 20;
 /// Number of seeds that change with the commit.
@@ -27,7 +25,6 @@ fn run_without_violation(first_seed: u64, count: u64) -> Vec<SeedResult> {
 
 #[test]
 fn every_invariant_holds_in_every_history() {
-    let _machine = MACHINE_LOCK.blocking_lock();
     let histories = run_without_violation(0, SEEDS);
     let sum = |name| sum_figure(&histories, name);
     let figures = [
@@ -53,13 +50,11 @@ fn every_invariant_holds_in_every_history() {
 
 #[test]
 fn every_invariant_holds_with_the_seeds_of_this_commit() {
-    let _machine = MACHINE_LOCK.blocking_lock();
     run_without_violation(commit_seeds("cluster simulation", COMMIT_SEEDS).start, COMMIT_SEEDS);
 }
 
 #[test]
 fn a_seed_determines_the_history() {
-    let _machine = MACHINE_LOCK.blocking_lock();
     for seed in 100..104 {
         let report = || run_seed(program(), seed, &[]).unwrap().report;
         let first = report();

@@ -1,12 +1,11 @@
 //! The program itself: a node in its process, traces, metrics and the end.
 
-mod scripted;
-
 use std::fs::File;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::scripted::{MODEL, ScriptedEngine};
 use axum::body::Bytes;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -16,7 +15,6 @@ use hearth_server::config::Config;
 use hearth_tls::Tls;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use scripted::{MODEL, ScriptedEngine};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
@@ -221,7 +219,7 @@ async fn logs_and_metrics_report_a_changed_prefix_but_no_key() {
 async fn logs_and_metrics_report_waits_and_clients_that_give_up() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (engine, engine_port) =
-        ScriptedEngine::start(folder.path(), 0, |_: &str| Ok(scripted::HANG.into())).await;
+        ScriptedEngine::start(folder.path(), 0, |_: &str| Ok(crate::scripted::HANG.into())).await;
     let log = folder.path().join("log");
     let address = format!("127.0.0.1:{}", free_port());
     let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))

@@ -94,7 +94,7 @@ async fn a_history_is_rendered_completely_or_refused() {
 
 #[tokio::test]
 async fn the_prediction_falls_back_to_the_engine_and_never_changes_a_prompt() {
-    let template = include_str!("../scripted/chat_template.jinja");
+    let template = include_str!("scripted/chat_template.jinja");
     for (file, content) in [
         ("", ""),
         ("chat_template.jinja", &template.replace("<|im_end|>", "...")[..]),
