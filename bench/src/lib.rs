@@ -58,7 +58,7 @@ enum Command {
     Demo(Box<demo::DemoArgs>),
     /// Replays a workload through a running cluster.
     Replay(Box<demo::ReplayClusterArgs>),
-    /// Transfers between a node and an engine, compared with bare copies and Redis.
+    /// Transfers between a node and an engine, compared with bare copies.
     Fabric(fabric::FabricArgs),
     /// Memory, snapshot and restart of a directory with ten million blocks, each with three replicas.
     Directory(metadata::DirectoryArgs),

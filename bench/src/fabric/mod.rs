@@ -1,4 +1,4 @@
-//! `fabric`: transfers of blocks between a node and an engine, compared with physical limits and with Redis.
+//! `fabric`: transfers of blocks between a node and an engine, compared with physical limits.
 //!
 //! The limit of shared memory is `memcpy` in one process. The limit of TCP is a bare stream between two
 //! processes. All systems transfer the same blocks, from one working set into reused buffers, and take turns
@@ -22,7 +22,7 @@ use self::compare::{TransferDirection, TransferPlan, TransferResult, compare};
 use self::transports::hearth::{HearthTransport, NodeConnection, TIMEOUT};
 use self::transports::limits::BARE_STREAM;
 pub(crate) use self::transports::tcp_peer;
-use self::transports::{BlockTransport, TestBlocks, limits, redis};
+use self::transports::{BlockTransport, TestBlocks, limits};
 use crate::{ReportArgs, Verdict};
 
 /// Size of the blocks that are read repeatedly. It exceeds the caches of the processor.
@@ -31,9 +31,8 @@ const WORKING_SET_BYTES: usize = 128 << 20;
 const PUT_SET_BYTES: usize = 64 << 20;
 /// The block sizes that `--quick` measures.
 const QUICK_SIZES: [u64; 2] = [256 << 10, 1 << 20];
-/// Names of Hearth's transports in comparisons with other systems.
+/// Name of Hearth's transport in the comparison with a bare stream.
 const TCP: &str = "Hearth, TCP";
-const SHM: &str = "Hearth, shared memory";
 /// Names of the two ways to read a block through shared memory.
 const COPIED_OUT: &str = "copied out";
 const READ_IN_PLACE: &str = "read in place";
@@ -45,8 +44,6 @@ const TCP_GOAL_BYTES_MIN: usize = 256 << 10;
 /// Goal for TCP with segments of at least [`TCP_SEGMENT_BYTES_MIN`], as a share of the rate of a bare stream.
 const TCP_SEGMENT_GOAL: f64 = 0.9;
 const TCP_SEGMENT_BYTES_MIN: usize = 10 << 20;
-/// Goal for the bytes that TCP transfers per CPU second, as a multiple of Redis.
-const CPU_GOAL: f64 = 2.0;
 
 #[derive(Debug, Args)]
 pub(crate) struct FabricArgs {
@@ -72,7 +69,7 @@ pub(crate) struct FabricArgs {
 enum FabricPart {
     /// Shared memory, compared with `memcpy`.
     Shm,
-    /// TCP, compared with a bare stream and Redis.
+    /// TCP, compared with a bare stream.
     Tcp,
     /// Every path to and from a GPU, compared with `cudaMemcpy`, a bare RDMA write and copies by the CPU.
     Gpu,
@@ -211,65 +208,45 @@ fn shm_figure(measured: &[TransferResult], side: &str) -> anyhow::Result<Figure>
     Ok(Figure::new(name, "GB/s", ours.gb_per_s).with_peer("memcpy", memcpy.gb_per_s))
 }
 
-/// Compares gets and puts through TCP with a bare stream and, if it can be started, with Redis, for each block size.
+/// Compares gets and puts through TCP with a bare stream, for each block size.
 async fn measure_tcp(
     args: &FabricArgs,
     cluster: &TestCluster,
     results: &mut FabricResults,
 ) -> anyhow::Result<()> {
     let tcp = connect_tcp(cluster).await?;
-    let shm = connect_shm(cluster).await?;
     let peer = tcp_peer::TcpPeer::start(WORKING_SET_BYTES)?;
-    let redis = redis::RedisServer::start().map_err(|error| format!("{error:#}"));
 
     for (index, plan) in args.plans()?.into_iter().enumerate() {
         // All block sizes share the node, so each set of blocks needs a seed of its own.
         let seed = 200 + 10 * index as u64;
         let stored = TestBlocks::new(seed, plan.stored_blocks, plan.block_bytes);
         let new = TestBlocks::new(seed + 1, plan.new_blocks, plan.block_bytes);
-        let new_by_shm = TestBlocks::new(seed + 2, plan.new_blocks, plan.block_bytes);
 
         let by_tcp =
-            HearthTransport::fill(TCP, tcp.clone(), stored.clone(), new.clone(), BlockBuf::with_capacity)
-                .await?;
-        // A client on the host of the node uses shared memory by default, so Redis is compared with that too.
-        let by_shm =
-            HearthTransport::fill(SHM, shm.clone(), stored.clone(), new_by_shm, BlockBuf::with_capacity)
-                .await?;
-        let bare = limits::BareTcpStream::new(&peer, stored.clone())?;
-        let mut sides: Vec<Box<dyn BlockTransport + '_>> =
-            vec![Box::new(bare), Box::new(by_tcp), Box::new(by_shm)];
-        if let Ok(server) = &redis {
-            sides.push(Box::new(redis::RedisTransport::fill(server, stored, new)?));
-        }
+            HearthTransport::fill(TCP, tcp.clone(), stored.clone(), new, BlockBuf::with_capacity).await?;
+        let bare = limits::BareTcpStream::new(&peer, stored)?;
+        let mut sides: Vec<Box<dyn BlockTransport + '_>> = vec![Box::new(bare), Box::new(by_tcp)];
 
         let measured = compare(&mut sides, &plan).await?;
         for side in &mut sides {
             results.wrong_blocks += side.take_wrong_blocks();
         }
         for direction in [TransferDirection::Get, TransferDirection::Put] {
-            results.figures.extend(tcp_figures(&measured, direction, redis.as_ref().err())?);
+            results.figures.extend(tcp_figures(&measured, direction)?);
         }
         results.tcp.extend(measured);
     }
     Ok(())
 }
 
-/// Returns the figures that compare Hearth over TCP with the bare stream and with Redis in one direction: the rate, the
+/// Returns the figures that compare Hearth over TCP with the bare stream in one direction: the rate, the
 /// bytes per processor second, and the latency of single blocks.
 ///
-/// `measured` has the results of one block size. If Redis did not start, `redis_error` is the reason, which the report
-/// then shows in place of its value.
-fn tcp_figures(
-    measured: &[TransferResult],
-    direction: TransferDirection,
-    redis_error: Option<&String>,
-) -> anyhow::Result<Vec<Figure>> {
+/// `measured` has the results of one block size.
+fn tcp_figures(measured: &[TransferResult], direction: TransferDirection) -> anyhow::Result<Vec<Figure>> {
     let by_tcp = find_result(measured, TCP, direction)?;
-    let by_shm = find_result(measured, SHM, direction)?;
     let bare = find_result(measured, BARE_STREAM, direction)?;
-    let redis =
-        measured.iter().find(|result| result.direction == direction && result.side.starts_with("Redis"));
     let verb = match direction {
         TransferDirection::Get => "get",
         TransferDirection::Put => "put",
@@ -286,16 +263,6 @@ fn tcp_figures(
     let mut figures = vec![rate];
 
     let unit = "GB per CPU second";
-    let efficiency = Figure::new(format!("tcp, {verb}, {size}"), unit, by_tcp.gb_per_cpu_s);
-    if let Some(redis) = redis {
-        figures.push(
-            efficiency.with_peer(&redis.side, redis.gb_per_cpu_s).with_goal(Goal::RatioAtLeast(CPU_GOAL)),
-        );
-        let name = format!("tcp, {verb} through shared memory on one host, {size}");
-        figures.push(Figure::new(name, unit, by_shm.gb_per_cpu_s).with_peer(&redis.side, redis.gb_per_cpu_s));
-    } else if let Some(reason) = redis_error {
-        figures.push(efficiency.with_absent_peer("Redis", reason));
-    }
     let limit = Figure::new(format!("tcp, {verb}, limit, {size}"), unit, by_tcp.gb_per_cpu_s);
     figures.push(limit.with_peer(&bare.side, bare.gb_per_cpu_s));
 

@@ -2,7 +2,6 @@
 
 pub(super) mod hearth;
 pub(super) mod limits;
-pub(super) mod redis;
 pub(crate) mod tcp_peer;
 
 use std::ops::Range;

@@ -212,13 +212,13 @@ mod tests {
     #[test]
     fn the_json_fields_of_a_figure_are_stable() {
         let figure =
-            Figure::new("get", "GB/s", 3.0).with_peer("redis", 1.5).with_goal(Goal::RatioAtLeast(2.0));
+            Figure::new("get", "GB/s", 3.0).with_peer("fio", 1.5).with_goal(Goal::RatioAtLeast(2.0));
         let report = BenchReport::new("hearth-bench store", vec![figure], 0);
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(
             json["figures"][0],
             serde_json::json!({
-                "name": "get", "unit": "GB/s", "ours": 3.0, "peer": 1.5, "peer_name": "redis",
+                "name": "get", "unit": "GB/s", "ours": 3.0, "peer": 1.5, "peer_name": "fio",
                 "ratio": 2.0, "goal": "ratio >= 2", "met": true,
             })
         );
@@ -245,8 +245,8 @@ mod tests {
     fn an_absent_peer_is_named_and_fails_no_goal() {
         let figure = Figure::new("get", "GB/s", 3.0)
             .with_goal(Goal::RatioAtLeast(2.0))
-            .with_absent_peer("redis", "redis-server is not installed");
-        assert_eq!(figure.peer_name.as_deref(), Some("redis (absent: redis-server is not installed)"));
+            .with_absent_peer("fio", "fio is not installed");
+        assert_eq!(figure.peer_name.as_deref(), Some("fio (absent: fio is not installed)"));
         assert_eq!(figure.met, None);
         assert!(BenchReport::new("x", vec![figure.clone()], 0).passes());
         assert!(!BenchReport::new("x", vec![figure], 1).passes());
