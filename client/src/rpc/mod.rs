@@ -3,11 +3,11 @@
 //! Calls that change something may be repeated at the next node, because all of them are idempotent
 //! (INV-IDEMPOTENT).
 
+mod admin;
 mod claims;
 mod cluster_choice;
 mod discovery;
 mod engines;
-mod operate;
 mod pins;
 mod seed_comparison;
 mod state;
