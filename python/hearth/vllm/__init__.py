@@ -8,7 +8,7 @@ Hearth can also be the tier below vLLM's own cache in host memory, the `Offloadi
 be loaded with `"kv_connector_module_path": "hearth.vllm"`, and its `secondary_tiers` must contain `{"type":
 "HearthTier", "module_path": "hearth.vllm", "addr": "127.0.0.1:7400"}`.
 
-`Settings` documents the keys of `kv_connector_extra_config` and of the tier.
+`Settings` documents the keys of `kv_connector_extra_config`, and `TierSettings` those of the tier.
 """
 
 from importlib import import_module
@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import join_logger
-from .settings import Settings
+from .settings import Settings, TierSettings
 
 if TYPE_CHECKING:
     from .connector import HearthConnector
     from .tier.offloading import OffloadingConnector
     from .tier.tier import HearthTier
 
-__all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings"]
+__all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings", "TierSettings"]
 
 CLASSES = {"HearthConnector": ".connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
 """The module of each class."""

@@ -362,30 +362,6 @@ def root_hash() -> bytes:
     return hashing.sha256_cbor(seed)
 
 
-def event_hash(block_hash: bytes) -> Any:
-    """Returns the hash of a block in the form that vLLM's KV events have."""
-    return kv_cache_utils.maybe_convert_block_hash(block_hash)
-
-
-def event_extra_keys(request: Request, first: int, end: int, block_tokens: int) -> list[tuple[Any, ...] | None] | None:
-    """Returns the field `extra_keys` of a KV event about the blocks from `first` to `end`; `None` if no block has any.
-
-    Extra keys are what vLLM hashes in addition to a block's tokens, such as its LoRA adapter or its images.
-    """
-    # Most requests have no extra keys, which one call for the whole range shows.
-    if not _extra_keys(request, first * block_tokens, end * block_tokens):
-        return None
-    extra_keys = [_extra_keys(request, block * block_tokens, (block + 1) * block_tokens) for block in range(first, end)]
-    if not any(extra_keys):
-        return None
-    return kv_cache_utils.to_event_extra_keys(extra_keys)
-
-
-def _extra_keys(request: Request, first_token: int, end_token: int) -> tuple[Any, ...] | None:
-    """Returns what vLLM hashes in addition to the tokens from `first_token` to `end_token` of a request, if anything."""
-    return kv_cache_utils.generate_block_hash_extra_keys(request, first_token, end_token, 0)[0]
-
-
 def running_core() -> Any:
     """Returns the `EngineCore` among the callers of this function; `None` if there is none.
 

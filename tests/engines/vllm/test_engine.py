@@ -8,12 +8,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
 import pytest
-import zmq
 from conftest import LOAD_TIMEOUT_MS, Engine
 from nodes import Node, free_port, until
-from vllm.distributed.kv_events import BlockStored, KVEventBatch
 
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
 SEGMENT_TOKENS = 256
@@ -55,30 +52,6 @@ def plain(engine: Callable[..., Engine]) -> Callable[[list[int]], dict[str, Any]
     return lambda asked: answers[len(asked)]
 
 
-class Router:
-    """Subscribes to the events of an engine, like a router."""
-
-    def __init__(self) -> None:
-        self.port = free_port()
-        self._socket = zmq.Context.instance().socket(zmq.SUB)
-        self._socket.subscribe("")
-        self._socket.connect(f"tcp://127.0.0.1:{self.port}")
-        self._decoder = msgspec.msgpack.Decoder(KVEventBatch)
-
-    def take_stored_blocks(self) -> list[BlockStored]:
-        """Returns the blocks that the engine has published since the last call."""
-        events = []
-        while self._socket.poll(0):
-            _, _, batch = self._socket.recv_multipart()
-            events += [event for event in self._decoder.decode(batch).events if isinstance(event, BlockStored)]
-        return events
-
-
-@pytest.fixture(scope="session")
-def router() -> Router:
-    return Router()
-
-
 @dataclass
 class LaterEngines:
     """Engines that start after the end of the first one."""
@@ -90,12 +63,12 @@ class LaterEngines:
 
 
 @pytest.fixture(scope="session")
-def later(plain: object, engine: Callable[..., Engine], router: Router) -> LaterEngines:
+def later(plain: object, engine: Callable[..., Engine]) -> LaterEngines:
     # The staging buffer of the first engine has space for half of a long prompt.
-    published = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{router.port}"}
+    published = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{free_port()}"}
     engines = LaterEngines(
         engine(settings={"staging_bytes": 2 * STAGING_BLOCKS * BLOCK_BYTES}),
-        engine(settings={"enable_kv_events": True, "instance": INSTANCE}, kv_events_config=published),
+        engine(settings={"instance": INSTANCE}, kv_events_config=published),
         engine(block_size=2 * BLOCK_TOKENS),
     )
     for begun in (engines.restarted, engines.other, engines.wider):
@@ -169,26 +142,6 @@ def test_routers_measure_how_fast_an_engine_loads(later, cluster: list[Node]):
 def read_metrics(node: Node) -> str:
     with urllib.request.urlopen(f"http://{node.http}/metrics", timeout=10) as answer:
         return answer.read().decode()
-
-
-def test_engines_publish_stored_blocks_by_their_own_hashes(later, router):
-    router.take_stored_blocks()
-    asked = prompt(6, 2 * SEGMENT_TOKENS)
-    later.other.serve(asked)
-    published: dict[str, dict] = {"GPU": {}, "STORAGE": {}}
-
-    def is_published() -> bool:
-        # Saves are asynchronous: an engine reports their results in its next step.
-        later.other.serve([3, 4, 5])
-        for event in router.take_stored_blocks():
-            published[event.medium].update(dict.fromkeys(event.block_hashes, event))
-        return len(published["STORAGE"]) * BLOCK_TOKENS >= len(asked)
-
-    until(is_published)
-    assert published["STORAGE"].keys() <= published["GPU"].keys()
-    first, second = list(published["STORAGE"].values())[:: SEGMENT_TOKENS // BLOCK_TOKENS]
-    assert first.token_ids + second.token_ids == asked and first.block_size == BLOCK_TOKENS
-    assert (first.parent_block_hash, second.parent_block_hash) == (None, first.block_hashes[-1])
 
 
 def test_an_engine_of_another_revision_loads_no_blocks(plain, later, engine):

@@ -10,7 +10,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -18,7 +17,7 @@ import torch
 from ... import Client, CompletionQueue, Job
 from .pages import CachePages
 from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
-from .transfer import SETTLE_SECONDS, CacheId, SegmentTransfer, StoredPart, WorkerPart
+from .transfer import SETTLE_SECONDS, CacheId, SegmentTransfer, WorkerPart
 
 log = logging.getLogger("hearth")
 
@@ -126,18 +125,13 @@ class SegmentSaver:
             sending.add_done_callback(_log_failure)
         return all(save.blocks.is_complete for save in staged)
 
-    def process_completions(self) -> list[StoredPart]:
-        """Releases the staging memory of the puts that have ended, and counts their results. The adapter calls this regularly.
-
-        Returns the parts of segments that these puts have stored, for KV events.
-        """
-        stored = []
+    def process_completions(self) -> None:
+        """Releases the staging memory of the puts that have ended, and counts their results. The adapter calls this regularly."""
         for job in self._queue.drain():
             put = self._sent.pop(job)
-            stored += self._finish_put(put, results=list(job.result()))
+            self._finish_put(put, results=list(job.result()))
         while self._unsent:
             self._finish_put(self._unsent.popleft(), results=[])
-        return stored
 
     @property
     def is_idle(self) -> bool:
@@ -178,11 +172,10 @@ class SegmentSaver:
                 job.cancel()
         self.process_completions()
 
-    def _finish_put(self, put: StagedPut, results: list[bool]) -> list[StoredPart]:
+    def _finish_put(self, put: StagedPut, results: list[bool]) -> None:
         """Counts the results of a put, and releases the staging memory of its save if it was that save's last put.
 
-        `results` has whether each key was stored, and is empty if the put was never sent. Returns the stored parts of segments.
-        Checkpoints are left out, because they have no KV events.
+        `results` has whether each key was stored, and is empty if the put was never sent.
         """
         save = put.save
         save.finished_puts += 1
@@ -191,16 +184,12 @@ class SegmentSaver:
         self._free_jobs += 1
 
         transfer = save.transfer
-        saved_positions = list(compress(put.positions, results))
-        failed_count = len(put.positions) - len(saved_positions)
+        saved_count = results.count(True)
+        failed_count = len(put.positions) - saved_count
         key_bytes = save.blocks.rows.shape[1]
-        self._counts["saved_blocks"] += len(saved_positions) * transfer.counted_blocks
-        self._counts["saved_bytes"] += len(saved_positions) * key_bytes
+        self._counts["saved_blocks"] += saved_count * transfer.counted_blocks
+        self._counts["saved_bytes"] += saved_count * key_bytes
         self._counts["save_failed_blocks"] += failed_count * transfer.counted_blocks
-
-        if transfer.is_checkpoint:
-            return []
-        return [(transfer.weights, save.part.index, transfer.keys[position]) for position in saved_positions]
 
     def _stage_all(self, transfers: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
         """Reserves staging memory for the transfers of a step, as far as it has space."""

@@ -13,9 +13,6 @@ SETTLE_SECONDS = 0.05
 SHARED_LENGTH_FACTOR = 4
 """A request waits for the load of another one only if that is at most this many times as long as its own."""
 
-StoredPart = tuple[str, int, bytes]
-"""A stored part of a segment: the name of its weights, its index, and the segment's key."""
-
 
 class CacheId(NamedTuple):
     """Names the layers of a worker that are stored as one part."""

@@ -1,14 +1,12 @@
 """The class `HearthConnector`, of which vLLM creates one instance in the scheduler and one in each worker."""
 
 import sys
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch
 from vllm.config import KVTransferConfig, VllmConfig
-from vllm.distributed.kv_events import KVCacheEvent
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
@@ -187,10 +185,6 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             with self._guard:
                 self._scheduler.reset()
         return True
-
-    def take_events(self) -> Iterable[KVCacheEvent]:
-        """Returns the new KV events about stored blocks. vLLM calls this after each step, and publishes them to routers."""
-        return self._scheduler.take_events() if self._scheduler else []
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         """The form of `request_finished_all_groups` for a single group of layers, which vLLM's older interface has."""

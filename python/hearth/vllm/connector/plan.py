@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 
-from ...engine.device.transfer import PlannedLoad, SegmentTransfer, StoredPart
+from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ..layout import WorkerRegistration
 from .segment_format import SegmentFormat
 
@@ -46,8 +46,6 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """Number of the engine's blocks that can be saved with the free staging memory."""
     loads: list[LoadMeasurement] = field(default_factory=list)
     """The loads that have ended."""
-    stored: list[StoredPart] = field(default_factory=list)
-    """The parts of segments that were stored, if the engine publishes events."""
     registrations: list[WorkerRegistration] = field(default_factory=list)
     """The layouts of the workers, if the plan has requested them."""
     is_empty_step: bool = False
@@ -63,6 +61,5 @@ class WorkerReport(KVConnectorWorkerMetadata):
             self.skipped[run] = min(first, self.skipped.get(run, first))
         self.free_blocks = min(self.free_blocks, other.free_blocks)
         self.loads += other.loads
-        self.stored += other.stored
         self.registrations += other.registrations
         return self

@@ -10,7 +10,6 @@ from operator import add, ge, mul
 from typing import TYPE_CHECKING, Self
 
 from vllm.config import VllmConfig
-from vllm.distributed.kv_events import KVCacheEvent
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
@@ -33,7 +32,6 @@ from ..internals import (
     must_skip_store,
     returns_routed_experts,
 )
-from ..kv_events import BlockGeometry, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
 from ..lookup import ChainLookup
 from ..settings import Settings
@@ -43,6 +41,7 @@ from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
 from .scheduling.checkpoint_queue import CheckpointQueue, count_interval_blocks, is_branch
+from .scheduling.geometry import BlockGeometry
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
@@ -167,7 +166,6 @@ class Scheduler:
         self._has_reported_missing_checkpoint = False
         # When a save began that other requests might repeat, by its first key.
         self._recent_saves: dict[bytes, float] = {}
-        self._stored_events: StoredBlockEvents | None = None
         self._used_blocks = UsedBlocks()
 
         self._weights = EngineWeights(config, settings, self._use_new_weights)
@@ -756,8 +754,8 @@ class Scheduler:
     def _take_report(self, report: WorkerReport) -> None:
         """Processes the combined report of all workers about one step.
 
-        The last worker's registration completes the initialisation. The report also triggers the KV events of stored segments,
-        adds durations to the running loads, and returns skipped segments to the queues of their requests.
+        The last worker's registration completes the initialisation. The report also adds durations to the running loads, and
+        returns skipped segments to the queues of their requests.
         """
         self._free_blocks = report.free_blocks
         for worker in report.registrations:
@@ -765,8 +763,6 @@ class Scheduler:
         if self._format is None and len(self._workers) == self._worker_count:
             self._use_format([self._workers[rank] for rank in sorted(self._workers)])
 
-        if self._stored_events:
-            self._stored_events.record_stored(report.stored, self._weights.name)
         for measurement in report.loads:
             tracked = self._requests.get(measurement.request)
             if tracked and tracked.load:
@@ -797,8 +793,6 @@ class Scheduler:
 
         step_tokens = self._config.scheduler_config.max_num_batched_tokens
         self._shared_prefill = SharedPrefill(self._cost, step_tokens, self._settings.lookup_timeout_ms, self._segment_blocks)
-        if self._settings.enable_kv_events and _publishes_kv_events(self._config):
-            self._stored_events = StoredBlockEvents(self._geometry, self._format.segment_parts, self._settings.locality)
         self._transfers = TransferBuilder(self._geometry, self._groups, self._weights)
         self._shared_loads = SharedLoads(self._geometry, has_checkpoints=self._groups.has_checkpoints)
         self._create_clients(self._format)
@@ -864,18 +858,8 @@ class Scheduler:
             tracked.save_queue = None
 
     def reset(self) -> None:
-        """Records a reset of the engine's external caches as a possible change of its weights, and drops unpublished KV
-        events.
-        """
+        """Records a reset of the engine's external caches as a possible change of its weights."""
         self._weights.record_external_reset()
-        # vLLM publishes that all of its blocks are removed, and routers would drop later events whose parents they have
-        # forgotten.
-        if self._stored_events:
-            self._stored_events.clear()
-
-    def take_events(self) -> list[KVCacheEvent]:
-        """Returns the KV events for routers."""
-        return self._stored_events.take() if self._stored_events else []
 
     def forget(self, request: "Request") -> None:
         """Removes the state of a request that has ended, cancels its lookups, and starts to execute its hints in the
@@ -990,7 +974,7 @@ class Scheduler:
     def _plan_run(self, tracked: TrackedRequest, run: SegmentTransfer) -> list[SegmentTransfer]:
         """Splits the save of consecutive segments into one transfer for each retention that the request's hints give them.
 
-        Also records the segments for KV events, and for their demotion after a change of the weights.
+        Also records the segments for their demotion after a change of the weights.
         """
         first = run.depth
         transfers = []
@@ -999,11 +983,6 @@ class Scheduler:
             transfers.append(replace(transfer, retention=retention))
 
         self._used_blocks.add(run.keys)
-        if self._stored_events:
-            parent_key = None
-            if first > 0:
-                parent_key = self._transfers.segment_keys(tracked, first - 1, first)[0]
-            self._stored_events.expect_segments(tracked.request, first, run.keys, parent_key)
         return transfers
 
     def _queue_missing_saves(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
@@ -1153,11 +1132,6 @@ class Scheduler:
     def _blocks_before_last_token(self, request: "Request") -> int:
         """Returns the number of blocks that end before the last token of a request, as far as their keys are known."""
         return min((request.num_tokens - 1) // self._block_tokens, self._hashed_blocks(request))
-
-
-def _publishes_kv_events(config: VllmConfig) -> bool:
-    """Returns whether vLLM is configured to publish KV events."""
-    return config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events
 
 
 def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:

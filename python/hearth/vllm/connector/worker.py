@@ -13,7 +13,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from ... import Client
 from ...engine.device.loader import LoadResult
 from ...engine.device.pages import CachePages, memory_order
-from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, PlannedLoad, SegmentTransfer, StoredPart, WorkerPart
+from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, PlannedLoad, SegmentTransfer, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pinned_size
 from ...engine.segments import count_segment_blocks
 from ...engine.weights import digest_of
@@ -56,7 +56,6 @@ class Worker:
         self._measured: list[LoadMeasurement] = []
         # The loader's thread appends to this queue.
         self._load_results: deque[LoadResult] = deque()
-        self._stored: list[StoredPart] = []
         self._was_saver_idle = False
 
     def register(self, layers: LayerCaches) -> None:
@@ -240,9 +239,7 @@ class Worker:
         """
         saver = self._transfers.saver
         # This comes first, because it frees staging memory for the new saves.
-        stored = saver.process_completions()
-        if self._settings.enable_kv_events:
-            self._stored += stored
+        saver.process_completions()
         if plan.saves:
             assert self._format is not None, "the scheduler plans transfers only after the format"
             client_for = partial(self._format.client_for_transfer, self._transfers.save_client)
@@ -299,13 +296,11 @@ class Worker:
     def take_report(self) -> WorkerReport | None:
         """Returns this worker's message to the scheduler after a step; `None` if nothing has changed since the last one.
 
-        The message has the skipped and the stored segments, the durations of loads, the free staging memory, and the worker's
+        The message has the skipped segments, the durations of loads, the free staging memory, and the worker's
         registration if the scheduler has asked for it.
         """
         saver = self._transfers.saver
         skipped = saver.take_skipped()
-        stored = self._stored
-        self._stored = []
         loads = self._measured
         self._measured = []
         registrations = [self.registration] if self._needs_registration else []
@@ -314,11 +309,11 @@ class Worker:
         # The scheduler keeps the free memory of the last report, so an idle saver is reported only once.
         is_still_idle = self._was_saver_idle and saver.is_idle
         self._was_saver_idle = saver.is_idle
-        has_content = bool(skipped or stored or loads or registrations)
+        has_content = bool(skipped or loads or registrations)
         # An empty step is always reported, or the scheduler would take its output for that of a step with tokens.
         if is_still_idle and not has_content and not self._is_empty_step:
             return None
-        return WorkerReport(skipped, self._count_free_blocks(), loads, stored, registrations, self._is_empty_step)
+        return WorkerReport(skipped, self._count_free_blocks(), loads, registrations, self._is_empty_step)
 
     def _count_free_blocks(self) -> int:
         """Returns how many blocks the engine can save before the staging memory of this worker is full."""

@@ -31,11 +31,11 @@ from ...engine.weight_versions import UsedBlocks
 from ...errors import ConfigError
 from ..adapters import adapter_of, has_adapter
 from ..internals import claim_chunks, hints_of
-from ..kv_events import PublishedChunks
 from ..layout import engine_id_of, start_reports, tier_registration, with_hashing, with_weights
 from ..lookup import RetryingLookup
-from ..settings import Settings
+from ..settings import TierSettings
 from ..weight_changes import EngineWeights
+from .kv_events import PublishedChunks
 from .offloading import current_request
 
 
@@ -95,7 +95,7 @@ class ChunkStore:
     """
 
     def __init__(
-        self, offloading_spec: OffloadingSpec, chunks: memoryview, settings: Settings, locality: Locality | None
+        self, offloading_spec: OffloadingSpec, chunks: memoryview, settings: TierSettings, locality: Locality | None
     ) -> None:
         """`chunks` is vLLM's host memory. *Shape*: chunks, and the bytes of a chunk."""
         self._settings = settings

@@ -19,7 +19,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
 from ...errors import ConfigError
 from ..internals import check_release
-from ..settings import Settings
+from ..settings import TierSettings
 from .chunk_store import ChunkStore
 from .idle_tier import IdleTier
 
@@ -41,7 +41,7 @@ class HearthTier(IdleTier):
         self._store: ChunkStore | None = None
         with self._guard:
             check_release()
-            settings = Settings.read(self._options)
+            settings = TierSettings.read(self._options)
             if settings.locality not in (None, "LOCAL", "REMOTE"):
                 raise ConfigError(f'locality of HearthTier is {settings.locality!r}; use "LOCAL" or "REMOTE"')
             self.locality = Locality(settings.locality) if settings.locality else None

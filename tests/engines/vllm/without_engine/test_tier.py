@@ -41,7 +41,7 @@ from vllm.v1.request import Request
 
 from hearth import Client
 from hearth.engine.hints import Retention
-from hearth.vllm import OffloadingConnector, Settings
+from hearth.vllm import OffloadingConnector, TierSettings
 from hearth.vllm.tier.chunk_store import ChunkStore, chunk_runs
 from hearth.vllm.tier.offloading import choose_chunk_length, current_request, set_current_request
 
@@ -220,7 +220,7 @@ def test_a_model_is_the_same_under_any_name(memory):
 def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
     with pytest.raises(ValueError, match=reason):
-        ChunkStore(None, view, Settings.read({"addr": "127.0.0.1:1"}), None)
+        ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None)
 
 
 def test_the_connector_passes_the_configuration_to_tiers(monkeypatch):

@@ -8,7 +8,7 @@ Positions count the engine's blocks.
 from ....engine.device.transfer import SHARED_LENGTH_FACTOR
 from ....engine.hints import Urgency
 from ...internals import is_loading, keep_checkpoint
-from ...kv_events import BlockGeometry
+from .geometry import BlockGeometry
 from .request_state import SharedLoad, TrackedRequest
 
 MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")

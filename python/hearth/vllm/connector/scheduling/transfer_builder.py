@@ -6,10 +6,10 @@ from functools import partial
 
 from ....engine.device.transfer import CacheId, SegmentTransfer
 from ...internals import PageNumbers
-from ...kv_events import BlockGeometry
 from ...weight_changes import EngineWeights
 from ..caches import LayerGroups
 from ..segment_format import CHECKPOINT_PREFIX
+from .geometry import BlockGeometry
 from .request_state import TrackedRequest
 
 

@@ -61,11 +61,10 @@ def make_cache(config: VllmConfig, pages: int = 1_000, *, is_divided: bool = Fal
 def make_scheduler(
     node: Node, lookup_timeout_ms: int, config: VllmConfig | None = None, *, is_registered: bool = True, **cache: Any
 ) -> Scheduler:
-    """Creates a scheduler with two workers that publishes the stored blocks."""
+    """Creates a scheduler with two workers."""
     config = config or served()
-    config.kv_events_config = SimpleNamespace(enable_kv_cache_events=True)
     config.scheduler_config.max_num_batched_tokens, config.parallel_config.tensor_parallel_size = STEP_TOKENS, 2
-    options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms, "enable_kv_events": True}
+    options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms}
     scheduler = Scheduler(config, make_cache(config, **cache), Settings.read(options))
     blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
     scheduler.cache_manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
@@ -185,17 +184,6 @@ def test_skipped_blocks_do_not_lengthen_a_short_step(scheduler, asked):
     scheduler.take_output(KVConnectorOutput(kv_connector_worker_meta=crowded))
     again = step(scheduler, asked, len(PROMPT), 1)
     assert [(move.depth, len(move.keys)) for move in again] == [(0, BATCH)]
-
-
-def test_a_block_is_published_once_every_worker_has_stored_it(scheduler, asked):
-    loadable(scheduler, asked)
-    (move,) = step(scheduler, asked, 0, len(PROMPT))
-
-    def count_published_after(part: int) -> int:
-        report(scheduler, stored=[(move.weights, part, key) for key in move.keys])
-        return len(scheduler.take_events())
-
-    assert [count_published_after(part) for part in (0, 0, 1)] == [0, 0, BLOCKS]
 
 
 def test_requests_wait_until_the_workers_have_registered(cluster, asked):
