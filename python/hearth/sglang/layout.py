@@ -38,18 +38,18 @@ FILE_ARGUMENTS = (
 """The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
 
 
-def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: str, settings: Settings) -> dict[str, str]:
+def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Settings) -> dict[str, str]:
     """Returns the traits of the storage backend's pages, which are the properties that determine their bytes.
 
     The result is equal on all ranks of a pipeline stage. The caller adds the traits of the model's own files. `pool` is the host
-    pool of keys and values, and `transfer_mode` names whether SGLang copies pages before it stores them.
+    pool of keys and values.
     """
     return {
         "revision": settings.revision,
         "SGLang": sglang.__version__,
         "type of the cache": str(pool.dtype),
         "tokens of a page": str(pool.page_size),
-        "arrangement": f"{pool.layout}, {transfer_mode}",
+        "arrangement": f"{pool.layout}, in place",
         "layers": f"{pool.start_layer} to {pool.end_layer}",
         # Replicated pages are equal with any number of ranks. Engines with the same `tp_lcm_size` can share groups of heads.
         "tensor parallel ranks": "any" if config.is_rank_replicated else str(config.tp_lcm_size or config.tp_size),

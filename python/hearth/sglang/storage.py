@@ -32,7 +32,7 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 from .. import Client, Job
 from ..client import key_batches
 from ..engine.hints import FinishedHints, Hints
-from ..engine.interface import Guard, require_overrides
+from ..engine.interface import Guard, InterfaceError, require_overrides
 from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
 from ..engine.weights import digest_of
@@ -51,6 +51,7 @@ RETRY_SECONDS_MAX = 5
 saves."""
 RETRY_PAUSE_SECONDS = 0.1
 """Pause before a save is repeated. Without it the thread would spin, because calls to an unavailable store fail at once."""
+COPIES_UNSUPPORTED = "SGLang passes copies of its pages, but Hearth transfers pages only in place"
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -99,9 +100,8 @@ class HearthHiCache(HiCacheStorage):
     SGLang calls the backend from its own threads, which wait at most as long as `Settings` specify. If the store is
     slow, full or unavailable, the pages are misses; no call raises an exception for this.
 
-    With `"interface_v1": 1`, pages are transferred directly from and to SGLang's memory. Without it, SGLang copies them
-    to tensors and back, and uses `batch_set` and `batch_get`. An engine only finds pages that were stored in the same
-    mode.
+    Pages are transferred directly from and to SGLang's memory. SGLang does that only with `"interface_v1": 1`, so an engine
+    without this key serves without the store.
     """
 
     rank_keyed_mha_drafts = True
@@ -128,10 +128,10 @@ class HearthHiCache(HiCacheStorage):
         extra_config = storage_config.extra_config or {}
         self._settings = Settings.read(extra_config)
         self._config = storage_config
-        self._is_copied = not extra_config.get("interface_v1")
-        if self._is_copied:
-            config_name = self._settings.config_name
-            log.warning('SGLang copies every page twice; set "interface_v1": 1 in %s to avoid this', config_name)
+        if not extra_config.get("interface_v1"):
+            log.warning('this engine serves without the store; set "interface_v1": 1 in %s', self._settings.config_name)
+            self._guard.has_failed = True
+            return
 
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._resources.callback(self._client.close)
@@ -153,8 +153,8 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def consumes_kv_hints(self) -> bool:
-        """Returns whether SGLang should pass the hints of a request to lookups and loads. That needs `"interface_v1": 1`."""
-        return not self._is_copied
+        """Returns whether SGLang should pass the hints of a request to lookups and loads."""
+        return True
 
     @guarded
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
@@ -166,13 +166,12 @@ class HearthHiCache(HiCacheStorage):
             ConfigError: The pages are too large.
         """
         super().register_mem_pool_host(mem_pool_host)
-        transfer_mode = "copied" if self._is_copied else "in place"
         self._weights = WeightChanges.for_pool(mem_pool_host, self._settings)
         self._traits = {
             # There is no id during an update. `_current_pools` then sets it before the first transfer.
             "weights": self._weights.weights_id() or "",
             "other files of the model": digest_of(self._weights.other_files),
-            **traits_of(self._config, mem_pool_host, transfer_mode, self._settings),
+            **traits_of(self._config, mem_pool_host, self._settings),
         }
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
 
@@ -261,18 +260,13 @@ class HearthHiCache(HiCacheStorage):
     def batch_get(
         self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
     ) -> list[torch.Tensor | None]:
-        """Loads each page into a tensor of `target_locations`, or into a new one. Returns the tensors, with `None` for a miss.
+        """Refuses to load copies of pages. SGLang's base class requires this method."""
+        raise InterfaceError(COPIES_UNSUPPORTED)
 
-        SGLang calls this without `"interface_v1": 1`, and then copies the tensors to its host pool.
-        """
-        tensors = target_locations or [self.mem_pool_host.get_dummy_flat_data_page() for _ in keys]
-        results = self._load({PoolName.KV: keys}, {PoolName.KV: tensors})
-        return [tensor if is_loaded else None for tensor, is_loaded in zip(tensors, results[PoolName.KV], strict=True)]
-
+    @guarded
     def get(self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None) -> torch.Tensor | None:
-        """Loads one page, like `batch_get`."""
-        targets = None if target_location is None else [target_location]
-        return self.batch_get([key], targets)[0]
+        """Refuses to load a copy of a page. SGLang's base class requires this method."""
+        raise InterfaceError(COPIES_UNSUPPORTED)
 
     @guarded
     def batch_set(
@@ -282,17 +276,13 @@ class HearthHiCache(HiCacheStorage):
         target_locations: Any = None,
         target_sizes: Any = None,
     ) -> bool:
-        """Stores pages from the tensors `values`, and returns whether all are stored.
+        """Refuses to store copies of pages. SGLang's base class requires this method."""
+        raise InterfaceError(COPIES_UNSUPPORTED)
 
-        SGLang calls this without `"interface_v1": 1`, with copies of the pages in its host pool.
-        """
-        results = self._save({PoolName.KV: keys}, {PoolName.KV: values or []})
-        return all(results[PoolName.KV])
-
+    @guarded
     def set(self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None) -> bool:
-        """Stores one page, like `batch_set`."""
-        values = [] if value is None else [value]
-        return self.batch_set([key], values)
+        """Refuses to store a copy of a page. SGLang's base class requires this method."""
+        raise InterfaceError(COPIES_UNSUPPORTED)
 
     def exists(self, key: str) -> bool:
         """Returns whether a page is stored."""
@@ -344,7 +334,7 @@ class HearthHiCache(HiCacheStorage):
         for client in pool.clients:
             self._hints.execute(hints, client, keys, pool.page_tokens)
 
-    def _load(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
+    def _load(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
         """Loads pages into `memory`, waits for them, and returns whether each was loaded."""
         # SGLang does not pass the priority of the request.
         urgency = hints_of(extra_info).urgency(vllm_priority=0)
@@ -361,7 +351,7 @@ class HearthHiCache(HiCacheStorage):
         self._record_stats(results, time.monotonic() - began, self._stats.prefetch_pgs, self._stats.prefetch_bandwidth)
         return results
 
-    def _save(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None = None) -> PageResults:
+    def _save(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
         """Stores pages from `memory`, waits for the puts, and returns whether each page is stored.
 
         While the pages may depend on earlier weights, nothing is stored, but all pages are reported as stored.
@@ -446,12 +436,7 @@ class HearthHiCache(HiCacheStorage):
     def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
         """Returns the mapping of SGLang's host pool `name` to blocks of Hearth, with the layout of the current weights."""
         part_bytes = part_bytes_of(host_pool)
-        head_groups = None
-        if self._is_copied and part_bytes and name == PoolName.KV:
-            # SGLang copies all parts of a page into one tensor. Its other pools are transferred in place in either mode.
-            part_bytes = (sum(part_bytes),)
-        else:
-            head_groups = head_groups_of(self._config, host_pool)
+        head_groups = head_groups_of(self._config, host_pool)
         # Each group of heads is stored apart, and has an equal share of every part.
         if head_groups:
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)

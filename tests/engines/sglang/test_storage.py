@@ -45,12 +45,11 @@ GRACE_SECONDS = 0.5
         ("mla", "layer_first"),
     ],
 )
-@pytest.mark.parametrize("interface", [1, 0])
-def test_another_engine_loads_pages_unchanged(engine, kind, interface):
+def test_another_engine_loads_pages_unchanged(engine, kind):
     tokens = prompt()
-    stored = engine(*kind, interface_v1=interface).save(tokens)
+    stored = engine(*kind).save(tokens)
     assert stored[1] == PROMPT_TOKENS
-    assert engine(*kind, interface_v1=interface).load(tokens) == stored
+    assert engine(*kind).load(tokens) == stored
 
 
 @pytest.mark.parametrize("kind", ["swa", "mamba", "indexer"])
@@ -94,7 +93,6 @@ def test_half_a_page_is_a_miss(engine):
         {"revision": "other"},
         {"rank": (1, 2)},
         {"rank": (0, 1)},
-        {"interface_v1": 0},
     ],
     ids=str,
 )
@@ -253,6 +251,15 @@ def test_pages_are_saved_after_a_short_stall(engine, node):
 def test_an_engine_starts_and_serves_without_a_store(engine):
     ours = engine(addr=["127.0.0.1:1"], save_timeout_ms=500)
     assert ours.load(prompt()) == ({}, 0)
+    assert ours.save(prompt())[1] == 0
+
+
+def test_an_engine_that_would_copy_pages_serves_without_the_store(engine, caplog):
+    tokens = prompt()
+    engine().save(tokens)
+    ours = engine(interface_v1=0)
+    assert 'serves without the store; set "interface_v1": 1' in caplog.text
+    assert ours.load(tokens) == ({}, 0)
     assert ours.save(prompt())[1] == 0
 
 
