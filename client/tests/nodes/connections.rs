@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_client::{BlockBuf, Client, ClientConfig, GetOptions, GetResult, LookupResult, MissReason};
-use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::v1;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::fault_proxy::FaultProxy;
 use crate::support::{CLUSTER, Fault, TEST_TIMEOUT, in_time, key, payload};
-use crate::{INCARNATION, LEN, Node, Router, chain, retry_if_delayed};
+use crate::{INCARNATION, LEN, Node, Router, chain};
 
 /// The limit of connections to one node.
 const CONNECTIONS_MAX: usize = 4;
@@ -181,41 +180,32 @@ async fn connections_are_bounded_and_idle_ones_are_closed() {
 
 #[tokio::test]
 async fn calls_use_an_open_connection_while_another_connects() {
-    retry_if_delayed(async || {
-        let setup = ProxiedClient::start(TEST_TIMEOUT).await;
-        let call = setup.begin_get(0, LARGE_BYTES).await;
-        setup.proxy.drop_new_traffic();
-        let began = Instant::now();
-        for _ in 0..5 {
-            assert_eq!(setup.get(TEST_TIMEOUT).await, Ok(()));
-        }
-        setup.proxy.wait_for_counts(|counts| counts.made == 2).await;
+    let setup = ProxiedClient::start(TEST_TIMEOUT).await;
+    let call = setup.begin_get(0, LARGE_BYTES).await;
+    setup.proxy.drop_new_traffic();
+    let began = Instant::now();
+    for _ in 0..5 {
         assert_eq!(setup.get(TEST_TIMEOUT).await, Ok(()));
-        let elapsed = began.elapsed();
-        setup.unblock(0);
-        assert_eq!(in_time(call).await.expect("no call panics"), Ok(()));
-        (elapsed < CONNECTING).then_some(())
-    })
-    .await;
+    }
+    setup.proxy.wait_for_counts(|counts| counts.made == 2).await;
+    assert_eq!(setup.get(TEST_TIMEOUT).await, Ok(()));
+    let elapsed = began.elapsed();
+    setup.unblock(0);
+    assert_eq!(in_time(call).await.expect("no call panics"), Ok(()));
+    assert!(elapsed < CONNECTING, "the calls took {elapsed:?}");
 }
 
 #[tokio::test]
 async fn after_a_timeout_a_node_is_paused_then_reconnected() {
-    let (setup, mut calls, next) = retry_if_delayed(async || {
-        let setup = ProxiedClient::start(TEST_TIMEOUT).await;
-        let mut calls = setup.open_connections(2).await;
-        setup.unblock(1);
-        assert_eq!(in_time(calls.remove(1)).await.expect("no call panics"), Ok(()));
-        // The next call uses this connection, because it is the least busy one.
-        setup.proxy.drop_traffic(1);
-        let (began, timeout) = (Instant::now(), Duration::from_millis(200));
-        assert_eq!(setup.get(timeout).await, Err(MissReason::Deadline));
-        let next = setup.get(timeout).await;
-        let pause = Duration::from_millis(BREAKER_PAUSE_MS_MIN);
-        (began.elapsed() < timeout + pause).then_some((setup, calls, next))
-    })
-    .await;
-    assert_eq!(next, Err(MissReason::Unreachable), "the node is paused");
+    let setup = ProxiedClient::start(TEST_TIMEOUT).await;
+    let mut calls = setup.open_connections(2).await;
+    setup.unblock(1);
+    assert_eq!(in_time(calls.remove(1)).await.expect("no call panics"), Ok(()));
+    // The next call uses this connection, because it is the least busy one.
+    setup.proxy.drop_traffic(1);
+    let timeout = Duration::from_millis(200);
+    assert_eq!(setup.get(timeout).await, Err(MissReason::Deadline));
+    assert_eq!(setup.get(timeout).await, Err(MissReason::Unreachable), "the node is paused");
     let again = async {
         while setup.get(TEST_TIMEOUT).await.is_err() {
             tokio::task::yield_now().await;

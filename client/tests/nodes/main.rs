@@ -21,7 +21,7 @@ use hearth_client::{
     PutOptions, PutResult, StoreBreaker, TransportKind,
 };
 use hearth_fabric::{BlockStatus, serve_tcp};
-use hearth_proto::limits::{BLOCK_BYTES_MAX, CLIENT_RAMP_STEP_MS, CLIENT_RAMP_STEPS, DEADLINE_GRACE_MS};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, DEADLINE_GRACE_MS};
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::{AckLevel, BlockKey, ClusterId, Incarnation, NodeId, v1};
 use parking_lot::Mutex;
@@ -36,19 +36,6 @@ use tonic::{Request, Response, Status};
 const LEN: usize = 64 << 10;
 /// How far a call may exceed its deadline (INV-DEADLINE).
 const GRACE: Duration = Duration::from_millis(DEADLINE_GRACE_MS);
-
-/// Repeats a round until it returns a result. A round returns `None` if something took too long, because a
-/// busy machine may delay any single round. Code that is really too slow fails in every round.
-async fn retry_if_delayed<T>(round: impl AsyncFn() -> Option<T>) -> T {
-    let repeated = async {
-        loop {
-            if let Some(result) = round().await {
-                return result;
-            }
-        }
-    };
-    in_time(repeated).await
-}
 
 /// A block service in this process.
 struct Node {
@@ -196,37 +183,30 @@ fn stored_on(result: &PutResult, wanted: u64) -> bool {
 
 #[tokio::test]
 async fn a_put_stays_on_a_node_while_it_acknowledges_blocks() {
-    let (timeout, count) = (Duration::from_secs(2), 3);
+    let (timeout, count) = (Duration::from_secs(5), 3);
     let (chain, blocks) = (chain(count), blocks(count));
-    let (mut results, held) = retry_if_delayed(async || {
-        let (near, far, _router, client) = two_nodes().await;
-        let (gate, stored) = (Arc::new(Semaphore::new(0)), Semaphore::new(0));
-        for key in keys(count) {
-            near.service.fault(key, Fault::Waits(gate.clone()));
+    let (near, far, _router, client) = two_nodes().await;
+    let (gate, stored) = (Arc::new(Semaphore::new(0)), Semaphore::new(0));
+    for key in keys(count) {
+        near.service.fault(key, Fault::Waits(gate.clone()));
+    }
+    let mut results = Vec::new();
+    let put = client.put_each(&chain, &blocks, put_options(timeout), |position, result| {
+        results.push((position, result));
+        stored.add_permits(1);
+    });
+    // The node needs more than half of the timeout in total, but never half of it for one block.
+    let store = async {
+        for _ in 0..count {
+            tokio::time::sleep(timeout / 5).await;
+            gate.add_permits(1);
+            // The client reports a block when it is stored, not when all are.
+            stored.acquire().await.expect("the semaphore stays open").forget();
         }
-        let mut results = Vec::new();
-        let put = client.put_each(&chain, &blocks, put_options(timeout), |position, result| {
-            results.push((position, result));
-            stored.add_permits(1);
-        });
-        // The node needs more than half of the timeout in total, but never half of it for one block.
-        let store = async {
-            let mut longest = Duration::ZERO;
-            for _ in 0..count {
-                let began = Instant::now();
-                tokio::time::sleep(timeout / 5).await;
-                gate.add_permits(1);
-                // The client reports a block when it is stored, not when all are.
-                stored.acquire().await.expect("the semaphore stays open").forget();
-                longest = longest.max(began.elapsed());
-            }
-            longest
-        };
-        let (put, longest) = tokio::join!(put, store);
-        put.expect("the request is well formed");
-        (longest < timeout / count).then(|| (results, (near.stored_blocks(count), far.stored_blocks(count))))
-    })
-    .await;
+    };
+    let (put, ()) = tokio::join!(put, store);
+    put.expect("the request is well formed");
+    let held = (near.stored_blocks(count), far.stored_blocks(count));
     assert!(results.iter().all(|(_, result)| stored_on(result, 1)), "{results:?}");
     assert_eq!(held, (count as usize, 0), "nothing is stored twice");
     results.sort_unstable_by_key(|(position, _)| *position);
@@ -238,19 +218,16 @@ async fn a_put_stays_on_a_node_while_it_acknowledges_blocks() {
 
 #[tokio::test]
 async fn a_silent_node_costs_its_share_and_the_next_one_stores() {
-    let (results, held) = retry_if_delayed(async || {
-        let (near, far, _router, client) = two_nodes().await;
-        let never = Arc::new(Semaphore::new(0));
-        for key in keys(8) {
-            near.service.fault(key, Fault::Waits(never.clone()));
-        }
-        let (started, timeout) = (Instant::now(), Duration::from_millis(400));
-        let results = client.put(&chain(8), &blocks(8), put_options(timeout)).await.expect("well formed");
-        (started.elapsed() < timeout).then(|| (results, far.stored_blocks(8)))
-    })
-    .await;
+    let (near, far, _router, client) = two_nodes().await;
+    let never = Arc::new(Semaphore::new(0));
+    for key in keys(8) {
+        near.service.fault(key, Fault::Waits(never.clone()));
+    }
+    let (started, timeout) = (Instant::now(), Duration::from_secs(2));
+    let results = client.put(&chain(8), &blocks(8), put_options(timeout)).await.expect("well formed");
+    assert!(started.elapsed() < timeout, "the put took {:?}", started.elapsed());
     assert!(results.iter().all(|result| stored_on(result, 2)), "{results:?}");
-    assert_eq!(held, 8);
+    assert_eq!(far.stored_blocks(8), 8);
 }
 
 #[tokio::test]
@@ -297,23 +274,19 @@ async fn a_put_too_large_for_its_timeout_ends_on_time() {
     std::hint::black_box(crc32fast::hash(&payload));
     // A tenth of the time that the checksums of all blocks would take.
     let few_checksums = 100 * started.elapsed();
-    let (results, held) = retry_if_delayed(async || {
-        let (near, far, _router, client) = two_nodes().await;
-        let connected =
-            client.put(&chain(1), &self::blocks(1), put_options(TEST_TIMEOUT)).await.expect("well formed");
-        assert!(stored_on(&connected[0], 1), "{connected:?}");
-        // Neither node can store another block, however fast the machine is.
-        for node in [&near, &far] {
-            node.service.slots.forget_permits(usize::MAX);
-        }
-        let (started, timeout) = (Instant::now(), Duration::from_millis(200));
-        let results = client.put(&chain(1_000), &blocks, put_options(timeout)).await.expect("well formed");
-        let is_in_time = started.elapsed() < timeout + GRACE + few_checksums;
-        is_in_time.then(|| (results, (near.stored_blocks(1_000), far.stored_blocks(1_000))))
-    })
-    .await;
+    let (near, far, _router, client) = two_nodes().await;
+    let connected =
+        client.put(&chain(1), &self::blocks(1), put_options(TEST_TIMEOUT)).await.expect("well formed");
+    assert!(stored_on(&connected[0], 1), "{connected:?}");
+    // Neither node can store another block, however fast the machine is.
+    for node in [&near, &far] {
+        node.service.slots.forget_permits(usize::MAX);
+    }
+    let (started, timeout) = (Instant::now(), Duration::from_millis(200));
+    let results = client.put(&chain(1_000), &blocks, put_options(timeout)).await.expect("well formed");
+    assert!(started.elapsed() < timeout + GRACE + few_checksums, "the put took {:?}", started.elapsed());
     assert!(results.iter().all(|r| *r == PutResult::NotStored(NotStoredReason::Unknown)), "{results:?}");
-    assert_eq!(held, (1, 0));
+    assert_eq!((near.stored_blocks(1_000), far.stored_blocks(1_000)), (1, 0));
 }
 
 /// Forwards connections, and closes them when the node has sent `limit` bytes.
@@ -372,34 +345,31 @@ async fn a_buffer_lost_with_its_connection_is_replaced() {
 
 #[tokio::test]
 async fn a_failed_second_lookup_keeps_the_known_replicas() {
-    let mut from = retry_if_delayed(async || {
-        let (near, far, router, client) = two_nodes().await;
-        far.service.store(key(0), payload(0, LEN));
-        far.service.store(key(1), payload(1, LEN));
-        near.service.store(key(1), payload(1, LEN));
-        // The first location is outdated, because the node has registered again.
-        router.set_replicas(vec![near.replica(Incarnation(INCARNATION.0 - 1)), far.replica(INCARNATION)]);
-        let lookup = client.lookup(&chain(2), Some(TEST_TIMEOUT)).await;
-        assert_eq!(lookup.held_prefix(), 2);
-        router.0.silent.store(true, Ordering::SeqCst);
-        let (started, timeout) = (Instant::now(), Duration::from_millis(600));
-        let wanted = (0..2).map(|index| (index, BlockBuf::with_capacity(LEN))).collect();
-        let mut from = Vec::new();
-        client
-            .get(&lookup, wanted, GetOptions::with_timeout(timeout), |index, result| {
-                from.push((
-                    index,
-                    match result {
-                        GetResult::Hit(hit) => Ok(hit.node),
-                        GetResult::Miss { reason, .. } => Err(reason),
-                    },
-                ));
-            })
-            .await
-            .expect("the request is well formed");
-        (started.elapsed() < timeout).then_some(from)
-    })
-    .await;
+    let (near, far, router, client) = two_nodes().await;
+    far.service.store(key(0), payload(0, LEN));
+    far.service.store(key(1), payload(1, LEN));
+    near.service.store(key(1), payload(1, LEN));
+    // The first location is outdated, because the node has registered again.
+    router.set_replicas(vec![near.replica(Incarnation(INCARNATION.0 - 1)), far.replica(INCARNATION)]);
+    let lookup = client.lookup(&chain(2), Some(TEST_TIMEOUT)).await;
+    assert_eq!(lookup.held_prefix(), 2);
+    router.0.silent.store(true, Ordering::SeqCst);
+    let (started, timeout) = (Instant::now(), Duration::from_secs(3));
+    let wanted = (0..2).map(|index| (index, BlockBuf::with_capacity(LEN))).collect();
+    let mut from = Vec::new();
+    client
+        .get(&lookup, wanted, GetOptions::with_timeout(timeout), |index, result| {
+            from.push((
+                index,
+                match result {
+                    GetResult::Hit(hit) => Ok(hit.node),
+                    GetResult::Miss { reason, .. } => Err(reason),
+                },
+            ));
+        })
+        .await
+        .expect("the request is well formed");
+    assert!(started.elapsed() < timeout, "the get took {:?}", started.elapsed());
     from.sort_unstable_by_key(|(index, _)| *index);
     assert_eq!(from, [(0, Ok(NodeId(2))), (1, Ok(NodeId(2)))]);
 }
@@ -462,7 +432,7 @@ async fn a_node_without_working_rdma_is_reached_over_tcp() {
         incarnation: INCARNATION.0 + 1,
         ..near.node_record("127.0.0.1:1")
     }]);
-    client.nodes().await.expect("the router answers");
+    client.admin().nodes().await.expect("the router answers");
     for _ in 0..3 {
         let results =
             client.put(&chain(4), &blocks(4), put_options(TEST_TIMEOUT)).await.expect("well formed");
@@ -479,27 +449,20 @@ async fn a_node_without_working_rdma_is_reached_over_tcp() {
 
 #[tokio::test]
 async fn an_open_breaker_admits_no_call_then_some_after_recovery() {
-    let ramp = Duration::from_millis(CLIENT_RAMP_STEP_MS * u64::from(CLIENT_RAMP_STEPS));
-    let admitted = retry_if_delayed(async || {
-        let (_near, _far, router, client) = two_nodes().await;
-        let breaker = StoreBreaker::new(client);
-        let until = async |is_open: bool| {
-            while breaker.is_open() != is_open {
-                breaker.report_failure();
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        router.0.silent.store(true, Ordering::SeqCst);
-        assert!(breaker.admits(), "the breaker is closed until a failure is reported");
-        until(true).await;
-        assert!(!breaker.admits());
-        let answers = Instant::now();
-        router.0.silent.store(false, Ordering::SeqCst);
-        until(false).await;
-        let admitted = (0..64).filter(|_| breaker.admits()).count();
-        // After the ramp all calls are admitted.
-        (answers.elapsed() < ramp).then_some(admitted)
-    })
-    .await;
+    let (_near, _far, router, client) = two_nodes().await;
+    let breaker = StoreBreaker::new(client);
+    let until = async |is_open: bool| {
+        while breaker.is_open() != is_open {
+            breaker.report_failure();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    router.0.silent.store(true, Ordering::SeqCst);
+    assert!(breaker.admits(), "the breaker is closed until a failure is reported");
+    in_time(until(true)).await;
+    assert!(!breaker.admits());
+    router.0.silent.store(false, Ordering::SeqCst);
+    in_time(until(false)).await;
+    let admitted = (0..64).filter(|_| breaker.admits()).count();
     assert!((8..64).contains(&admitted), "{admitted} of 64 calls are admitted at first");
 }

@@ -1,12 +1,12 @@
 //! Removal and demotion of blocks on nodes that answer, and on one that does not.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hearth_client::ChangeResult::{Changed, NotStored, Unknown};
 use tokio::net::TcpListener;
 
-use crate::support::{INCARNATION, key, payload};
-use crate::{GRACE, Node, chain, retry_if_delayed, two_nodes};
+use crate::support::{INCARNATION, key, payload, within_deadline};
+use crate::{Node, chain, two_nodes};
 
 fn store(node: &Node, numbers: impl IntoIterator<Item = u32>) {
     for number in numbers {
@@ -30,18 +30,15 @@ async fn every_replica_node_removes_a_block_and_reports_it() {
 
 #[tokio::test]
 async fn a_silent_node_makes_the_result_unknown_on_time() {
-    let removed = retry_if_delayed(async || {
-        let (near, mut far, router, client) = two_nodes().await;
-        let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-        far.address = silent.local_addr().expect("the listener is bound").to_string();
-        router.set_nodes(vec![far.node_record("127.0.0.1:1")]);
-        router.set_replicas(vec![near.replica(INCARNATION), far.replica(INCARNATION)]);
-        store(&near, 0..3);
-        let (started, timeout) = (Instant::now(), Duration::from_millis(300));
-        let removed = client.remove(&chain(3), Some(timeout)).await;
-        (started.elapsed() < timeout + GRACE && near.stored_blocks(3) == 0).then_some(removed)
-    })
-    .await;
+    let (near, mut far, router, client) = two_nodes().await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+    far.address = silent.local_addr().expect("the listener is bound").to_string();
+    router.set_nodes(vec![far.node_record("127.0.0.1:1")]);
+    router.set_replicas(vec![near.replica(INCARNATION), far.replica(INCARNATION)]);
+    store(&near, 0..3);
+    let timeout = Duration::from_secs(1);
+    let removed = within_deadline(timeout, client.remove(&chain(3), Some(timeout))).await;
+    assert_eq!(near.stored_blocks(3), 0);
     assert_eq!(removed, [Unknown; 3]);
 }
 

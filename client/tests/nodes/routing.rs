@@ -1,10 +1,9 @@
 //! Tests of the routing client against nodes that are slow, unreachable, or refuse.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig, RouteError};
-use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::{Classified, ErrorKind, router, v1};
 use parking_lot::Mutex;
@@ -13,8 +12,7 @@ use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
-use crate::support::TEST_TIMEOUT;
-use crate::{GRACE, retry_if_delayed};
+use crate::support::{TEST_TIMEOUT, within_deadline};
 
 /// How a router answers.
 #[derive(Clone)]
@@ -191,18 +189,16 @@ async fn the_first_router_answers_all() {
 
 #[tokio::test]
 async fn after_a_silent_router_the_next_places_the_same_request() {
-    let (timeout, pause) = (Duration::from_millis(400), Duration::from_millis(BREAKER_PAUSE_MS_MIN));
-    let (placed, first, second) = retry_if_delayed(async || {
-        let (first, second, client) = two_nodes(Behavior::Refuse(Code::Unavailable), Behavior::Answer).await;
-        place(&client).await.expect("the second one answers");
-        first.set_behavior(Behavior::Silent);
-        let started = Instant::now();
-        let placed = [place_within(&client, timeout).await, place_within(&client, timeout).await];
-        // The second request is sent while the router is paused, so it loses no time there.
-        (started.elapsed() < timeout / 2 + pause)
-            .then(|| (placed, first.placed_requests(), second.placed_requests()))
-    })
-    .await;
+    let timeout = Duration::from_secs(2);
+    let (first, second, client) = two_nodes(Behavior::Refuse(Code::Unavailable), Behavior::Answer).await;
+    place(&client).await.expect("the second one answers");
+    first.set_behavior(Behavior::Silent);
+    // The silent router costs half of the timeout. It is then paused, so the second request does not reach it.
+    let placed = [
+        within_deadline(timeout / 2, place_within(&client, timeout)).await,
+        place_within(&client, timeout).await,
+    ];
+    let (first, second) = (first.placed_requests(), second.placed_requests());
     assert!(placed.iter().flatten().map(|placed| placed.instance.as_str()).eq(["second"; 2]), "{placed:?}");
     assert_eq!((first.len(), second.len()), (2, 3));
     assert_eq!(first, second[..2], "both nodes receive the same request id");
@@ -210,13 +206,10 @@ async fn after_a_silent_router_the_next_places_the_same_request() {
 
 #[tokio::test]
 async fn without_a_router_calls_fail_by_the_deadline() {
-    let error = retry_if_delayed(async || {
-        let (_first, _second, client) = two_nodes(Behavior::Silent, Behavior::Silent).await;
-        let (started, timeout) = (Instant::now(), Duration::from_millis(200));
-        let error = place_within(&client, timeout).await.expect_err("both nodes are silent");
-        (started.elapsed() < timeout + GRACE).then_some(error)
-    })
-    .await;
+    let (_first, _second, client) = two_nodes(Behavior::Silent, Behavior::Silent).await;
+    let timeout = Duration::from_millis(200);
+    let error =
+        within_deadline(timeout, place_within(&client, timeout)).await.expect_err("both nodes are silent");
     assert!(matches!(error, RouteError::Unanswered { .. }), "{error}");
     assert_eq!(error.kind(), ErrorKind::Retry);
 

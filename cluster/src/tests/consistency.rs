@@ -6,7 +6,7 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, LogIndex, NamespaceId, NodeId, Tier, v1};
 
 use super::harness::{
-    LIMIT, Member, block, electing, eventually, in_time, key, leader_of, sees, start_cluster, steady,
+    LIMIT, Member, block, electing, eventually, key, leader_of, sees, start_cluster, steady, within_deadline,
 };
 use crate::error::{ProposeError, ReadError};
 use crate::node::Freshness;
@@ -19,11 +19,10 @@ fn read(
     freshness: &Freshness,
     limit: Duration,
 ) -> Result<LookupResult, ReadError> {
-    in_time(limit, || {
-        member.block_on(async |cluster| {
-            let deadline = Instant::now() + limit;
-            cluster.lookup_fresh(NamespaceId::DEFAULT, &[key(number)], freshness, deadline).await
-        })
+    member.block_on(async |cluster| {
+        let keys = [key(number)];
+        let lookup = cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, freshness, Instant::now() + limit);
+        within_deadline(limit, lookup).await
     })
 }
 
@@ -117,10 +116,10 @@ fn without_a_quorum_only_stale_reads_succeed() {
         incarnation: 1,
         forget_node: false,
     }));
-    let proposed = in_time(limit, || {
-        left.block_on(async |cluster| {
-            cluster.0.node.proposer.propose(GroupId::DIRECTORY, command.clone(), Instant::now() + limit).await
-        })
+    let proposed = left.block_on(async |cluster| {
+        let proposal =
+            cluster.0.node.proposer.propose(GroupId::DIRECTORY, command.clone(), Instant::now() + limit);
+        within_deadline(limit, proposal).await
     });
     let Err(ProposeError::NoLeader { unreachable, .. } | ProposeError::Unknown { unreachable, .. }) =
         &proposed

@@ -66,15 +66,22 @@ pub(super) fn wait_for<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
     }
 }
 
-/// Repeats a call until it ends by its deadline (INV-DEADLINE), because a busy machine may delay any single call. A
-/// call that misses its deadline because of a bug misses it every time.
-#[track_caller]
-pub(super) fn in_time<T>(limit: Duration, call: impl Fn() -> T) -> T {
-    wait_for("a call that ends by its deadline", || {
-        let begun = Instant::now();
-        let result = call();
-        (begun.elapsed() < limit + Duration::from_millis(DEADLINE_GRACE_MS)).then_some(result)
-    })
+/// Runs a call whose deadline is `timeout` from now, and fails the test if the call outlasts the grace period after that
+/// deadline (INV-DEADLINE). The grace period is counted in ticks, so it pauses while a busy machine suspends the thread.
+pub(super) async fn within_deadline<T>(timeout: Duration, call: impl Future<Output = T>) -> T {
+    let grace_period = async {
+        tokio::time::sleep(timeout).await;
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for _ in 0..DEADLINE_GRACE_MS {
+            ticks.tick().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        output = call => output,
+        () = grace_period => panic!("INV-DEADLINE: a call has exceeded its timeout of {timeout:?}"),
+    }
 }
 
 /// The position of the member that leads a group, once all members know it.

@@ -22,8 +22,8 @@ use crate::membership::discovery::{JoinRequest, request_join};
 use crate::raft::AddressSource;
 pub(crate) use harness::copy_dir;
 use harness::{
-    CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, in_time, key, leader_of, sees,
-    start_alone, start_cluster, steady,
+    CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, key, leader_of, sees, start_alone,
+    start_cluster, steady, within_deadline,
 };
 
 fn voters(member: &Member, group: GroupId) -> usize {
@@ -79,7 +79,7 @@ fn joining_is_idempotent_and_has_distinct_errors() {
     };
     let join = |seed: &str, request: JoinRequest, limit: Duration| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(request_join(seed, request, None, Instant::now() + limit))
+        runtime.block_on(within_deadline(limit, request_join(seed, request, None, Instant::now() + limit)))
     };
     let seeds: Vec<String> = members.iter().map(|member| member.addresses.control.clone()).collect();
     for seed in &seeds {
@@ -95,7 +95,7 @@ fn joining_is_idempotent_and_has_distinct_errors() {
         error.to_string().contains(&CLUSTER.to_string()) && error.to_string().contains(&other.to_string())
     );
     let (unused_address, limit) = ("127.0.0.1:1", Duration::from_millis(300));
-    let error = in_time(limit, || join(unused_address, request(9, None), limit)).unwrap_err();
+    let error = join(unused_address, request(9, None), limit).unwrap_err();
     assert!(matches!(&error, JoinError::Unreachable { seed, .. } if seed == unused_address), "{error}");
     let error = join("not an address", request(9, None), LIMIT).unwrap_err();
     assert!(matches!(error, JoinError::BadAddress { .. }), "{error}");

@@ -9,8 +9,8 @@ use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, Tier, v1};
 use parking_lot::Mutex;
 
 use super::harness::{
-    LIMIT, Member, block, declare_down, electing, eventually, in_time, join, key, leader_of, sees,
-    start_cluster, steady,
+    LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_cluster,
+    steady, within_deadline,
 };
 use crate::config::Tuning;
 use crate::error::{CommandError, ProposeError};
@@ -147,17 +147,17 @@ fn calls_without_a_leader_fail_by_their_deadline() {
     members[1].kill();
     let limit = Duration::from_millis(400);
     let member = &members[2];
-    let claimed = in_time(limit, || {
-        let deadline = Instant::now() + limit;
-        member.block_on(async |c| c.claim(DEFAULT, key(1), Bytes::from("a"), 1_000, deadline).await)
+    let deadline = || Instant::now() + limit;
+    let claimed = member.block_on(async |cluster| {
+        within_deadline(limit, cluster.claim(DEFAULT, key(1), Bytes::from("a"), 1_000, deadline())).await
     });
-    let pinned = in_time(limit, || {
-        let deadline = Instant::now() + limit;
-        member.block_on(async |c| c.pin(DEFAULT, [1; 16], &[key(1)], 5_000, |_| Some(1), deadline).await)
+    let pinned = member.block_on(async |cluster| {
+        let keys = [key(1)];
+        within_deadline(limit, cluster.pin(DEFAULT, [1; 16], &keys, 5_000, |_| Some(1), deadline())).await
     });
-    let namespace = in_time(limit, || {
+    let namespace = member.block_on(async |cluster| {
         let spec = v1::NamespaceSpec { name: "a".into(), ..Default::default() };
-        member.block_on(async |c| c.put_namespace(spec, Instant::now() + limit).await)
+        within_deadline(limit, cluster.put_namespace(spec, deadline())).await
     });
     // The first command may have been in flight to a leader that has stopped.
     let (group, control) = (GroupId::DIRECTORY, GroupId::CONTROL);

@@ -132,9 +132,8 @@ pub(crate) async fn a_stalled_block_ends_alone_at_its_deadline<T: TestServer>() 
     fixture.service.fault(key(1), Fault::Waits(Arc::new(Semaphore::new(0))));
     ends_at_its_deadline(async |timeout| {
         let got = get_all(&fixture.connection, get_items(0..3, 1_000), Instant::now() + timeout).await;
-        // Memory that nothing was written to is returned.
-        got[1].buffer.capacity() == 1_000
-            && failures(&got) == [None, Some(BlockStatus::DeadlineExceeded), None]
+        assert_eq!(failures(&got), [None, Some(BlockStatus::DeadlineExceeded), None]);
+        assert_eq!(got[1].buffer.capacity(), 1_000, "memory that nothing was written to is returned");
     })
     .await;
     let late = get_all(&fixture.connection, get_items(0..2, 1_000), Instant::now()).await;
@@ -147,7 +146,8 @@ pub(crate) async fn a_stalled_put_ends_at_the_deadline<T: TestServer>() {
     fixture.service.fault(key(1), Fault::Waits(Arc::new(Semaphore::new(0))));
     ends_at_its_deadline(async |timeout| {
         let puts = put_all(&fixture.connection, put_items(0..2, 1_000), Instant::now() + timeout).await;
-        puts[0].result.is_ok() && puts[1].result == Err(BlockStatus::DeadlineExceeded)
+        puts[0].result.expect("the other block is stored");
+        assert_eq!(puts[1].result, Err(BlockStatus::DeadlineExceeded));
     })
     .await;
     fixture.finish().await;

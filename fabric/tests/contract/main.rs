@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{Connection, ConnectionOptions, ConnectionTimeouts, Transport, serve_tcp_with_timeouts};
-use hearth_proto::limits::DEADLINE_GRACE_MS;
 use hearth_proto::{TraceId, TraceParent};
 use rdma_transport::Rdma;
 use shm_transport::Shm;
@@ -116,26 +115,15 @@ impl TestServer for Tcp {
     }
 }
 
-/// Repeats a call until one try ends within the grace period after its deadline, because a busy machine can delay any try.
-/// Each try has a longer timeout than the one before. `call` returns false if the rest of the call was too slow for its
-/// timeout.
-pub(crate) async fn ends_at_its_deadline(mut call: impl AsyncFnMut(Duration) -> bool) {
-    let tries = async {
-        let mut timeout = Duration::from_millis(100);
-        loop {
-            let begun = Instant::now();
-            if call(timeout).await {
-                let elapsed = begun.elapsed();
-                // Deadlines are sent in whole milliseconds, rounded down.
-                assert!(elapsed + Duration::from_millis(2) >= timeout, "{elapsed:?} of {timeout:?}");
-                if elapsed <= timeout + Duration::from_millis(DEADLINE_GRACE_MS) {
-                    return;
-                }
-            }
-            timeout += Duration::from_millis(50);
-        }
-    };
-    in_time(tries).await;
+/// Runs `call` with a timeout, and checks that it ends at its deadline: not earlier, and not after the grace period.
+pub(crate) async fn ends_at_its_deadline(call: impl AsyncFnOnce(Duration)) {
+    // Blocks that do not stall arrive within this time, also on a busy machine.
+    let timeout = Duration::from_secs(1);
+    let begun = Instant::now();
+    support::within_deadline(timeout, call(timeout)).await;
+    let elapsed = begun.elapsed();
+    // Deadlines are sent in whole milliseconds, rounded down.
+    assert!(elapsed + Duration::from_millis(2) >= timeout, "{elapsed:?} of {timeout:?}");
 }
 
 /// The test cases for one transport. `$attribute` marks those that need a special host.

@@ -15,6 +15,7 @@ use hearth_fabric::{
     GetCompletion, GetHit, GetItem, GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest,
     RequestSummary, TierBits, TransferMemory, Transport,
 };
+use hearth_proto::limits::DEADLINE_GRACE_MS;
 use hearth_proto::{
     AckLevel, BlockKey, ClusterId, CopyPurpose, Generation, Incarnation, NamespaceId, NodeId, Retention,
     Tier, Urgency, v1,
@@ -375,15 +376,8 @@ pub fn key(number: u32) -> BlockKey {
 
 /// Returns bytes that differ for each number and each position.
 pub fn payload(number: u32, len: usize) -> Bytes {
-    let mut state = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut bytes = Vec::with_capacity(len + 8);
-    while bytes.len() < len {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(len);
+    let mut bytes = vec![0; len];
+    hearth_content::fill(&key(number), &mut bytes);
     bytes.into()
 }
 
@@ -468,6 +462,24 @@ pub fn failures(completions: &[GetCompletion]) -> Vec<Option<BlockStatus>> {
 /// Fails the test if `future` takes longer than [`TEST_TIMEOUT`].
 pub async fn in_time<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_TIMEOUT, future).await.expect("the test exceeded its timeout")
+}
+
+/// Runs a call whose deadline is `timeout` from now, and fails the test if the call outlasts the grace period after that
+/// deadline (INV-DEADLINE). The grace period is counted in ticks, so it pauses while a busy machine suspends the thread.
+pub async fn within_deadline<T>(timeout: Duration, call: impl Future<Output = T>) -> T {
+    let grace_period = async {
+        tokio::time::sleep(timeout).await;
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for _ in 0..DEADLINE_GRACE_MS {
+            ticks.tick().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        output = call => output,
+        () = grace_period => panic!("INV-DEADLINE: a call has exceeded its timeout of {timeout:?}"),
+    }
 }
 
 /// Waits until this runtime runs no task but the test (INV-LEAK).

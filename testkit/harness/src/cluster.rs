@@ -13,11 +13,6 @@ use crate::blocks::put_all;
 use crate::deadline::{POLL_INTERVAL, TIMEOUT};
 use crate::node::{NodeNetwork, NodeOptions, NodeProcess};
 
-/// Maximum duration of a change of voters, from its first step to its last.
-const VOTER_CHANGE_MAX: Duration = Duration::from_millis(500);
-const _: () =
-    assert!(VOTER_CHANGE_MAX.as_millis() < TIMEOUT.as_millis(), "a wait for voters outlasts their change");
-
 /// The size and configuration of a cluster that a test starts.
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
@@ -204,7 +199,7 @@ impl TestCluster {
     /// The node does not answer.
     pub async fn status(&self, index: usize) -> anyhow::Result<v1::ReadStatusResponse> {
         let client = Client::new(self.client_config(index))?;
-        Ok(client.status(&self.nodes[index].control_address()).await?)
+        Ok(client.admin().status(&self.nodes[index].control_address()).await?)
     }
 
     /// Asks all running nodes for their view of a Raft group, and returns the position of the leader that the node with the
@@ -280,32 +275,22 @@ impl TestCluster {
         Self::wait_until("a node knows all others", self.timeout, lists_all).await
     }
 
-    /// Waits until all Raft groups have had at least `count` voters for `VOTER_CHANGE_MAX`.
+    /// Waits until all Raft groups have at least `count` voters.
     ///
-    /// A change of voters has two steps, which the status does not distinguish. Between them, the previous voters are
-    /// still needed for a quorum.
+    /// The status also lists the voters of a change that has not ended. A new voter becomes ready only after that change,
+    /// so callers first wait until the nodes are ready.
     ///
     /// # Errors
     /// The cluster's timeout has passed.
     pub async fn wait_voters(&mut self, count: usize) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.timeout;
-        let mut complete_since = None;
-        loop {
-            if self.has_voters(count).await {
-                let since = complete_since.get_or_insert_with(Instant::now);
-                // A group begins with one voter, so that number needs no change.
-                if count == 1 || since.elapsed() >= VOTER_CHANGE_MAX {
-                    return Ok(());
-                }
-            } else {
-                complete_since = None;
-            }
-
+        while !self.has_voters(count).await {
             if Instant::now() > deadline {
                 bail!("the cluster did not get {count} voters:\n{}", self.nodes[0].log_tail());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Ok(())
     }
 
     /// Whether the first node reports Raft groups, each with at least `count` voters.
@@ -336,6 +321,6 @@ impl TestCluster {
 
 /// Returns the number of nodes that are up according to the node that answers `client`; zero without an answer.
 async fn count_up_nodes(client: &Client) -> usize {
-    let Ok(answer) = client.nodes().await else { return 0 };
+    let Ok(answer) = client.admin().nodes().await else { return 0 };
     answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()
 }

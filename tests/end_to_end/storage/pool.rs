@@ -25,7 +25,7 @@ async fn start(capacities: &[(usize, usize)]) -> TestCluster {
     let cluster =
         TestCluster::start_each(ClusterOptions { nodes: capacities.len(), ..Default::default() }, node).await;
     // Nodes learn of each other's space with their second report, and nothing else shows that.
-    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.expect("the nodes start")
 }
 
@@ -73,7 +73,7 @@ async fn set_quota(client: &Client, quota_mib: u64) {
         default_priority: 35,
         ..Default::default()
     };
-    client.put_namespace(spec).await.expect("the cluster has a leader");
+    client.admin().put_namespace(spec).await.expect("the cluster has a leader");
 }
 
 #[tokio::test(flavor = "multi_thread")]

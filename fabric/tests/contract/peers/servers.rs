@@ -194,7 +194,6 @@ async fn a_silent_server_costs_no_more_than_the_deadline() {
         })
         .await;
         assert_eq!(failures(&completions), [Some(BlockStatus::DeadlineExceeded); 2]);
-        true
     })
     .await;
     let failed = connection.contains(vec![key(1)], Instant::now() + Duration::from_millis(100)).await;

@@ -346,17 +346,10 @@ async fn with_a_speed_requests_keep_their_scaled_pauses() {
 #[tokio::test]
 async fn a_time_limit_truncates_the_replay() {
     // The first request of each session is due immediately, the others after more than an hour.
-    let mut time_limit = Duration::from_millis(50);
-    let report = loop {
-        let limited = ReplaySettings { speed: Some(1e-4), time_limit: Some(time_limit), ..settings(2) };
-        let report = replay_on(disjoint(2, 4, 3), Fault::None, 1, limited).await;
-        assert!(report.truncated);
-        // On a busy machine the first requests may take longer.
-        if report.total.requests >= 2 || time_limit > Duration::from_secs(30) {
-            break report;
-        }
-        time_limit *= 2;
-    };
+    let limited =
+        ReplaySettings { speed: Some(1e-4), time_limit: Some(Duration::from_secs(2)), ..settings(2) };
+    let report = replay_on(disjoint(2, 4, 3), Fault::None, 1, limited).await;
+    assert!(report.truncated);
     assert_eq!(report.total.requests, 2);
     assert!(report.table().contains("time limit"));
 }
