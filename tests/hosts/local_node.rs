@@ -7,12 +7,18 @@ use hearth_harness::{TIMEOUT, TestCluster};
 use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu};
 use crate::worker::{BLOCK_BYTES, BLOCKS, LOCAL_NODE_VARIABLE, SHORT_IDLE_VARIABLE, Worker};
 
+/// Starts a node with its socket in its data folder, because not every user has a default folder for sockets.
 async fn start(host: HostDescription) -> Scenario {
-    Scenario::start_with(host, HostKind::FlatVm.describe(2), &[]).await
+    Scenario::start_with(host, HostKind::FlatVm.describe(2), &["--socket-dir={data}"]).await
+}
+
+fn socket_dir(scenario: &Scenario) -> String {
+    scenario.cluster.nodes[0].data_dir().display().to_string()
 }
 
 fn local_worker(scenario: &Scenario, gpu: usize) -> Worker {
-    Worker::start(&scenario.node_host, gpu, &scenario.cluster, &[(LOCAL_NODE_VARIABLE, "1")])
+    let socket_dir = socket_dir(scenario);
+    Worker::start(&scenario.node_host, gpu, &scenario.cluster, &[(LOCAL_NODE_VARIABLE, socket_dir.as_str())])
 }
 
 /// Asserts that CPUs copy each of several loads, during which a connection by RDMA would have opened.
@@ -83,7 +89,8 @@ async fn shared_memory_replaces_a_nic_until_its_link_returns() {
 #[tokio::test]
 async fn an_idle_nic_is_disconnected_and_used_again() {
     let scenario = start(HostKind::RoceRails.describe(1)).await;
-    let variables = [(LOCAL_NODE_VARIABLE, "1"), (SHORT_IDLE_VARIABLE, "1")];
+    let socket_dir = socket_dir(&scenario);
+    let variables = [(LOCAL_NODE_VARIABLE, socket_dir.as_str()), (SHORT_IDLE_VARIABLE, "1")];
     let mut worker = Worker::start(&scenario.node_host, 0, &scenario.cluster, &variables);
     worker.load_until(SEED, GpuPath::Loopback).await;
     let is_closed = async || scenario.queue_pairs_of(worker.process_id()) == 0;

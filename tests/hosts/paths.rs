@@ -139,7 +139,8 @@ fn damage_in_arena(process_id: u32, payload: &[u8]) {
     });
     let mut bytes = vec![0; (end - start) as usize];
     memory.read_exact_at(&mut bytes, start).expect("the arena is readable");
-    let offset = bytes.windows(payload.len()).position(|window| window[0] == payload[0] && window == payload);
+    // Every slot of the arena begins at a sector.
+    let offset = (0..bytes.len()).step_by(4_096).find(|offset| bytes[*offset..].starts_with(payload));
     let address = start + offset.expect("the block is in the arena") as u64;
     memory.write_all_at(&[payload[0] ^ 1], address).expect("the arena is writable");
 }

@@ -27,7 +27,7 @@ pub(crate) const BLOCKS: usize = 4;
 
 /// With this variable, a worker closes idle RDMA connections after a second.
 pub(crate) const SHORT_IDLE_VARIABLE: &str = "HEARTH_TEST_SHORT_IDLE";
-/// With this variable, a worker sees the socket of the node.
+/// The folder with the socket of the node. Without this variable, a worker does not use shared memory.
 pub(crate) const LOCAL_NODE_VARIABLE: &str = "HEARTH_TEST_LOCAL_NODE";
 
 const SEED_VARIABLE: &str = "HEARTH_TEST_SEED_NODE";
@@ -145,9 +145,7 @@ async fn serves_loads() {
     let ordinal = std::env::var(GPU_VARIABLE).expect("a worker has a GPU").parse().expect("a number");
     let gpu = Gpu::open(ordinal, 8 << 20).expect("the host has the GPU");
     let mut config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
-    if std::env::var_os(LOCAL_NODE_VARIABLE).is_none() {
-        config.socket_dir = None;
-    }
+    config.socket_dir = std::env::var_os(LOCAL_NODE_VARIABLE).map(PathBuf::from);
     if std::env::var_os(SHORT_IDLE_VARIABLE).is_some() {
         config.idle_timeout = Duration::from_millis(100);
     }
@@ -174,7 +172,8 @@ async fn probe(client: &Client, gpu: &Gpu, pages: &DeviceMemory) -> Result<&'sta
     });
     let probe =
         GpuProbe { transport: TransportKind::Rdma, gpu: gpu.clone(), source, target, timeout: TIMEOUT };
-    let result = client.probe_gpu(&probe).await.expect("a node answers").expect("a node has RDMA");
+    let result =
+        client.diagnostics().probe_gpu(&probe).await.expect("a node answers").expect("a node has RDMA");
     result.map(GpuPath::as_str).map_err(|error| error.to_string())
 }
 

@@ -1,7 +1,5 @@
 //! A `hearthd` on the hardware of a large host: eight drives of 7.68 TB, and two NUMA nodes.
 
-#![allow(clippy::print_stdout)] // A test prints why it is skipped.
-
 use std::fs::{File, read_dir, read_link, read_to_string};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -47,7 +45,7 @@ async fn a_node_with_eight_large_drives_serves_and_recovers() -> anyhow::Result<
     let drives: Vec<_> = match attached.collect() {
         Ok(drives) => drives,
         Err(why) => {
-            println!("NOT TESTED: large drives, because there are no loop devices (needs root): {why:#}");
+            hearth_seeds::report_skip(&format!("loop devices need root and losetup: {why:#}"));
             return Ok(());
         }
     };

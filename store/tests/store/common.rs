@@ -8,8 +8,6 @@ use hearth_store::{
     GetOutcome, Lease, MissReason, NvmeConfig, PutError, PutMeta, PutOutcome, RecoveryReport, Store,
     StoreConfig,
 };
-use rand::{RngCore, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 pub(crate) const EXTENT_BYTES: usize = 1 << 20;
 pub(crate) const BLOCK_BYTES: usize = 16_000;
@@ -27,7 +25,7 @@ pub(crate) fn id(n: u64) -> BlockId {
 
 pub(crate) fn payload(n: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    ChaCha8Rng::seed_from_u64(n).fill_bytes(&mut bytes);
+    hearth_content::fill(&id(n).key, &mut bytes);
     bytes
 }
 

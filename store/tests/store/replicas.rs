@@ -218,7 +218,7 @@ async fn uses_and_demotions_survive_restarts() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_rank_from_another_copy_applies_only_if_it_is_newer_and_is_not_passed_on() {
     let (store, _) = open(None, 2, 0);
     for n in 1..=3 {

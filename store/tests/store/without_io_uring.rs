@@ -105,7 +105,16 @@ fn a_forbidden_io_uring_is_reported() {
 
 #[tokio::test]
 async fn stores_open_with_every_driver() {
-    for driver in [DiskDriver::Threads, DiskDriver::IoUring, DiskDriver::Auto] {
+    let mut drivers = vec![DiskDriver::Threads, DiskDriver::Auto];
+    match io_uring::IoUring::new(1) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) => {
+            hearth_seeds::report_skip(&format!(
+                "the driver for io_uring, which this system lacks or forbids: {error}"
+            ));
+        }
+        _ => drivers.push(DiskDriver::IoUring),
+    }
+    for driver in drivers {
         let dir = tempdir().unwrap();
         let mut config = config(Some(dir.path()), 4, 16);
         config.nvme.as_mut().unwrap().driver = driver;

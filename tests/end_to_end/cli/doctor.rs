@@ -184,7 +184,7 @@ async fn seeds_of_two_clusters_and_wrong_clocks_are_reported() {
         "different clusters",
     );
     if one.nodes[0].set_clock(3_600_000).is_err() {
-        eprintln!("NOT TESTED: wrong clocks, which need libfaketime");
+        hearth_seeds::report_skip("wrong clocks, which need libfaketime");
         return;
     }
     doctor("", &format!("--only cluster --addr {}", seeds[0])).expect("clock-skew", "warning", "by +35");
@@ -216,7 +216,7 @@ async fn certificates_that_expire_or_do_not_fit_are_reported() {
     let client =
         Client::new(ClientConfig { tls, ..ClientConfig::new([node.control_address()]) }).expect("valid");
     wait_until("the node is up and leads its groups", async || {
-        client.status(&node.control_address()).await.is_ok_and(|status| {
+        client.admin().status(&node.control_address()).await.is_ok_and(|status| {
             status.node.is_some_and(|node| node.state() == NodeState::Up)
                 && status.groups.iter().all(|group| group.leader != 0)
         })

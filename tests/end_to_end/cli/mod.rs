@@ -21,8 +21,12 @@ async fn fabric_probe_measures_every_transport_and_leaves_no_blocks() {
     let document = probe.json();
     let transports = document["transports"].as_array().expect("a list");
     let count = |name| transports.iter().filter(|probe| probe["transport"] == name).count();
-    // Without XDG_RUNTIME_DIR there is no default folder for the sockets of shared memory.
     let shared = if hearth_client::default_socket_dir().is_some() { 3 } else { 0 };
+    if shared == 0 {
+        hearth_seeds::report_skip(
+            "shared memory, whose default folder for sockets needs root or XDG_RUNTIME_DIR",
+        );
+    }
     assert_eq!((count("shm"), count("tcp"), transports.len()), (shared, 3, shared + 3), "{document}");
     for probe in transports {
         let rates = ["put_bytes_per_second", "get_bytes_per_second"].map(|rate| probe[rate].as_f64());

@@ -15,7 +15,7 @@ use crate::support::{copy_folder, hearth_ok, start_nodes_with, wait_until};
 const BLOCK: usize = 64 << 10;
 
 async fn nodes(cluster: &TestCluster, index: usize) -> v1::ListNodesResponse {
-    cluster.client(index).await.expect("the node answers").nodes().await.expect("the node answers")
+    cluster.client(index).await.expect("the node answers").admin().nodes().await.expect("the node answers")
 }
 
 /// Waits until node `index` lists exactly these nodes as up.
@@ -134,7 +134,7 @@ async fn nodes_find_each_other_after_all_addresses_have_changed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_resolved_again_after_all_addresses_have_changed() {
     if !can_replace_hosts() {
-        eprintln!("NOT TESTED: names with other addresses, which need mount namespaces");
+        hearth_seeds::report_skip("names with other addresses, which need mount namespaces");
         return;
     }
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -188,7 +188,7 @@ async fn names_are_resolved_again_after_all_addresses_have_changed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_is_an_hour_off_ends_no_pin() {
     let Some(clock) = FakeClock::find() else {
-        eprintln!("NOT TESTED: wrong clocks, which need libfaketime");
+        hearth_seeds::report_skip("wrong clocks, which need libfaketime");
         return;
     };
     let node = NodeOptions { clock: Some(clock), ..NodeOptions::default() };
@@ -210,7 +210,7 @@ async fn a_clock_that_is_an_hour_off_ends_no_pin() {
         // The command has a new time, by which everything that has ended is removed.
         let name = format!("after-{restarts}");
         hearth_ok(&cluster.nodes[0].control_address(), &["namespace", "put", &name]);
-        let pins = client.pins(Some(TIMEOUT)).await.expect("the node answers");
+        let pins = client.admin().pins(Some(TIMEOUT)).await.expect("the node answers");
         assert_eq!(pins.pins.len(), 1, "INV-PIN: restarts: {restarts}, {pins:?}");
     }
 }

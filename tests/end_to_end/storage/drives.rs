@@ -46,7 +46,8 @@ async fn a_device_that_shrinks_to_nothing_leaves_service_and_is_replaced() {
     let backing = File::create(&image).expect("the folder is writable");
     let attached = Command::new("losetup").args(["--find", "--show"]).arg(&image).output();
     let Some(attached) = attached.ok().filter(|output| output.status.success()) else {
-        return eprintln!("SKIPPED: a loop device needs root and losetup");
+        hearth_seeds::report_skip("a loop device needs root and losetup");
+        return;
     };
     let device = LoopDevice(String::from_utf8_lossy(&attached.stdout).trim().to_owned(), backing);
     device.resize(DEVICE_BYTES);

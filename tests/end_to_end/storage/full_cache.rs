@@ -65,7 +65,7 @@ async fn prompts_in_use_keep_two_replicas_and_survive_a_killed_node() {
     cluster.set_policy(policy).await.expect("the policy is committed");
     let clients = [connect(&cluster, 0).await, connect(&cluster, 1).await, connect(&cluster, 2).await];
     wait_until("node 2 knows the policy", async || {
-        let answer = clients[2].policy().await.expect("node 2 answers");
+        let answer = clients[2].admin().policy().await.expect("node 2 answers");
         answer.policy.is_some_and(|policy| policy.replicas == 2)
     })
     .await;
@@ -134,7 +134,7 @@ async fn check_ranks_survive(end: ProcessEnd, clock_offset_ms: i64) {
     if can_change_clock {
         node.set_clock(clock_offset_ms).expect("the clock can be changed");
     } else if clock_offset_ms != 0 {
-        eprintln!("NOT TESTED: a clock that jumps, which needs libfaketime");
+        hearth_seeds::report_skip("a clock that jumps, which needs libfaketime");
     }
     node.launch().expect("the node restarts");
     node.wait_ready(TIMEOUT).await.expect("the node is ready again");

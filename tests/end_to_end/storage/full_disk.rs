@@ -4,7 +4,7 @@
 //! is stored in a file. Without the permission to mount, it prints that and is skipped, because a full disk cannot be
 //! simulated otherwise.
 
-#![allow(clippy::print_stdout)] // Tests print their measurements, and why they are skipped.
+#![allow(clippy::print_stdout)] // Tests print their measurements.
 
 use std::fs::File;
 use std::io::Write;
@@ -46,7 +46,7 @@ impl SmallDisk {
         let made = run("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), "-m".as_ref(), "0".as_ref(), &image])
             .and_then(|()| run("mount", &["-o".as_ref(), "loop".as_ref(), &image, &root]));
         if let Err(why) = made {
-            println!("NOT TESTED: full disks, because a file system cannot be mounted (needs root): {why:#}");
+            hearth_seeds::report_skip(&format!("mounting a small file system needs root: {why:#}"));
             return Ok(None);
         }
         disk.mounted = true;
@@ -238,7 +238,7 @@ async fn put_more_than_fits(disk: &SmallDisk, node: &mut NodeProcess) -> anyhow:
 
     // The last put was not durable, and a node that stops gives up the writes that a slow disk has not begun.
     wait_until("all blocks are written", async || {
-        let status = client.status(&node.control_address()).await;
+        let status = client.admin().status(&node.control_address()).await;
         status.is_ok_and(|status| status.store.is_some_and(|store| store.pending_writes == 0))
     })
     .await;

@@ -103,7 +103,9 @@ fn open_on_simulated_time(
 }
 
 fn bytes(n: u64) -> Vec<u8> {
-    (0..BLOCK_BYTES as u64).map(|at| (at.wrapping_mul(n * 2 + 1) >> 3) as u8).collect()
+    let mut bytes = vec![0; BLOCK_BYTES];
+    hearth_content::fill(&id(n).key, &mut bytes);
+    bytes
 }
 
 async fn put(store: &Store, n: u64, ack: AckLevel, deadline: Instant) -> Result<PutOutcome, PutError> {

@@ -25,11 +25,12 @@ impl LoopDevice {
         let output = match made {
             Ok(output) if output.status.success() => output.stdout,
             Ok(output) => {
-                println!("SKIPPED: losetup fails: {}", String::from_utf8_lossy(&output.stderr).trim());
+                let error = String::from_utf8_lossy(&output.stderr);
+                hearth_seeds::report_skip(&format!("a loop device needs root: {}", error.trim()));
                 return None;
             }
             Err(error) => {
-                println!("SKIPPED: there is no losetup: {error}");
+                hearth_seeds::report_skip(&format!("a loop device needs losetup: {error}"));
                 return None;
             }
         };
@@ -147,7 +148,7 @@ fn a_read_only_file_is_refused() {
     if immutable {
         let flags = ioctl_getflags(&file).unwrap();
         if let Err(error) = ioctl_setflags(&file, flags | IFlags::IMMUTABLE) {
-            println!("SKIPPED: root can write to every file here: {error}");
+            hearth_seeds::report_skip(&format!("root can write to every file here: {error}"));
             return;
         }
     }

@@ -124,7 +124,7 @@ fn discard_frees_only_its_range() {
                 bench.assert_zeros(65_536, 60_000);
             }
             Err(error) => {
-                println!("this file system cannot discard");
+                hearth_seeds::report_skip("this file system cannot discard");
                 assert_eq!(error.kind(), io::ErrorKind::Unsupported);
             }
         }

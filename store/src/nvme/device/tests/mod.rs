@@ -20,12 +20,14 @@ use crate::nvme::format::codec::Codec;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 4 << 20;
 
-/// Returns the drivers with their names. An emulator of system calls has no io_uring.
+/// Returns the drivers with their names. An emulator of system calls has no io_uring, and containers often forbid it.
 fn drivers() -> Vec<(&'static str, DiskDriver)> {
     let mut drivers = vec![("threads", DiskDriver::Threads)];
     match io_uring::IoUring::new(1) {
-        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
-            eprintln!("NOT TESTED: io_uring, which this system lacks");
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) => {
+            hearth_seeds::report_skip(&format!(
+                "the driver for io_uring, which this system lacks or forbids: {error}"
+            ));
         }
         _ => drivers.push(("ring", DiskDriver::IoUring)),
     }

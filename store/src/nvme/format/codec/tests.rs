@@ -1,8 +1,7 @@
 //! Round trips, golden bytes, and stored bytes that no encoder wrote.
 
+use hearth_proto::BlockKey;
 use proptest::prelude::*;
-use rand::{RngCore, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 use super::*;
 
@@ -20,8 +19,10 @@ fn decoded(codec: Codec, stored: &[u8], len: usize) -> Result<Vec<u8>, DecodeErr
 }
 
 fn noise(seed: u64, len: usize) -> Vec<u8> {
+    let mut key = [0; 32];
+    key[..8].copy_from_slice(&seed.to_le_bytes());
     let mut bytes = vec![0; len];
-    ChaCha8Rng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    hearth_content::fill(&BlockKey(key), &mut bytes);
     bytes
 }
 
