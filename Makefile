@@ -13,7 +13,7 @@ JOBS ?= 2
 # The architecture of `make dist` and `make gpu-bundle`.
 ARCH := $(shell uname -m)
 CARGO_FLAGS := --locked -j$(JOBS)
-# Tests use cargo's dev profile, `make demo` the demo profile, and `make build` the release profile (see Cargo.toml).
+# `make demo` and the tests use the dev profile, and `make build` the release profile (see Cargo.toml).
 DEBUG_DIR := $(CARGO_TARGET_DIR)/debug
 RELEASE_DIR := $(CARGO_TARGET_DIR)/release
 # Folder for the wheel, and for the tools that build, check and test the Python package.
@@ -26,8 +26,9 @@ help:
 	@echo "make demo          runs an agent workload on three nodes and verifies every byte"
 	@echo "make agents        shows agents on two real engines with and without Hearth (8 GB)"
 	@echo "make test          runs the Rust tests"
+	@echo "make sim           runs the simulations with thousands of seeds, and checks that they find every planted bug"
 	@echo "make lint          checks formatting, wording, links, clippy, ruff, mypy and licences"
-	@echo "make check         runs what CI runs: demo, test, lint, and the tests of the adapters (7 GB)"
+	@echo "make check         runs what CI runs: demo, test, sim, lint, and the tests of the adapters (7 GB)"
 	@echo "make check-all     also runs real engines, emulated machines and Kubernetes (hours, root)"
 	@echo "make docs          writes the generated pages of docs/reference"
 	@echo "make build         builds all programs with optimisation, for the commands of docs/benchmarks.md"
@@ -43,7 +44,6 @@ help:
 .PHONY: setup python-environment dist-environment
 setup:
 	@scripts/setup.sh
-	@JOBS=$(JOBS) scripts/rocksdb.sh
 
 python-environment: setup
 	@scripts/setup.sh python
@@ -55,19 +55,15 @@ dist-environment:
 
 # Programs and packages
 
-# The variables replace the RocksDB of `make setup`, which has little optimisation.
-BUILD_RELEASE = rocksdb="$$(JOBS=$(JOBS) scripts/rocksdb.sh --release)" && \
-	ROCKSDB_LIB_DIR="$$rocksdb" ROCKSDB_STATIC=1 cargo build --release $(CARGO_FLAGS)
-
 .PHONY: release-programs build release-python-package bench-python bench-gateway kernel wheel dist gpu-bundle
 # The packages of a release, and the fake GPU driver.
-release-programs:
-	@scripts/setup.sh
-	$(BUILD_RELEASE) -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-fake-cuda
+release-programs: setup
+	cargo build --release $(CARGO_FLAGS) -p hearth -p hearth-python -p hearth-fake-cuda
 
-# Cargo unifies features within one command, and hearth-chaos enables planted bugs. So its programs get a command of their own.
+# Cargo unifies features within one command. The simulations need virtual time and planted bugs, so they get their own.
 build: release-programs
-	$(BUILD_RELEASE) --workspace --features hearth-chaos/scale --bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale
+	cargo build --release $(CARGO_FLAGS) -p hearth-chaos -p hearth-bench --features hearth-chaos/scale,hearth-bench/sim \
+		--bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale --bin hearth-bench-pool
 	@echo 'To use the programs, run: export PATH="$(RELEASE_DIR):$$PATH"'
 
 # Writes the Python package with the optimised native module, for the benchmarks.
@@ -118,53 +114,56 @@ gpu-bundle: dist-environment
 
 # The demonstration and the Rust tests
 
-# Tests that run only by name: planted bugs, and the router's tests with the thread scheduler shuttle, which replaces
-# the synchronisation primitives.
-SHUTTLE_TESTS := --workspace --features hearth-router/shuttle --test interleavings --test planted_bugs
-
-# The demo profile compiles soonest. A trace runs long enough for the optimisation of the dev profile to save time.
-DEMO_PROFILE := $(if $(TRACE),dev,demo)
-DEMO_DIR := $(CARGO_TARGET_DIR)/$(if $(filter dev,$(DEMO_PROFILE)),debug,$(DEMO_PROFILE))
-
-.PHONY: demo test-build test planted-bugs test-faults test-repeat docs
+.PHONY: demo test-build test test-faults test-repeat docs
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
+# With an example among the targets, Cargo selects the features of the tests, so `make test` reuses every crate.
 demo: setup
-	@echo "demo: compiling Hearth. The first time, this takes five to twelve minutes on two cores; JOBS=N uses N cores."
-	cargo build $(CARGO_FLAGS) --profile $(DEMO_PROFILE) --workspace --bin hearthd --bin hearth-bench
-	"$(DEMO_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
+	@echo "demo: compiling Hearth. The first time, this takes five to ten minutes on two cores; JOBS=N uses N cores."
+	cargo build $(CARGO_FLAGS) --no-default-features --bin hearthd --bin hearth-bench --example put_and_get
+	"$(DEBUG_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
-# Compiles the tests together with the programs that they start.
+# Compiles the tests and all programs.
 test-build: setup
-	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples --tests
-	cargo build $(CARGO_FLAGS) $(SHUTTLE_TESTS)
+	cargo build $(CARGO_FLAGS) --lib --bins --examples --tests
 
-# A failed test does not keep the others from running. Most tests with processes wait for timeouts and elections, so
-# more tests than cores run at once.
+# Most tests with processes wait for timeouts and elections, so more tests than cores run at once.
 test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 2)
-test: test-build
-	status=0; \
-		cargo test $(CARGO_FLAGS) --no-fail-fast --workspace || status=1; \
-		cargo test $(CARGO_FLAGS) --no-fail-fast $(SHUTTLE_TESTS) || status=1; \
-		exit $$status
+test: setup
+	cargo test $(CARGO_FLAGS) --no-fail-fast
 
-# Checks that every planted bug is found. TEST_FLAGS=--nocapture prints the seeds that find them.
-planted-bugs: setup
-	cargo test $(CARGO_FLAGS) $(SHUTTLE_TESTS) -- $(TEST_FLAGS)
-
-# Injects every fault into real processes, with all checks at once.
+# Runs the long histories of faults on real processes.
 test-faults: setup
-	cargo build $(CARGO_FLAGS) --workspace --bins
-	"$(DEBUG_DIR)/hearth-chaos" run $(FLAGS)
+	cargo test $(CARGO_FLAGS) --test faults -- --ignored $(TEST_FLAGS)
 
 # Runs the end-to-end tests RUNS times, and lists all failures. SLOW is a condition of scripts/slow.sh, and TEST_FLAGS are
 # arguments of the test program, such as the name of a test.
 test-repeat: test-build
 	scripts/repeat.sh $(or $(RUNS),20) $(if $(SLOW),scripts/slow.sh $(SLOW)) \
-		cargo test $(CARGO_FLAGS) --workspace --test end_to_end -- $(TEST_FLAGS)
+		cargo test $(CARGO_FLAGS) --test end_to_end -- $(TEST_FLAGS)
 
 # Tests compare the pages of docs/reference with the code. With this variable they write the pages.
 docs: setup
-	HEARTH_WRITE_DOCS=1 cargo test $(CARGO_FLAGS) --workspace --lib --bins reference_tests::
+	HEARTH_WRITE_DOCS=1 cargo test $(CARGO_FLAGS) --lib reference_tests::
+
+# Simulations
+
+# SEED=n starts the sweeps at another seed. TEST_FLAGS=--nocapture prints the seed that finds each planted bug.
+SWEEP := HEARTH_SWEEP_FROM=$(or $(SEED),0) cargo test $(CARGO_FLAGS) --no-fail-fast
+# All sweeps select the same packages, so that they share their dependencies.
+SIM_FLAGS := --profile sim -p hearth-chaos -p hearth-pool -p hearth-router -p hearth-store --features hearth-router/shuttle
+
+.PHONY: sim sim-store sim-pool sim-cluster sim-router sim-fabric
+sim: sim-store sim-pool sim-cluster sim-router sim-fabric
+
+sim-store sim-pool sim-cluster: sim-%: setup
+	$(SWEEP) $(SIM_FLAGS) --test $*_simulation --test $*_planted_bugs -- $(TEST_FLAGS)
+
+sim-router: setup
+	$(SWEEP) $(SIM_FLAGS) --test interleavings --test router_planted_bugs -- $(TEST_FLAGS)
+
+# These take less time than their optimisation would, so they use the build of `make test`.
+sim-fabric: setup
+	$(SWEEP) --lib --test gpu -- --include-ignored session::network_tests every_missing_wait_is_found $(TEST_FLAGS)
 
 # Lint
 
@@ -177,13 +176,16 @@ lint: lint-rust lint-python lint-dependencies
 # Cargo locks its target folder. With a folder of their own, the linters can run beside a build or the tests.
 LINT_FLAGS := $(CARGO_FLAGS) --target-dir "$(CARGO_TARGET_DIR)/lint"
 
-lint-rust: setup
+# Linters link nothing, so they need no RocksDB (see .cargo/config.toml).
+lint-rust: export ROCKSDB_LIB_DIR := /not-linked
+lint-rust:
+	@scripts/setup.sh lint
 	python3 -m doctest scripts/import_cycles.py
 	python3 scripts/style.py
 	scripts/product_features.sh
 	cargo fmt --all --check
-	cargo clippy $(LINT_FLAGS) --workspace --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
-	cargo clippy $(LINT_FLAGS) $(SHUTTLE_TESTS) $(CLIPPY_FLAGS)
+	cargo clippy $(LINT_FLAGS) --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
+	cargo clippy $(LINT_FLAGS) --features hearth-router/shuttle --test interleavings --test '*_planted_bugs' $(CLIPPY_FLAGS)
 	RUSTDOCFLAGS="-D warnings" cargo doc $(LINT_FLAGS) --workspace --no-deps --exclude hearth-python
 	for crate in proto store; do \
 		cargo check $(CARGO_FLAGS) --manifest-path $$crate/fuzz/Cargo.toml --target-dir "$(CARGO_TARGET_DIR)/fuzz" || exit 1; \
@@ -216,7 +218,7 @@ check-vllm: test-vllm
 check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
-check-guides: demo test-guides
+check-guides: test-guides
 check-benchmarks: test-benchmark-commands test-bench-faults
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes

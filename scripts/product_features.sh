@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Fails if the packages of a release, which `make build` and `make dist` select, enable code for tests, such as planted bugs.
-# Cargo unifies features, so one dependency in any of these packages would add that code to all programs.
+# Fails if `cargo build --release` enables code for tests, such as planted bugs or tokio's virtual time.
+# Cargo unifies features, so one such dependency in any crate of the workspace would add that code to all programs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-features="$(cargo tree --locked --edges normal,build --prefix none --format '{p} {f}' \
-  -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-fake-cuda)"
-if grep -E '^hearth-.*[ ,](sim|planted-bugs|shuttle|next-release)([ ,]|$)' <<<"$features"; then
-  echo "the programs contain test code: remove these features from the dependencies of the product's crates" >&2
+features="$(cargo tree --locked --workspace --edges normal,build --prefix none --format '{p} {f}')"
+if grep -E '^(hearth-|tokio ).*[ ,](sim|planted-bugs|shuttle|next-release|test-util)([ ,]|$)' <<<"$features"; then
+  echo "the programs contain test code: enable these features only in dev-dependencies" >&2
   exit 1
 fi

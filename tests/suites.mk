@@ -11,7 +11,7 @@ PYTHON_TESTS = cd python/tests && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "
 
 .PHONY: python-package test-python
 python-package: setup
-	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples
+	cargo build $(CARGO_FLAGS) --lib --bins --examples
 	rm -rf "$(PACKAGE_DIR)"
 	mkdir "$(PACKAGE_DIR)"
 	cp -r python/hearth "$(PACKAGE_DIR)"
@@ -179,7 +179,7 @@ test-dist-release: python-package python-environment dist-environment
 # Writes the golden files of the version in Cargo.toml, and fails if they exist.
 golden: python-package python-environment
 	$(RELEASE_TESTS) PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/python/tests" "$(PYTHON_DIR)/venv/bin/python" write_golden.py
-	cargo test $(CARGO_FLAGS) --workspace --lib write_golden_snapshots -- --ignored
+	cargo test $(CARGO_FLAGS) --lib write_golden_snapshots -- --ignored
 
 # Packages, the chart, alerts and the console
 
@@ -235,7 +235,7 @@ test-lab-nvme: setup
 
 # Needs a GPU and its driver, but no CUDA toolkit. To run only the binary: `gpu-* --ignored device::`.
 test-gpu: test-gpu-python
-	cargo test $(CARGO_FLAGS) --workspace --test gpu -- --ignored --nocapture device::
+	cargo test $(CARGO_FLAGS) --test gpu -- --ignored --nocapture device::
 
 # Tests transfers to and from a GPU from Python. Tensors are tested if the environment has torch.
 test-gpu-python: python-package python-environment
@@ -247,7 +247,7 @@ test-gpu-bundle: test-build python-environment
 	rm -rf "$(DIST_DIR)/bundle"
 	tar -C "$(DIST_DIR)" -xf "$(DIST_DIR)/hearth-gpu.tar.xz"
 	HEARTH_TEST_BUNDLE="$(DIST_DIR)/bundle" HEARTH_TEST_PYTHON="$(PYTHON_DIR)/venv/bin/python" \
-		cargo test $(CARGO_FLAGS) --workspace --test hosts -- --ignored --test-threads=1 bundle::
+		cargo test $(CARGO_FLAGS) --test hosts -- --ignored --test-threads=1 bundle::
 
 # Tools that need a nightly compiler
 

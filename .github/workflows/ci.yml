@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  # The steps of `make check`, on four machines. The demo has its own profile here, as for a newcomer.
+  # The steps of `make check`, on four machines.
   check:
     runs-on: ubuntu-24.04
     strategy:
@@ -17,8 +17,8 @@ jobs:
       matrix:
         targets:
           - lint
-          - demo
-          - test test-python test-release test-guides-without-engine
+          - sim
+          - demo test test-faults test-python test-release test-guides-without-engine
           - test-adapters
     steps:
       - uses: actions/checkout@v4

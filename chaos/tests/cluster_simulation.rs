@@ -3,12 +3,7 @@
 use std::path::Path;
 
 use hearth_chaos::simulation_runner::{SeedResult, run_seed, run_seeds, sum_figure};
-use hearth_seeds::commit_seeds;
-
-/// Number of fixed seeds per test run.
-const SEEDS: u64 = 20;
-/// Number of seeds that change with the commit.
-const COMMIT_SEEDS: u64 = 4;
+use hearth_seeds::seeds;
 
 fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"))
@@ -25,7 +20,9 @@ fn run_without_violation(first_seed: u64, count: u64) -> Vec<SeedResult> {
 
 #[test]
 fn every_invariant_holds_in_every_history() {
-    let histories = run_without_violation(0, SEEDS);
+    let seeds = seeds(2, 24);
+    let seed_count = seeds.end - seeds.start;
+    let histories = run_without_violation(seeds.start, seed_count);
     let sum = |name| sum_figure(&histories, name);
     let figures = [
         "/acknowledged",
@@ -37,25 +34,20 @@ fn every_invariant_holds_in_every_history() {
         "/faults/crashes",
         "/faults/writes_lost",
     ];
-    println!("{SEEDS} seeds: {:?}", figures.map(|name| (name, sum(name))));
+    println!("{seed_count} seeds: {:?}", figures.map(|name| (name, sum(name))));
     assert!(
-        figures.iter().all(|name| sum(name) > SEEDS / 2),
+        figures.iter().all(|name| sum(name) > seed_count / 2),
         "the histories contain too few faults or operations"
     );
     assert!(
-        sum("/leaderships") > 2 * SEEDS && sum("/acknowledged") > 50 * SEEDS,
+        sum("/leaderships") > 2 * seed_count && sum("/acknowledged") > 50 * seed_count,
         "the histories contain too few faults or operations"
     );
-}
-
-#[test]
-fn every_invariant_holds_with_the_seeds_of_this_commit() {
-    run_without_violation(commit_seeds("cluster simulation", COMMIT_SEEDS).start, COMMIT_SEEDS);
 }
 
 #[test]
 fn a_seed_determines_the_history() {
-    for seed in 100..104 {
+    for seed in seeds(1, 4) {
         let report = || run_seed(program(), seed, &[]).unwrap().report;
         let first = report();
         assert!(first["digest"].is_string(), "{first}");

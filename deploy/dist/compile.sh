@@ -3,6 +3,5 @@
 # Usage: compile.sh ARCH, with x86_64 or aarch64. The programs of requirements.txt must be on the PATH.
 set -euo pipefail
 
-# Selects packages, because the rest of the workspace enables planted bugs and the simulations.
-"$(dirname "$0")/cargo.sh" "$1" build -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python >&2
+"$(dirname "$0")/cargo.sh" "$1" build -p hearth -p hearth-python >&2
 echo "$CARGO_TARGET_DIR/$1-unknown-linux-gnu/dist"

@@ -5,22 +5,17 @@
 
 mod scenarios;
 
-use hearth_seeds::commit_seeds;
-
-/// Interleavings of each scenario with the fixed seed.
-const ORDERS: usize = 10_000;
-const SEED: u64 = 7;
+/// Interleavings of each scenario.
+const ORDERS: usize = 12_000;
 
 #[test]
 fn every_scenario_passes_in_every_order() {
-    let commit_seed = commit_seeds("router interleavings", 1).start;
+    let seed = hearth_seeds::seeds(1, 1).start;
     let orders = std::env::var("INTERLEAVINGS").map_or(ORDERS, |orders| orders.parse().expect("a number"));
-    let commit_orders = orders.div_ceil(5);
     for scenario in &scenarios::ALL {
         let began = std::time::Instant::now();
-        scenarios::explore(scenario, orders, SEED);
-        scenarios::explore(scenario, commit_orders, commit_seed);
+        scenarios::explore(scenario, orders, seed);
         let seconds = began.elapsed().as_secs_f64();
-        println!("{:<28} {orders} + {commit_orders} orders in {seconds:.1} s", scenario.name);
+        println!("{:<28} {orders} orders in {seconds:.1} s", scenario.name);
     }
 }

@@ -1,4 +1,4 @@
-//! A few histories of each kind, which every change must pass. `hearth-chaos` runs more.
+//! Faults and attacks on real processes. `cargo test` runs short histories, and `make test-faults` the long ones.
 
 mod hostile_clients;
 mod real_processes;

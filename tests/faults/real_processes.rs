@@ -37,6 +37,7 @@ async fn assert_passes(faults: &[Fault], checks: &[Check]) -> RunOutcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn kills_and_pauses_violate_no_invariant() {
     let faults = [Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll];
     // In a second round, more faults begin while the nodes still recover.
@@ -44,6 +45,7 @@ async fn kills_and_pauses_violate_no_invariant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn faults_during_moves_lose_no_durable_block() {
     let mut faults = vec![Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll];
     // Each partition is of a random kind.
@@ -54,6 +56,7 @@ async fn faults_during_moves_lose_no_durable_block() {
 /// Without clock jumps, the expiry times of claims and pins are checked exactly. The histories are short, because one
 /// late heartbeat makes a whole history inconclusive.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn operations_are_linearizable_under_faults() {
     assert_passes(&[Fault::KillLeader, Fault::PauseMajority, Fault::Terminate], &[Check::Linearizability])
         .await;
@@ -62,12 +65,14 @@ async fn operations_are_linearizable_under_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn operations_are_linearizable_when_clocks_jump() {
     assert_passes(&[Fault::ClockJump, Fault::KillLeader, Fault::Pause], &[Check::Linearizability]).await;
 }
 
 /// The check runs alone, because the blocks of another workload would hide missing ones.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn acknowledged_writes_survive_the_loss_of_leaders() {
     let faults = [
         Fault::KillLeader,
@@ -81,6 +86,7 @@ async fn acknowledged_writes_survive_the_loss_of_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
     let faults = [
         Fault::DiskLost,
@@ -104,7 +110,7 @@ async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
 }
 
 /// All workloads together saturate two cores, so a check may be inconclusive here. Each check has a test above in which
-/// it has to be conclusive. `make test-faults` runs all checks with all faults.
+/// it has to be conclusive. `hearth-chaos run` runs all checks with all faults.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_checks_at_once_find_no_violation() {
     let _machine = MACHINE_LOCK.lock().await;

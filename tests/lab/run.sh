@@ -18,10 +18,10 @@ esac
 
 "$here/setup.sh" "$folder"
 echo "lab: building the tests"
-# Build the whole workspace, as `make test` does. With single packages, dependencies have fewer features and are
-# compiled again. The tests of whole nodes also need the hearthd binary.
-cargo build --quiet "$@" --workspace --bin hearthd
-built="$(cargo test "$@" --no-run --workspace "${targets[@]}" 2>&1)" || { printf '%s\n' "$built" >&2; exit 1; }
+built="$(cargo test "$@" --no-run "${targets[@]}" 2>&1)" || { printf '%s\n' "$built" >&2; exit 1; }
 mapfile -t binaries < <(sed -nE "s/^ *Executable .*\\((.*\\/($tests)-[0-9a-f]+)\\)$/\\1/p" <<<"$built")
 [ ${#binaries[@]} -gt 0 ] || { printf 'lab: no tests were built:\n%s\n' "$built" >&2; exit 1; }
-"$here/boot.sh" "$folder" "${machine[@]}" -- "$here/guest/$devices.sh" "${FILTER:-}" "${binaries[@]}"
+# Cargo does not run these tests, so it cannot name the programs that it has built with them.
+programs="$(realpath "$(dirname "${binaries[0]}")/..")"
+"$here/boot.sh" "$folder" "${machine[@]}" -- env CARGO_BIN_EXE_hearthd="$programs/hearthd" CARGO_BIN_EXE_hearth="$programs/hearth" \
+  "$here/guest/$devices.sh" "${FILTER:-}" "${binaries[@]}"

@@ -89,19 +89,19 @@ pub fn supported_faults(wanted: &[Fault]) -> Vec<Fault> {
     if faults.contains(&Fault::Partition) {
         match detect_partition_support() {
             PartitionSupport::None => {
-                eprintln!("NOT TESTED: partitions, which need root and the commands `ip` and `bridge`");
+                hearth_seeds::report_skip("partitions, which need root and the commands `ip` and `bridge`");
                 faults.retain(|fault| *fault != Fault::Partition);
             }
             PartitionSupport::Links => {
-                eprintln!(
-                    "NOT TESTED: one-way partitions, which need the command `nft` and its kernel module"
+                hearth_seeds::report_skip(
+                    "one-way partitions, which need the command `nft` and its kernel module",
                 );
             }
             PartitionSupport::Directions => {}
         }
     }
     if faults.iter().any(|fault| fault.changes_clocks()) && FakeClock::find().is_none() {
-        eprintln!("NOT TESTED: clock jumps, which need libfaketime (package faketime)");
+        hearth_seeds::report_skip("clock jumps, which need libfaketime (package faketime)");
         faults.retain(|fault| !fault.changes_clocks());
     }
     faults

@@ -7,12 +7,10 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::frame::{Body, GetBlock, Header, PutEntry};
 use hearth_proto::limits::FRAME_HEADER_BYTES;
-use hearth_seeds::commit_seeds;
 
 use super::tests::{Collected, fill};
 use super::*;
 
-const SEEDS: u64 = 3_000;
 const REQUESTS: u64 = 12;
 
 /// Pseudorandom numbers that depend on the seed only.
@@ -286,15 +284,10 @@ fn run(
 
 #[test]
 fn network_faults_never_corrupt_or_delay_blocks() {
-    let received_blocks: usize = (1..=SEEDS).map(|seed| simulate(seed).1).sum();
-    assert!(received_blocks as u64 > SEEDS * REQUESTS, "too few blocks were received: {received_blocks}");
-}
-
-#[test]
-fn network_faults_are_harmless_with_the_seeds_of_this_commit() {
-    for seed in commit_seeds("session simulation", SEEDS / 5) {
-        simulate(seed);
-    }
+    let seeds = hearth_seeds::seeds(100, 3_600);
+    let seed_count = seeds.end - seeds.start;
+    let received_blocks: usize = seeds.map(|seed| simulate(seed).1).sum();
+    assert!(received_blocks as u64 > seed_count * REQUESTS, "too few blocks were received: {received_blocks}");
 }
 
 #[test]

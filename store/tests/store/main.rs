@@ -9,6 +9,5 @@ mod damage;
 mod eviction_history;
 mod limits;
 mod replicas;
-mod simulation;
 mod slabs;
 mod without_io_uring;

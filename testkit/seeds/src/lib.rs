@@ -1,50 +1,35 @@
-//! Seeds that change with the commit, for the tests of simulations.
-//!
-//! Fixed seeds repeat the same histories in every run. With these seeds, each commit also tries new histories, and all
-//! runs of one commit try the same ones.
+//! What the tests of all crates share: the seeds of simulations, the search for planted bugs, and reports of skipped tests.
 
 use std::fmt::Debug;
 use std::io::Write;
 use std::ops::Range;
-use std::process::Command;
 
-/// The environment variable that replaces the first seed, to repeat a run of another commit.
-const VARIABLE: &str = "HEARTH_SIMULATION_SEED";
-/// The first seed outside a git checkout. It is above the fixed seeds of all tests.
-const FIRST_SEED_WITHOUT_COMMIT: u64 = 1_000_000;
-/// Hexadecimal digits of the commit's hash that form the first seed.
-const COMMIT_DIGITS: usize = 10;
+/// The environment variable with which `make sim` requests a sweep. Its value is the first seed.
+const SWEEP_VARIABLE: &str = "HEARTH_SWEEP_FROM";
 
-/// Returns `count` consecutive seeds for the current commit, and prints them with the name of the simulation.
+/// Returns the seeds of a simulation: `quick_count` seeds in `cargo test`, and `sweep_count` seeds in `make sim`.
+///
+/// The seeds are fixed, so that the result of a test changes only with the code. `make sim SEED=n` tries other ones.
 ///
 /// # Panics
-/// If `HEARTH_SIMULATION_SEED` is set and is not a number.
-pub fn commit_seeds(simulation: &str, count: u64) -> Range<u64> {
-    let first = first_seed();
-    let seeds = first..first + count;
-
-    // The test harness hides the output of `eprintln!` if the test passes, but not direct writes.
-    let line = format!("{simulation}: seeds {seeds:?}; {VARIABLE}={first} repeats them\n");
-    std::io::stderr().write_all(line.as_bytes()).expect("tests can write to stderr");
-    seeds
-}
-
-/// Returns the seed in the environment variable if it is set, and otherwise that of the commit.
-fn first_seed() -> u64 {
-    let Ok(value) = std::env::var(VARIABLE) else {
-        return seed_of_commit().unwrap_or(FIRST_SEED_WITHOUT_COMMIT);
+/// If `HEARTH_SWEEP_FROM` is set and is not a number.
+pub fn seeds(quick_count: u64, sweep_count: u64) -> Range<u64> {
+    let Ok(value) = std::env::var(SWEEP_VARIABLE) else {
+        return 0..quick_count;
     };
-    match value.parse() {
-        Ok(seed) => seed,
-        Err(_) => panic!("{VARIABLE} is {value:?}; set it to a number"),
-    }
+    let Ok(first) = value.parse() else {
+        panic!("{SWEEP_VARIABLE} is {value:?}; set it to the number of the first seed");
+    };
+    first..first + sweep_count
 }
 
-/// Returns the start of the commit's hash as a number; `None` without git or outside a checkout.
-fn seed_of_commit() -> Option<u64> {
-    let output = Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;
-    let hash = String::from_utf8(output.stdout).ok()?;
-    u64::from_str_radix(hash.get(..COMMIT_DIGITS)?, 16).ok()
+/// Reports that the current test, or a part of it, does not run on this machine, and why.
+pub fn report_skip(reason: &str) {
+    // Rust's test runner names each thread after its test.
+    let thread = std::thread::current();
+    let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("a test"));
+    // The runner hides the output of `eprintln!` if the test passes, but not direct writes.
+    std::io::stderr().write_all(line.as_bytes()).expect("tests can write to stderr");
 }
 
 /// Calls `find` for each bug, and prints the result: the name of the simulation that found the bug.

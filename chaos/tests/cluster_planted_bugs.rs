@@ -50,14 +50,3 @@ fn the_simulation_finds_the_second_half_of_the_planted_bugs() {
 fn the_simulation_finds_the_planted_bugs_of_the_client() {
     assert_all_found(hearth_client::planted_bugs::PlantedBug::ALL, find_violation);
 }
-
-#[test]
-fn the_simulation_of_the_pool_finds_its_planted_bugs() {
-    // The other tests switch their bugs on in other processes.
-    assert_all_found(hearth_pool::planted_bugs::PlantedBug::ALL, |bug| {
-        bug.switch_on();
-        (0..SEEDS).find_map(|seed| {
-            Some(format!("seed {seed}, {}", hearth_pool::simulation::simulate_seed(seed).err()?))
-        })
-    });
-}

@@ -6,14 +6,14 @@ use hearth_pool::simulation::{Scenario, SimulatedRequest, simulate, simulate_see
 
 #[test]
 fn full_clusters_with_faults_violate_no_invariant() {
-    for seed in hearth_seeds::commit_seeds("pool", 60) {
+    for seed in hearth_seeds::seeds(3, 60) {
         assert_eq!(simulate_seed(seed).err(), None, "seed {seed}");
     }
 }
 
 #[test]
 fn a_seed_repeats_its_run() {
-    for seed in 0..3 {
+    for seed in hearth_seeds::seeds(1, 3) {
         assert_eq!(simulate_seed(seed), simulate_seed(seed), "seed {seed}");
     }
 }
