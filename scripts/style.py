@@ -8,6 +8,7 @@ import posixpath
 import re
 import subprocess
 import sys
+import tomllib
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -93,6 +94,7 @@ def main():
         duplicate_types,
         crowded_folders,
         import_cycles,
+        upward_dependencies,
         broken_links,
         missing_paths,
     ]
@@ -229,6 +231,43 @@ def import_cycles(files: Files) -> Iterator[Violation]:
             yield Violation(root, 1, f"{', '.join(modules)} import each other; move what they share to one of them")
 
 
+# The top-level folders with crates, from the lowest layer to the highest. docs/architecture.md draws them.
+LAYERS = [
+    ["proto", "rocksdb"],
+    ["tls"],
+    ["store", "fabric", "cluster", "router"],
+    ["pool", "client", "daemon"],
+    ["server", "gateway", "python", "examples"],
+    ["cli"],
+    ["testkit"],
+    ["bench", "chaos"],
+]
+
+
+def upward_dependencies(files: Files) -> Iterator[Violation]:
+    """Finds crates that depend on another folder of their layer or of a higher one. All tests may use `testkit`."""
+    layer_by_folder = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
+    workspace = tomllib.loads(files["Cargo.toml"])["workspace"]
+    if workspace["default-members"] != workspace["members"]:
+        yield Violation("Cargo.toml", 1, "`cargo test` must test all crates; make default-members equal to members")
+
+    for member in workspace["members"]:
+        # The root package is above all layers.
+        if member == ".":
+            continue
+        path = f"{member}/Cargo.toml"
+        manifest = tomllib.loads(files[path])
+        folder = member.partition("/")[0]
+        for table in ("dependencies", "dev-dependencies"):
+            own_crates = [name for name in manifest.get(table, {}) if name.startswith("hearth-")]
+            for name in own_crates:
+                used_folder = workspace["dependencies"][name]["path"].partition("/")[0]
+                if used_folder == folder or (used_folder == "testkit" and table == "dev-dependencies"):
+                    continue
+                if layer_by_folder[used_folder] >= layer_by_folder[folder]:
+                    yield Violation(path, 1, f"{name} is not in a lower layer; move what both crates need to one")
+
+
 # Documents
 
 CODE_BLOCK = re.compile(r"^ *(```+|~~~+).*?^ *\1 *$", re.MULTILINE | re.DOTALL)
@@ -312,7 +351,7 @@ def rust_without_tests(files: Files) -> Files:
     """Returns the Rust sources of all crates, with empty lines in place of the items that only tests compile."""
     sources = {}
     for path, text in files.items():
-        if path.endswith(".rs") and "/src/" in path and not TEST_FILE.search(path):
+        if path.endswith(".rs") and "/src/" in f"/{path}" and not TEST_FILE.search(path):
             sources[path] = TEST_ITEM.sub(empty_lines, text)
     return sources
 
