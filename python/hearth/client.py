@@ -1,4 +1,7 @@
-"""The class `Client`: looks up, reads, writes and removes blocks, with a deadline for every call."""
+"""The class `Client`: looks up, reads, writes and removes blocks, with a deadline for every call.
+
+The subclass `AdapterClient` adds the calls that only the adapters of engines use.
+"""
 
 import json
 import os
@@ -21,12 +24,14 @@ PARTS_MAX = 1_024
 """Limit of the parts of a segment."""
 BLOCK_BYTES_MAX = 64 << 20
 """Limit of a block's size."""
+PIN_ID_BYTES = 16
+"""Length of the id of a pin."""
 
 
 class Client:
     """A client of one cluster. It connects on first use, so that an engine starts without waiting for the store.
 
-    Every operation has two forms. `get_into` and its siblings wait for the result, without the interpreter's lock.
+    Every operation on keys has two forms. `get_into` and its siblings wait for the result, without the interpreter's lock.
     `submit_get` and its siblings return a `Job` at once: check `done()`, wait for its `result()`, `await` it, or pass a
     `CompletionQueue`, whose eventfd works with any event loop.
 
@@ -83,7 +88,6 @@ class Client:
         tls_dir = tls_dir or os.environ.get("HEARTH_TLS_DIR") or None
         self._native = NativeClient(seeds, namespace, tls_dir, gpu)
         self._layout = layout or Layout("raw")
-        self._parts = 1
         self._block_bytes = block_bytes
         self._deadline_ms = deadline_ms
 
@@ -105,39 +109,6 @@ class Client:
         # The native client treats an empty text like any invalid one, as no trace.
         other._native = self._native.with_trace(traceparent or "")
         return other
-
-    def with_parts(self, count: int, part: int | range | None = None) -> Self:
-        """Returns a client for segments, which shares the connections of this one.
-
-        A segment consists of `count` blocks under one key, its *parts*, such as one for each worker of an engine. `part` selects
-        the parts that the new client's calls concern: one part, a range, or by default all. Gets, puts and claims need a single
-        part.
-
-        Each selected part counts towards the limit of keys in a call, and a call succeeds for a key only if it succeeds for all
-        selected parts. A node that evicts one part evicts the others soon after.
-
-        Raises:
-            RequestError: `count` is not 1 to 1,024, or `part` is not below it.
-        """
-        if part is None:
-            parts = range(count)
-        elif isinstance(part, range):
-            parts = part
-        else:
-            parts = range(part, part + 1)
-        is_within_segment = 0 <= parts.start < parts.stop <= count
-        if not is_within_segment or count > PARTS_MAX or parts.step != 1:
-            raise RequestError(f"part {part} of {count} does not exist; a segment has 1 to {PARTS_MAX} parts, counted from 0")
-
-        other = self._copy()
-        other._native = self._native.with_parts(parts.start, parts.stop, count)
-        other._parts = len(parts)
-        return other
-
-    @property
-    def parts(self) -> int:
-        """Number of blocks that each key of a call stands for: the parts that `with_parts` has selected, or else 1."""
-        return self._parts
 
     @property
     def layout(self) -> Layout:
@@ -314,35 +285,33 @@ class Client:
     def pin(
         self, keys: Iterable[bytes], *, ttl_ms: int, pin_id: bytes | None = None, deadline_ms: int | None = None
     ) -> BlockResults:
-        """Keeps blocks from being evicted for `ttl_ms`, within the pin quota of the namespace. Blocks that are not stored
-        yet are pinned once they are.
+        """Keeps blocks from being evicted for `ttl_ms`, within the pin quota of the namespace.
 
-        To renew a pin, or to change its blocks, pass the same `pin_id` of 16 random bytes again.
-
-        Raises:
-            RequestError: A key has an invalid length, or there are too many keys.
-        """
-        return self.submit_pin(keys, ttl_ms=ttl_ms, pin_id=pin_id, deadline_ms=deadline_ms).result()
-
-    def claim(self, keys: Iterable[bytes], claimant: bytes, *, ttl_ms: int, deadline_ms: int | None = None) -> BlockResults:
-        """Claims the first missing block of a chain, so that only one engine computes it. If another engine has claimed
-        it, waits until that has stored the block, and continues with the next missing one.
-
-        Only engines should claim blocks, because others wait for them.
+        At least one block must be stored already. The others count towards the quota, and are pinned once they are stored. The
+        status is `refused` if no block is stored, the quota is exceeded, or `ttl_ms` is out of range.
 
         Args:
             keys: The keys of the blocks.
-            claimant: 1 to 128 bytes that identify the engine and its request. The same claimant gets its claim again.
-            ttl_ms: Time after which the claim ends if the block is not stored.
-            deadline_ms: Longest time to wait.
-
-        The statuses are `stored` for the blocks to load, and then `claimed`: compute the rest. After the deadline it is
-        `claimed_by_other`, or the reason why the cluster could not decide.
+            ttl_ms: Time after which the pin ends, at least 1,000.
+            pin_id: 16 random bytes. A later `pin` with this id renews the pin and replaces its blocks, and `unpin` ends it.
+                Without an id, the pin ends only after `ttl_ms`.
+            deadline_ms: Time limit of the call.
 
         Raises:
-            RequestError: A key has an invalid length, or there are too many keys.
+            RequestError: A key or `pin_id` has an invalid length, or there are too many keys.
         """
-        return self.submit_claim(keys, claimant, ttl_ms=ttl_ms, deadline_ms=deadline_ms).result()
+        return self.submit_pin(keys, ttl_ms=ttl_ms, pin_id=pin_id, deadline_ms=deadline_ms).result()
+
+    def unpin(self, pin_id: bytes, *, deadline_ms: int | None = None) -> bool | None:
+        """Ends the pin with this `pin_id` before its time. The blocks remain stored until they are evicted.
+
+        Returns whether the pin still existed, or `None` if the cluster has not confirmed the call. It is safe to repeat the call.
+
+        Raises:
+            RequestError: `pin_id` does not have 16 bytes.
+        """
+        _check_pin_id(pin_id)
+        return self._native.unpin(pin_id, self._deadline(deadline_ms))
 
     def submit_lookup(
         self,
@@ -416,22 +385,10 @@ class Client:
     ) -> Job:
         """Starts `pin` as a job."""
         # A random id makes this a new pin, which replaces no other.
-        pin_id = pin_id or os.urandom(16)
+        pin_id = pin_id or os.urandom(PIN_ID_BYTES)
+        _check_pin_id(pin_id)
         deadline_ms = self._deadline(deadline_ms)
         return _notify(queue, self._native.submit_pin(self._layout.id, keys, pin_id, ttl_ms, deadline_ms))
-
-    def submit_claim(
-        self,
-        keys: Iterable[bytes],
-        claimant: bytes,
-        *,
-        ttl_ms: int,
-        deadline_ms: int | None = None,
-        queue: CompletionQueue | None = None,
-    ) -> Job:
-        """Starts `claim` as a job."""
-        deadline_ms = self._deadline(deadline_ms)
-        return _notify(queue, self._native.submit_claim(self._layout.id, keys, claimant, ttl_ms, deadline_ms))
 
     def submit_get(
         self,
@@ -475,6 +432,102 @@ class Client:
         )
         return _notify(queue, job)
 
+    def close(self) -> None:
+        """Closes the connections, also for clients created by `with_layout`. Running jobs continue."""
+        self._native.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _copy(self) -> Self:
+        """Returns a client with the same settings and connections."""
+        # The constructor is bypassed, because it would create a native client with connections of its own.
+        other = object.__new__(type(self))
+        other.__dict__.update(self.__dict__)
+        return other
+
+    def _deadline(self, deadline_ms: int | None) -> int:
+        """Returns the deadline of a call, or the client's default if the call has none."""
+        return self._deadline_ms if deadline_ms is None else deadline_ms
+
+
+class AdapterClient(Client):
+    """A `Client` with the further calls of Hearth's own adapters: segments, claims, the GPU self-test and reports.
+
+    This class is not part of the public API, and may change with any release.
+    """
+
+    _parts = 1
+
+    def with_parts(self, count: int, part: int | range | None = None) -> Self:
+        """Returns a client for segments, which shares the connections of this one.
+
+        A segment consists of `count` blocks under one key, its *parts*, such as one for each worker of an engine. `part` selects
+        the parts that the new client's calls concern: one part, a range, or by default all. Gets, puts and claims need a single
+        part.
+
+        Each selected part counts towards the limit of keys in a call, and a call succeeds for a key only if it succeeds for all
+        selected parts. A node that evicts one part evicts the others soon after.
+
+        Raises:
+            RequestError: `count` is not 1 to 1,024, or `part` is not below it.
+        """
+        if part is None:
+            parts = range(count)
+        elif isinstance(part, range):
+            parts = part
+        else:
+            parts = range(part, part + 1)
+        is_within_segment = 0 <= parts.start < parts.stop <= count
+        if not is_within_segment or count > PARTS_MAX or parts.step != 1:
+            raise RequestError(f"part {part} of {count} does not exist; a segment has 1 to {PARTS_MAX} parts, counted from 0")
+
+        other = self._copy()
+        other._native = self._native.with_parts(parts.start, parts.stop, count)
+        other._parts = len(parts)
+        return other
+
+    @property
+    def parts(self) -> int:
+        """Number of blocks that each key of a call stands for: the parts that `with_parts` has selected, or else 1."""
+        return self._parts
+
+    def claim(self, keys: Iterable[bytes], claimant: bytes, *, ttl_ms: int, deadline_ms: int | None = None) -> BlockResults:
+        """Claims the first missing block of a chain, so that only one engine computes it. If another engine has claimed
+        it, waits until that has stored the block, and continues with the next missing one.
+
+        Only engines should claim blocks, because others wait for them.
+
+        Args:
+            keys: The keys of the blocks.
+            claimant: 1 to 128 bytes that identify the engine and its request. The same claimant gets its claim again.
+            ttl_ms: Time after which the claim ends if the block is not stored.
+            deadline_ms: Longest time to wait.
+
+        The statuses are `stored` for the blocks to load, and then `claimed`: compute the rest. After the deadline it is
+        `claimed_by_other`, or the reason why the cluster could not decide.
+
+        Raises:
+            RequestError: A key has an invalid length, or there are too many keys.
+        """
+        return self.submit_claim(keys, claimant, ttl_ms=ttl_ms, deadline_ms=deadline_ms).result()
+
+    def submit_claim(
+        self,
+        keys: Iterable[bytes],
+        claimant: bytes,
+        *,
+        ttl_ms: int,
+        deadline_ms: int | None = None,
+        queue: CompletionQueue | None = None,
+    ) -> Job:
+        """Starts `claim` as a job."""
+        deadline_ms = self._deadline(deadline_ms)
+        return _notify(queue, self._native.submit_claim(self._layout.id, keys, claimant, ttl_ms, deadline_ms))
+
     def probe_gpu(self, transport: str, source: GpuBlock, target: GpuBlock, *, deadline_ms: int | None = None) -> str | None:
         """Tests a transport by sending a block from the GPU to a node and back.
 
@@ -510,26 +563,10 @@ class Client:
         """
         return self._native.report_engine(json.dumps(report), self._deadline(deadline_ms))
 
-    def close(self) -> None:
-        """Closes the connections, also for clients created by `with_layout`. Running jobs continue."""
-        self._native.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def _copy(self) -> Self:
-        """Returns a client with the same settings and connections."""
-        # The constructor is bypassed, because it would create a native client with connections of its own.
-        other = object.__new__(type(self))
-        other.__dict__.update(self.__dict__)
-        return other
-
-    def _deadline(self, deadline_ms: int | None) -> int:
-        """Returns the deadline of a call, or the client's default if the call has none."""
-        return self._deadline_ms if deadline_ms is None else deadline_ms
+def _check_pin_id(pin_id: bytes) -> None:
+    if len(pin_id) != PIN_ID_BYTES:
+        raise RequestError(f"the id of the pin has {len(pin_id)} bytes; use {PIN_ID_BYTES} random bytes")
 
 
 def _notify(queue: CompletionQueue | None, job: Job) -> Job:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from nodes import Node, three_nodes
 
-import hearth
+from hearth.client import AdapterClient
 
 BLOCK_BYTES = 256 << 10
 
@@ -40,11 +40,11 @@ def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
 
 
 @pytest.fixture(params=["shm", "tcp"])
-def client(request: pytest.FixtureRequest, cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[hearth.Client]:
+def client(request: pytest.FixtureRequest, cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[AdapterClient]:
     """A client over shared memory, and one over TCP."""
     if request.param == "tcp":
         monkeypatch.setenv("HEARTH_SOCKET_DIR", "off")
-    with hearth.Client([node.addr for node in cluster], deadline_ms=10_000) as client:
+    with AdapterClient([node.addr for node in cluster], deadline_ms=10_000) as client:
         yield client
 
 

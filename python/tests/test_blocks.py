@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import os
 import subprocess
 import sys
 from array import array
@@ -115,6 +116,25 @@ def test_stored_blocks_are_retained_and_pinned(client, blocks):
     assert client.pin(keys, ttl_ms=1).statuses == ["refused"] * 2
     with pytest.raises(hearth.RequestError, match="101"):
         client.retain(keys, priority=101)
+
+
+def test_unpin_ends_only_the_pin_with_its_id(client, blocks):
+    keys, put = blocks(2)
+    client.put_from(keys, put)
+    pin_ids = [os.urandom(16), os.urandom(16)]
+    for pin_id in pin_ids:
+        assert all(client.pin(keys, ttl_ms=600_000, pin_id=pin_id))
+    for pin_id in pin_ids:
+        assert client.unpin(pin_id) is True
+        assert client.unpin(pin_id) is False
+    assert all(client.exists(keys))
+    with pytest.raises(hearth.RequestError, match="5 bytes"):
+        client.unpin(b"short")
+
+
+def test_unpin_without_a_store_has_an_unknown_result():
+    with hearth.Client("127.0.0.1:1", deadline_ms=500) as client:
+        assert client.unpin(os.urandom(16)) is None
 
 
 def test_calls_without_keys_return_nothing(client):

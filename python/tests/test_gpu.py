@@ -13,6 +13,7 @@ from cuda import Array, Driver, Memory, Pieces, Tensor
 from nodes import Node, until
 
 import hearth
+from hearth.client import AdapterClient
 
 KINDS = [Array, Tensor, Pieces]
 KEY = b"k" * 32
@@ -78,7 +79,7 @@ def test_pages_of_a_cache_come_back_with_one_copy_by_the_cpu(cluster: list[Node]
     memory = Memory(driver, b"".join(pages))
     assert bytes(memory) == b"".join(pages)
     cache = hearth.GpuCache(gpu, [(memory.address, memory.length, memory)], [(0, 0, at, 8_192, 8_192) for at in (0, 32_768)])
-    with hearth.Client(cluster[0].addr, gpu=gpu, deadline_ms=10_000) as client:
+    with AdapterClient(cluster[0].addr, gpu=gpu, deadline_ms=10_000) as client:
         assert client.probe_gpu("shm", *cache.blocks([0, 0], 2)) == "shm"
         counters = hearth.process_counters()
         assert client.put_from(keys, gpu.snapshot(cache.blocks([3, 0], 1), 0)).prefix == 1

@@ -25,6 +25,7 @@ from cuda import Driver, Memory
 from nodes import Node, free_port
 
 import hearth
+from hearth.client import AdapterClient
 
 RDMA_DEVICES = Path("/sys/class/infiniband")
 BLOCK_COUNT = 12
@@ -84,7 +85,7 @@ class Worker:
         """The paths of the last load."""
         driver = Driver(os.environ["HEARTH_CUDA"], ordinal)
         self.gpu = hearth.Gpu(ordinal, staging_bytes=2 * BLOCK_COUNT * block_bytes)
-        self._client = hearth.Client(case.addr, gpu=self.gpu, deadline_ms=1_000 * TIMEOUT_SECONDS)
+        self._client = AdapterClient(case.addr, gpu=self.gpu, deadline_ms=1_000 * TIMEOUT_SECONDS)
 
         self._content = os.urandom(BLOCK_COUNT * block_bytes)
         self._memory = Memory(driver, self._content)

@@ -21,7 +21,7 @@ from axe_playwright_python.sync_playwright import Axe
 from nodes import Node, free_port, until
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
-import hearth
+from hearth.client import AdapterClient
 
 BLOCK_TOKENS = 16
 HOSTILE = '<img src=x onerror="document.title=1">'
@@ -88,7 +88,7 @@ class Engine:
 
     def report(self, **tokens: int) -> None:
         """Reports the totals of its prompt tokens, as Hearth's connector does after its first report without any."""
-        with hearth.Client(self._node.addr, deadline_ms=TIMEOUT_MS) as client:
+        with AdapterClient(self._node.addr, deadline_ms=TIMEOUT_MS) as client:
             for totals in [{}, tokens]:
                 assert client.report_engine({"process": self._model, "models": [self._model], "tokens": totals})
 

@@ -29,6 +29,7 @@ import zmq
 from nodes import free_port, three_nodes, until
 
 import hearth
+from hearth.client import AdapterClient
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "deploy/alerts.yml"
@@ -330,7 +331,7 @@ def test_blocks_are_counted_and_only_readers_see_names(deployment: Deployment) -
 
 def test_reports_of_engines_count_the_saved_tokens(deployment: Deployment) -> None:
     report = {"process": "counted", "models": ["counted"]}
-    with hearth.Client(deployment.nodes[1].addr, deadline_ms=10_000) as client:
+    with AdapterClient(deployment.nodes[1].addr, deadline_ms=10_000) as client:
         # An engine reports from its start. The metrics count what it adds to its first report.
         for prompts in [0, 1, 2]:
             tokens = {"engine": 10 * prompts, "hearth": 70 * prompts, "computed": 20 * prompts, "saved_ms": 5 * prompts}

@@ -19,6 +19,7 @@ from names import ROOT, current_names
 from programs import DEADLINE_MS, Build, Node
 
 import hearth
+from hearth.client import AdapterClient
 
 GOLDEN = Path(__file__).resolve().parent / "golden"
 LAYOUT = hearth.Layout("golden", "r1", "bf16", 16, (1, 2), (2, 3), (4, 2, 16, 8), "page_first")
@@ -48,9 +49,9 @@ BLOCKS = [COMPRESSED, INCOMPRESSIBLE, UNCOMPRESSED, BEFORE_CRASH]
 PURGED = Block(b"purged block", noise(200))
 
 
-def connect(node: Node) -> hearth.Client:
+def connect(node: Node) -> AdapterClient:
     """Returns a client for the blocks of the folders."""
-    return hearth.Client(node.addr, layout=LAYOUT, deadline_ms=DEADLINE_MS).with_parts(PART_COUNT, PART_COUNT - 1)
+    return AdapterClient(node.addr, layout=LAYOUT, deadline_ms=DEADLINE_MS).with_parts(PART_COUNT, PART_COUNT - 1)
 
 
 def put(node: Node, block: Block) -> None:

@@ -18,8 +18,8 @@ from threading import Condition, Thread
 from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple, Protocol, get_args
 
-from .. import Client, Job
-from ..client import PRIORITY_DEFAULT, key_batches
+from .. import Job
+from ..client import PRIORITY_DEFAULT, AdapterClient, key_batches
 from ..errors import Error
 
 log = logging.getLogger("hearth")
@@ -121,7 +121,7 @@ class Hint:
 class SparseBlocks:
     """Describes a kind of blocks that exists for few of a request's keys, such as checkpoints."""
 
-    first_parts: Client
+    first_parts: AdapterClient
     """The client for the first part of these blocks, which finds out which of them are stored."""
     awaited: list[bytes]
     """The keys of such blocks that the request has saved. Its hints wait until the last one is stored."""
@@ -296,7 +296,7 @@ class FinishedHints:
     def execute(
         self,
         hints: Hints,
-        client: Client,
+        client: AdapterClient,
         keys: list[bytes],
         block_tokens: int,
         group: int = 0,
@@ -400,7 +400,7 @@ class FinishedHints:
             return None
 
     def _steps(
-        self, hint: Hint, client: Client, keys: list[bytes], hinted_keys: list[bytes], sparse: SparseBlocks | None
+        self, hint: Hint, client: AdapterClient, keys: list[bytes], hinted_keys: list[bytes], sparse: SparseBlocks | None
     ) -> Iterator[float]:
         """Executes one hint: waits until the request's last block is stored, and then applies the hint to `hinted_keys`.
 
@@ -431,7 +431,7 @@ class FinishedHints:
             if reasons and not hint.previous:
                 _report(f"the hint {hint.action} had no effect on some blocks: {reasons[0]}")
 
-    def _poll_until_stored(self, client: Client, key: bytes) -> Iterator[float]:
+    def _poll_until_stored(self, client: AdapterClient, key: bytes) -> Iterator[float]:
         """Polls until the block of `key` is stored, or the timeout for saves has passed.
 
         Yields the seconds to wait between polls.
@@ -445,7 +445,7 @@ class FinishedHints:
             yield POLL_SECONDS
 
 
-def _stored_keys(client: Client, keys: list[bytes]) -> list[bytes]:
+def _stored_keys(client: AdapterClient, keys: list[bytes]) -> list[bytes]:
     """Returns the keys whose blocks are stored, without delaying their eviction."""
     is_stored = []
     for batch in key_batches(len(keys)):
@@ -453,7 +453,7 @@ def _stored_keys(client: Client, keys: list[bytes]) -> list[bytes]:
     return list(compress(keys, is_stored))
 
 
-def _submit(hint: Hint, client: Client, keys: list[bytes], timeout_ms: int) -> Job:
+def _submit(hint: Hint, client: AdapterClient, keys: list[bytes], timeout_ms: int) -> Job:
     """Starts the job that applies a hint to some blocks. Both `prefetch` and `share` are prefetches."""
     if hint.action == "retain":
         return client.submit_retain(keys, priority=hint.priority, duration_ms=hint.duration_ms, deadline_ms=timeout_ms)

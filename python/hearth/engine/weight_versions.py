@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock, Thread
 
-from ..client import Client, key_batches
+from ..client import AdapterClient, key_batches
 from ..errors import Error
 from .settings import EngineSettings
 from .weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of
@@ -166,7 +166,7 @@ class UsedBlocks:
                 self._newer = {}
             self._newer.update(dict.fromkeys(keys))
 
-    def demote(self, clients: list[Client]) -> Thread:
+    def demote(self, clients: list[AdapterClient]) -> Thread:
         """Forgets all keys, and starts a thread that marks their blocks for early eviction. Returns that thread.
 
         Adapters call this after a change of the weights, with a client for each layout of the former weights. A later use by an
@@ -181,7 +181,7 @@ class UsedBlocks:
         return thread
 
 
-def _demote(clients: list[Client], keys: list[bytes]) -> None:
+def _demote(clients: list[AdapterClient], keys: list[bytes]) -> None:
     """Demotes the blocks with these keys in the layout of each client, and waits for each call."""
     # The client may be closed meanwhile.
     with suppress(Error):

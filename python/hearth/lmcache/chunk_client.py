@@ -11,8 +11,8 @@ from itertools import count
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from .. import BlockResults, Client, CompletionQueue, Error, Job
-from ..client import key_batches
+from .. import BlockResults, CompletionQueue, Error, Job
+from ..client import AdapterClient, key_batches
 from ..engine.reports.compatibility import report_untested
 from ..engine.reports.layouts import LAYOUT_TAG_BYTES, EngineLayout
 from ..engine.reports.reporter import EngineReporter
@@ -116,7 +116,7 @@ class ChunkClient:
 
         layout = layout_of(f"revision {self._settings.revision}")
         log.info("`hearth purge --layout %s` erases the chunks of this revision", layout.id.hex())
-        self._client = Client(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
+        self._client = AdapterClient(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
         self._used = UsedBlocks()
         self._is_shared = True
         # Without a revision, servers with different weights would have the same keys.

@@ -10,8 +10,7 @@ import torch
 from sglang.srt.mem_cache.hicache_storage import l3_page_span
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
-from .. import Client
-from ..client import BLOCK_BYTES_MAX
+from ..client import BLOCK_BYTES_MAX, AdapterClient
 from ..errors import ConfigError
 
 BLOCKS_MAX = 2
@@ -38,7 +37,7 @@ class PagePool:
 
     def __init__(
         self,
-        client: Client,
+        client: AdapterClient,
         host_pool: HostKVCache,
         part_bytes: tuple[int, ...],
         shard: Shard,

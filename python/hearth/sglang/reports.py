@@ -13,7 +13,7 @@ from weakref import WeakSet
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.runtime_context import get_context, get_parallel
 
-from .. import Client
+from ..client import AdapterClient
 from ..engine.interface import Guard
 from ..engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
@@ -31,7 +31,7 @@ rate."""
 _reporters: "WeakSet[EngineReporter]" = WeakSet()
 
 
-def start_reports(client: Client, settings: EngineSettings, attention_rank: int) -> EngineReporter:
+def start_reports(client: AdapterClient, settings: EngineSettings, attention_rank: int) -> EngineReporter:
     """Starts the thread that periodically reports this engine's layout and token counts to its node.
 
     This also makes SGLang's scheduler count the tokens of finished requests. `attention_rank` is the scheduler's rank if the

@@ -29,8 +29,8 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.observability.metrics_collector import StorageMetrics
 
-from .. import Client, Job
-from ..client import key_batches
+from .. import Job
+from ..client import AdapterClient, key_batches
 from ..engine.hints import FinishedHints, Hints
 from ..engine.interface import Guard, InterfaceError, require_overrides
 from ..engine.reports.reporter import EngineReporter
@@ -68,7 +68,7 @@ class BlockBatch:
     """The work of one job: the same block, such as K or V, of consecutive pages in one pool."""
 
     pool_name: str
-    client: Client
+    client: AdapterClient
     page_keys: list[bytes]
     first_page: int
     """Position of the first page among those of SGLang's call."""
@@ -133,7 +133,7 @@ class HearthHiCache(HiCacheStorage):
             self._guard.has_failed = True
             return
 
-        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
+        self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._resources.callback(self._client.close)
         self._pools: dict[str, PagePool] = {}
         self._pools_lock = Lock()

@@ -23,7 +23,7 @@ from prometheus_client import Gauge
 from vllm import envs
 from vllm.config import VllmConfig
 
-from .. import Client
+from ..client import AdapterClient
 from ..engine.classification import Classification
 from ..engine.device.transfer import CacheId
 from ..engine.reports.compatibility import format_traits
@@ -293,7 +293,7 @@ def export_engine_id(
         gauge.labels(*values, engine_id_of(vllm_config)).set(1)
 
 
-def start_reports(client: Client, config: VllmConfig, settings: Settings) -> EngineReporter:
+def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings) -> EngineReporter:
     """Starts the thread that periodically reports this engine's layout, adapters and token counts to its node.
 
     Logs a warning if the engine's block hashes are random, because other engines then cannot find its blocks.

@@ -2,8 +2,8 @@
 
 import time
 
-from .. import BlockResults, Client, Job
-from ..client import key_batches
+from .. import BlockResults, Job
+from ..client import AdapterClient, key_batches
 
 ATTEMPTS_MAX = 8
 """Limit of attempts, spread over the timeout of the lookup."""
@@ -16,7 +16,7 @@ class RetryingLookup:
     so the lookup is retried until its timeout.
     """
 
-    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
+    def __init__(self, client: AdapterClient, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
         self._client = client
         self._is_use = is_use
         self._keys = keys
@@ -65,7 +65,7 @@ class RetryingLookup:
 class ChainLookup:
     """A lookup of all parts of consecutive blocks, in as few calls of the client as possible."""
 
-    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
+    def __init__(self, client: AdapterClient, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
         """Starts the lookup of `keys`. With `is_use`, it counts as a use of the blocks, which delays their eviction."""
         self.calls: list[RetryingLookup] = []
         for batch in key_batches(len(keys), client.parts):

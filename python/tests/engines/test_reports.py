@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 from nodes import until
 
-import hearth
+from hearth.client import AdapterClient
 from hearth.engine.reports.layouts import EngineLayout, PrefixHashing
 from hearth.engine.reports.reporter import EngineReporter, without_secrets
 
@@ -17,7 +17,7 @@ def start(node):
     with ExitStack() as resources:
 
         def start_engine(model: str, number: int, weights: str, **traits: str) -> EngineReporter:
-            reporter = EngineReporter(resources.enter_context(hearth.Client(node.addr)), model)
+            reporter = EngineReporter(resources.enter_context(AdapterClient(node.addr)), model)
             resources.callback(reporter.close)
             reporter.set_layout(layout(number, weights), traits | {"weights": weights})
             return reporter
@@ -66,7 +66,7 @@ def test_a_refused_report_is_logged(start, caplog):
 
 
 def test_the_thread_ends_with_its_reporter(node):
-    with hearth.Client(node.addr) as client:
+    with AdapterClient(node.addr) as client:
         thread = EngineReporter(client, "x")._thread
         until(lambda: gc.collect() >= 0 and not thread.is_alive())
 

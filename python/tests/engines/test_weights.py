@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from nodes import Node, until
 
-import hearth
+from hearth.client import AdapterClient
 from hearth.engine import weights
 from hearth.engine.weight_versions import UsedBlocks, WeightVersions
 from hearth.engine.weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, identify_checkpoint
@@ -276,7 +276,7 @@ def test_unknown_weights_are_shared_only_under_a_revision_and_logged_once(caplog
 def test_blocks_of_replaced_weights_are_evicted_before_older_ones(tmp_path: Path):
     node = Node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", host_capacity="128MiB", nvme_capacity="0")
     try:
-        with hearth.Client(node.addr, deadline_ms=10_000) as client:
+        with AdapterClient(node.addr, deadline_ms=10_000) as client:
 
             def put(count: int) -> list[bytes]:
                 keys = [os.urandom(32) for _ in range(count)]

@@ -20,7 +20,8 @@ from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 
 import torch
 
-from ... import Client, ConfigError, DeviceError, Error, Gpu
+from ... import ConfigError, DeviceError, Error, Gpu
+from ...client import AdapterClient
 from .pages import CachePages, wait_for_device
 
 CHILD_COMMAND = [sys.executable, "-m", "hearth.engine.device.self_test"]
@@ -95,7 +96,7 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
     return SelfTestResult(**json.loads(results[-1]))
 
 
-def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResult:
+def check_paths(gpu: Gpu, client: AdapterClient, device: torch.device) -> SelfTestResult:
     """Checks the CUDA kernel, and then checks and measures each transport that a node offers.
 
     RDMA and TCP are tested with a node on another host, if there is one. GPUDirect is disabled in `gpu` if it delivers wrong
@@ -163,7 +164,7 @@ def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
         wait_for_device(cache.device)
 
 
-def _check_transport(gpu: Gpu, client: Client, transport: str, memory: torch.Tensor, cache: CachePages) -> str | None:
+def _check_transport(gpu: Gpu, client: AdapterClient, transport: str, memory: torch.Tensor, cache: CachePages) -> str | None:
     """Checks that random bytes arrive unchanged after a round trip from `cache` to a node by `transport`.
 
     `memory` has the bytes of `cache`. The pages 3 and 2 of each layer are sent, and loaded into the pages 1 and 0. Returns the
@@ -216,7 +217,7 @@ def main() -> None:
         if arguments.device.type == "cuda":
             torch.cuda.set_device(arguments.device)
         gpu = Gpu(arguments.device.index or 0, ring_bytes=CHILD_RING_BYTES)
-        client = Client(arguments.addr, tls_dir=arguments.tls_dir, gpu=gpu)
+        client = AdapterClient(arguments.addr, tls_dir=arguments.tls_dir, gpu=gpu)
         result = check_paths(gpu, client, arguments.device)
         print(json.dumps(asdict(result)), flush=True)
     except (Error, RuntimeError) as error:

@@ -12,8 +12,9 @@ from typing import NamedTuple, TextIO
 
 import torch
 
-from ... import Client, Error, Gpu
+from ... import Error, Gpu
 from ..._hearth import socket_dir
+from ...client import AdapterClient
 from ..settings import EngineSettings
 from . import self_test
 from .pages import CachePages
@@ -55,7 +56,7 @@ class DeviceTransport:
         self._reported_problems: list[str] = []
         self._status: StatusFile | None = None
         # The client of the self-test, until `connect` returns it.
-        self._first_client: Client | None = None
+        self._first_client: AdapterClient | None = None
 
         # The operator has chosen the portable path, so no warning is logged. A CPU gets none either: it has no other path.
         if not sizes:
@@ -68,10 +69,10 @@ class DeviceTransport:
         elif device.type != "cpu":
             self._use_portable_path('only NVIDIA GPUs have a faster path; "gpu_transport": "portable" removes this message')
 
-    def connect(self) -> Client:
+    def connect(self) -> AdapterClient:
         """Returns a client with connections of its own, which the caller closes. The first call reuses that of the self-test."""
         if self._first_client is None:
-            return Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
+            return AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
         client = self._first_client
         self._first_client = None
         return client

@@ -12,7 +12,7 @@ from dataclasses import asdict
 from threading import Event, Lock, Thread
 from typing import Any
 
-from ...client import Client
+from ...client import AdapterClient
 from ...errors import ClosedError, RequestError
 from .compatibility import log_differences
 from .layouts import EngineAdapter, EngineLayout
@@ -40,7 +40,7 @@ class EngineReporter:
 
     def __init__(
         self,
-        client: Client,
+        client: AdapterClient,
         model: str,
         *,
         engine_id: str = "",

@@ -14,8 +14,8 @@ import sglang
 import torch
 from sglang.srt.runtime_context import get_parallel
 
-from ... import Client, Job
-from ...client import key_batches
+from ... import Job
+from ...client import AdapterClient, key_batches
 from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer, WorkerPart
 from ...engine.device.transport import DeviceTransport
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, transport_sizes
@@ -206,7 +206,7 @@ class SegmentStore:
         name = f"transfer {next(self._transfer_numbers)}"
         return SegmentTransfer(name, keys, [on_host], self._segment_pages, depth, weights=self._traits["weights"])
 
-    def _for_own_part(self, client: Client) -> Client:
+    def _for_own_part(self, client: AdapterClient) -> AdapterClient:
         """Returns a client for this rank's part of the segments of the current weights."""
         return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part.index)
 

@@ -14,8 +14,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
-from ... import Client, Job
-from ...client import KEYS_MAX
+from ... import Job
+from ...client import KEYS_MAX, AdapterClient
 from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
 from ...engine.reports.layouts import EngineLayout
@@ -139,7 +139,7 @@ class Scheduler:
         self._computed_tokens_min = computed_tokens_min(cache)
         # Without a length in the description of the cache, vLLM computes one hash for each block.
         self._hash_tokens = hash_tokens(config, cache) or self._block_tokens
-        self._client = Client(settings.addr, tls_dir=settings.tls_dir)
+        self._client = AdapterClient(settings.addr, tls_dir=settings.tls_dir)
         parallel = config.parallel_config
         self._worker_count = (
             parallel.pipeline_parallel_size * parallel.prefill_context_parallel_size * parallel.tensor_parallel_size
@@ -1107,7 +1107,7 @@ class Scheduler:
         # The workers count the blocks of each shard separately, so a segment counts once for each of its parts.
         self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
 
-    def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
+    def _look_up(self, client: AdapterClient, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
         """Starts a lookup that belongs to the trace of a request."""
         return ChainLookup(client.with_trace(tracked.traceparent), keys, self._settings.lookup_timeout_ms, is_use=is_use)
 

@@ -12,8 +12,7 @@ they may use only the first ones. So one claim can wait for the segments of a pr
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ... import Client
-from ...client import PARTS_MAX
+from ...client import PARTS_MAX, AdapterClient
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, SegmentTransfer, WorkerPart
 from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
@@ -96,7 +95,7 @@ class SegmentFormat:
         """Number of the parts in every key."""
         return max(self.checkpoint_parts, self.segment_parts)
 
-    def client_for(self, client: Client, weights: str, *, is_checkpoint: bool, part: int | None = None) -> Client:
+    def client_for(self, client: AdapterClient, weights: str, *, is_checkpoint: bool, part: int | None = None) -> AdapterClient:
         """Returns a client with the connections of `client` for the segments or the checkpoints of the weights named `weights`.
 
         Its calls concern only the part with the index `part`, or by default all parts that a segment or a checkpoint uses.
@@ -107,7 +106,7 @@ class SegmentFormat:
         used_parts = self.checkpoint_parts if is_checkpoint else self.segment_parts
         return client.with_parts(self.part_count, range(used_parts))
 
-    def client_for_transfer(self, client: Client, transfer: SegmentTransfer, part: WorkerPart) -> Client:
+    def client_for_transfer(self, client: AdapterClient, transfer: SegmentTransfer, part: WorkerPart) -> AdapterClient:
         """Returns the client with which a worker loads or saves its `part` of a transfer, under the trace of the request."""
         index = part.index
         if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:

@@ -208,7 +208,7 @@ class Worker:
         """Returns a load with only the transfers for this worker's caches, and a client for each of these transfers."""
         assert self._format is not None, "the scheduler plans transfers only after the format"
         transfers = []
-        clients = []
+        clients: list[Client] = []
         for transfer, part in self._own_transfers(load.transfers):
             transfers.append(transfer)
             clients.append(self._format.client_for_transfer(self._transfers.load_client, transfer, part))

@@ -22,8 +22,8 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 from vllm.v1.request import Request
 
-from ... import Client, CompletionQueue, Job
-from ...client import BLOCK_BYTES_MAX, key_batches
+from ... import CompletionQueue, Job
+from ...client import BLOCK_BYTES_MAX, AdapterClient, key_batches
 from ...engine.hints import FinishedHints, Hints
 from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
@@ -145,7 +145,7 @@ class ChunkStore:
         model = config.model_config.served_model_name
         rank = offloading_spec.config.parallel.data_parallel_index
         self._weights = EngineWeights(config, self._settings, self._use_new_weights, has_host_cache=True)
-        self._client = self._with_current_layout(Client(self._settings.addr, tls_dir=self._settings.tls_dir))
+        self._client = self._with_current_layout(AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir))
         self._client.report_bandwidth(model, engine_id_of(config), rank)
         self._reporter = start_reports(self._client, config, settings)
         self._register_layout()
@@ -324,7 +324,7 @@ class ChunkStore:
             keys = [make_offload_key(chunk_hash, group) for chunk_hash in chunk_hashes[:computed_chunks]]
             self._finished_hints.execute(origin.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
 
-    def _with_current_layout(self, client: Client) -> Client:
+    def _with_current_layout(self, client: AdapterClient) -> AdapterClient:
         """Returns a client for the chunks of the current weights, with the connections of `client`."""
         layout = with_weights(self._layout, self._weights.name)
         return client.with_layout(layout, block_bytes=self._chunk_bytes)
@@ -400,7 +400,7 @@ class ChunkStore:
             # A job may end slightly before it appears in the queue.
             self._process_completions()
 
-    def _client_of(self, context: ReqContext) -> Client:
+    def _client_of(self, context: ReqContext) -> AdapterClient:
         """Returns the client with the trace of a request."""
         headers = self._origins[context.req_id].request.trace_headers
         return self._client.with_trace(traceparent_of(context.req_id, headers))

@@ -111,7 +111,7 @@ class ScriptedGpu:
         self.gpu = Mock(loaded_bytes=loaded_bytes, gpudirect_problem=None, path_rates={})
         patch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: self.now))
         patch.setattr(transport, "Gpu", Mock(return_value=self.gpu))
-        patch.setattr(transport, "Client", Mock())
+        patch.setattr(transport, "AdapterClient", Mock())
         patch.setattr(transport, "is_nvidia", lambda _: True)
         patch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
         patch.setattr(self_test, "check_paths", lambda *_: tested)

@@ -12,6 +12,7 @@ import torch
 from nodes import Node, until
 
 import hearth
+from hearth.client import AdapterClient
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
@@ -65,7 +66,7 @@ def make_connector(saver: SegmentSaver, client: Mock) -> HearthConnector:
 
 def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
     layers, queue, keys = caches(), SaveQueue(0), [os.urandom(32) for _ in range(BLOCKS)]
-    client = hearth.Client([node.addr for node in cluster], deadline_ms=10_000)
+    client = AdapterClient([node.addr for node in cluster], deadline_ms=10_000)
     saver, reader = make_saver(layers, STAGED_BLOCKS), FORMAT.client_for(client, "", is_checkpoint=False)
 
     def step() -> dict[tuple[str, int], int]:

@@ -49,6 +49,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
+from hearth.client import AdapterClient
 from hearth.engine.device import self_test
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import CopyStream, DirectStream
@@ -237,7 +238,7 @@ class Engine:
         pool = self.scheduler.kv_cache_manager.block_pool
         return pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
 
-    def stored_segments(self, tokens: list[int], part: int | None = None) -> tuple[hearth.Client, list[bytes]]:
+    def stored_segments(self, tokens: list[int], part: int | None = None) -> tuple[AdapterClient, list[bytes]]:
         """Returns a client for the segments of a prompt, and their keys."""
         request, ours = self.add(tokens), self.scheduler.connector._scheduler
         self.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)

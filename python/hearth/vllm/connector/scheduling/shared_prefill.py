@@ -10,8 +10,8 @@ import hashlib
 import os
 from dataclasses import dataclass
 
-from .... import Client, Job
-from ....client import DEADLINE_MS_MAX, KEYS_MAX
+from .... import Job
+from ....client import DEADLINE_MS_MAX, KEYS_MAX, AdapterClient
 from ....engine.device.transfer import SETTLE_SECONDS
 from .load_cost import Backoff, LoadCost
 
@@ -42,7 +42,7 @@ FIRST_STEP_SECONDS_MAX = 2
 class PrefillTurn:
     """The turn of a request to compute the missing blocks of its prompt, or to wait for them."""
 
-    client: Client
+    client: AdapterClient
     claimant: bytes
     keys: list[bytes]
     """The keys of the blocks that were missing at first."""
@@ -85,7 +85,7 @@ class SharedPrefill:
         # The claimants of requests that ended early, by the block that they had claimed.
         self._abandoned: dict[bytes, bytes] = {}
 
-    def begin(self, client: Client, request: str, keys: list[bytes], first: int, now: float) -> PrefillTurn:
+    def begin(self, client: AdapterClient, request: str, keys: list[bytes], first: int, now: float) -> PrefillTurn:
         """Starts to claim the first missing block of a prompt, and returns the turn that the caller polls with `may_start`.
 
         `keys` are those of the missing blocks, and `first` is the number of blocks before them. Nothing is claimed if the blocks

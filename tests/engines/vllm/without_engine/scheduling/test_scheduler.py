@@ -20,7 +20,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 import hearth
-from hearth.client import KEYS_MAX
+from hearth.client import KEYS_MAX, AdapterClient
 from hearth.engine.device.transfer import CacheId, SegmentTransfer
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
@@ -78,10 +78,10 @@ def report(scheduler: Scheduler, **content: Any) -> None:
     scheduler.take_output(KVConnectorOutput(kv_connector_worker_meta=WorkerReport({}, BLOCKS, **content)))
 
 
-def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **selected: Any) -> hearth.Client:
+def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **selected: Any) -> AdapterClient:
     """Returns a client for the format of some workers with the weights of the tests."""
     weights = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).name
-    client = hearth.Client(node.addr, deadline_ms=10_000)
+    client = AdapterClient(node.addr, deadline_ms=10_000)
     return SegmentFormat.of_workers(workers).client_for(client, weights, **{"is_checkpoint": False} | selected)
 
 
