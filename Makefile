@@ -18,6 +18,8 @@ DEBUG_DIR := $(CARGO_TARGET_DIR)/debug
 RELEASE_DIR := $(CARGO_TARGET_DIR)/release
 # Folder for the wheel, and for the tools that build, check and test the Python package.
 PYTHON_DIR := $(CACHE_DIR)/python
+# The PYTHONPATH of tests and benchmarks: the package `hearth` in the folder of a build, and `hearth_testkit`.
+python_path = $(1)/python:$(CURDIR)/testkit/python
 # Folder for the tools that build the artifacts of a release.
 DIST_DIR := $(CACHE_DIR)/dist
 
@@ -76,7 +78,7 @@ release-python-package: release-programs
 # Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.
 bench-python: release-python-package peers-environment
 	@scripts/setup.sh mooncake
-	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(RELEASE_DIR)/python" \
+	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(call python_path,$(RELEASE_DIR))" \
 		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py
 
 # Measures the time that the gateway adds, with the tokenizer of SmolLM2 and the chat template of the gateway's tests.

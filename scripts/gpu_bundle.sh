@@ -18,10 +18,10 @@ tests="$(deploy/dist/cargo.sh "$architecture" test -p hearth-fabric --test gpu -
 mkdir -p "$folder/bundle/tests"
 cp "$binaries"/{hearthd,hearth-bench} "$folder/bundle"
 cp "$tests" "$folder/bundle/gpu-tests"
-cp python/tests/*.py "$folder/bundle/tests"
+cp python/tests/{conftest,test_gpu}.py "$folder/bundle/tests"
 python3 -m pip --disable-pip-version-check --quiet install --no-compile --target "$folder/bundle/site" \
   "$(grep '^pytest==' python/tests/requirements.txt)"
-cp -r python/hearth "$folder/bundle/site"
+cp -r python/hearth testkit/python/hearth_testkit "$folder/bundle/site"
 cp "$binaries/lib_hearth.so" "$folder/bundle/site/hearth/_hearth.abi3.so"
 cp scripts/gpu_bundle/{run.sh,check_host.py} "$folder/bundle"
 tar -C "$folder" -cJf "$archive" bundle

@@ -6,7 +6,7 @@
 # Tests import the package from this folder, with the native module of the dev profile. PYTHONPATH precedes the packages
 # of an environment, so a wheel that is installed there has no effect.
 PACKAGE_DIR := $(DEBUG_DIR)/python
-PYTHON_TEST_ENV := HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(PACKAGE_DIR)"
+PYTHON_TEST_ENV := HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(call python_path,$(DEBUG_DIR))"
 PYTHON_TESTS = cd python/tests && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
 .PHONY: python-package test-python
@@ -106,7 +106,7 @@ test-gpu-host: vllm-newest-environment
 
 # Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
 gpu-host-figures: vllm-newest-environment
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../python/tests $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment
@@ -127,7 +127,7 @@ test-dynamo: dynamo-environment
 test-indexers: python-package
 	@scripts/setup.sh python
 	tests/engines/install.sh "$(INDEXERS_DIR)"
-	cd tests/engines && PYTHONDONTWRITEBYTECODE=1 "$(INDEXERS_DIR)/venv/bin/python" -m indexers \
+	cd tests/engines && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(INDEXERS_DIR)/venv/bin/python" -m indexers \
 		--hearthd "$(DEBUG_DIR)/hearthd" --vllm "$(INDEXERS_DIR)/vllm_kv_events.py" $(INDEXER_FLAGS)
 
 # Compares the gateway's answers with vLLM's, and tests it with client libraries, Claude Code, Codex and real nodes.
@@ -178,7 +178,7 @@ test-dist-release: python-package python-environment dist-environment
 
 # Writes the golden files of the version in Cargo.toml, and fails if they exist.
 golden: python-package python-environment
-	$(RELEASE_TESTS) PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/python/tests" "$(PYTHON_DIR)/venv/bin/python" write_golden.py
+	$(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" write_golden.py
 	cargo test $(CARGO_FLAGS) --lib write_golden_snapshots -- --ignored
 
 # Packages, the chart, alerts and the console

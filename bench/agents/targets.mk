@@ -9,7 +9,7 @@ AIPERF_DIR := $(CACHE_DIR)/aiperf
 PROGRAMS_DIR = $(DEBUG_DIR)
 bench-agents bench-faults bench-hosts: PROGRAMS_DIR = $(RELEASE_DIR)
 AGENTS_PYTHON = PATH="$(PROGRAMS_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
-	PYTHONPATH="$(PROGRAMS_DIR)/python:$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python"
+	PYTHONPATH="$(call python_path,$(PROGRAMS_DIR)):$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python"
 HEARTH_AGENTS = $(AGENTS_PYTHON) -m hearth_agents
 
 .PHONY: peers-environment faults-environment agents bench-agents bench-faults bench-hosts agentx test-bench-faults

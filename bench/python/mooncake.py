@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from nodes import free_port, until
+from hearth_testkit import free_port, until
 
 WORKER = Path(__file__).with_name("mooncake_worker.py")
 """The program that runs one client or node, and reads commands as lines of JSON."""

@@ -1,8 +1,8 @@
 """Measures puts and gets through a node, next to Mooncake's store and copies to and from shared memory.
 
-    HEARTHD=.../hearthd MOONCAKE=.../python python bench/python/move_blocks.py
+    make bench-python
 
-`MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`. Without it, Mooncake is not
+The variable `MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`. Without it, Mooncake is not
 measured. All systems move the same bytes in turns, and every block is compared. The results are medians. The CPU time
 is that of both ends, in seconds per GB.
 """
@@ -19,13 +19,10 @@ from multiprocessing import shared_memory
 from pathlib import Path
 
 import numpy as np
+from mooncake import Mooncake, cpu_seconds
 
 import hearth
-
-sys.path.append(str(Path(__file__).parents[2] / "python/tests"))
-
-from mooncake import Mooncake, cpu_seconds
-from nodes import Node
+from hearth_testkit import Node, start_node
 
 BATCH = 64
 """Blocks in one call."""
@@ -124,7 +121,7 @@ def main() -> int:
     wrong_blocks = 0
     with tempfile.TemporaryDirectory() as folder:
         os.environ["HEARTH_SOCKET_DIR"] = folder
-        node = Node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity="1GiB", nvme_capacity="0")
+        node = start_node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity="1GiB", nvme_capacity="0")
         mooncake = None
         try:
             if python := os.environ.get("MOONCAKE"):

@@ -26,7 +26,7 @@ ROOT = HERE.parent.parent
 IMAGE_PROGRAMS = ("hearthd", "hearth", "hearth-gateway")
 PROGRAMS = (*IMAGE_PROGRAMS, "hearth-bench")
 MODULE = "lib_hearth.so"
-CRATES = ("hearth-server", "hearth-cli", "hearth-gateway", "hearth-bench", "hearth-python")
+CRATES = ("hearth", "hearth-python")
 DESCRIPTION = "Cluster-wide KV cache for LLM inference engines"
 ELF_MACHINES = {62: "x86_64", 183: "aarch64"}
 """The architectures by the field `e_machine` of a program (elf(5))."""
@@ -101,8 +101,8 @@ class Release:
         # In the names of a wheel's files, a hyphen separates the fields.
         name = f"{project['name'].replace('-', '_')}-{self.version}"
 
-        shutil.copytree(source / "hearth", tree / "hearth", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-        shutil.copytree(ROOT / "bench/agents/hearth_agents", tree / "hearth_agents", ignore=shutil.ignore_patterns("__pycache__"))
+        for package in (source / "hearth", ROOT / "bench/agents/hearth_agents", ROOT / "testkit/python/hearth_testkit"):
+            shutil.copytree(package, tree / package.name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
         install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
         for program in PROGRAMS:
             install(self.binaries / program, tree / f"{name}.data/scripts" / program)

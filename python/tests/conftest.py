@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from nodes import Node, three_nodes
 
 from hearth.client import AdapterClient
+from hearth_testkit import Node, running_cluster, start_node
 
 BLOCK_BYTES = 256 << 10
 
@@ -27,14 +27,14 @@ def sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three nodes that no test stops."""
-    with three_nodes(hearthd, tmp_path_factory.mktemp("cluster")) as nodes:
+    with running_cluster(3, hearthd, tmp_path_factory.mktemp("cluster")) as nodes:
         yield nodes
 
 
 @pytest.fixture
 def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
     """A node for a single test."""
-    node = Node(hearthd, tmp_path / "node")
+    node = start_node(hearthd, tmp_path / "node")
     yield node
     node.kill()
 

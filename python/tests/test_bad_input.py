@@ -6,10 +6,10 @@ import os
 import numpy as np
 import pytest
 from conftest import BLOCK_BYTES
-from tensors import CUDA, Freed, Tensor
 
 import hearth
 from hearth.engine.settings import EngineSettings
+from hearth_testkit.tensors import CUDA, Freed, Tensor
 
 KEY = b"k" * 32
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import BLOCK_BYTES
-from nodes import until
-from tensors import Tensor
 
 import hearth
+from hearth_testkit import until
+from hearth_testkit.tensors import Tensor
 
 
 def buffers(count: int) -> list[bytearray]:

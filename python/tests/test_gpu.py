@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 from conftest import BLOCK_BYTES
-from cuda import Array, Driver, Memory, Pieces, Tensor
-from nodes import Node, until
 
 import hearth
 from hearth.client import AdapterClient
+from hearth_testkit import Node, start_node, until
+from hearth_testkit.cuda import Array, Driver, Memory, Pieces, Tensor
 
 KINDS = [Array, Tensor, Pieces]
 KEY = b"k" * 32
@@ -65,7 +65,7 @@ def test_the_self_test_of_a_worker_passes(hearthd: Path, tmp_path: Path):
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {"HEARTH_RDMA_LISTEN": rdma, "HEARTH_RDMA_TRUSTED": "true"}.items() if rdma else ():
             patch.setenv(name, value)
-        node = Node(hearthd, tmp_path / "node")
+        node = start_node(hearthd, tmp_path / "node")
     try:
         result = check_in_child([node.addr], None, torch.device("cuda:0"))
         assert result == SelfTestResult(["shm", "gpudirect", "tcp"] if rdma else ["shm", "tcp"])
@@ -181,8 +181,8 @@ def test_a_cancelled_job_no_longer_writes_to_its_buffers(client, blocks, driver)
 
 RELEASE_PROGRAM = """
 import ctypes, os, sys
-from cuda import Driver, Tensor
-from nodes import until
+from hearth_testkit.cuda import Driver, Tensor
+from hearth_testkit import until
 import hearth
 
 control = ctypes.CDLL(os.environ["HEARTH_CUDA"]).hearth_fake_cuda_control
@@ -214,4 +214,4 @@ def test_a_closed_client_leaves_nothing_on_the_gpu(cluster: list[Node], transpor
         pytest.skip("only the fake driver reports its objects")
     if transport == "tcp":
         monkeypatch.setenv("HEARTH_SOCKET_DIR", "off")
-    subprocess.run([sys.executable, "-c", RELEASE_PROGRAM, cluster[0].addr], cwd=Path(__file__).parent, check=True)
+    subprocess.run([sys.executable, "-c", RELEASE_PROGRAM, cluster[0].addr], check=True)

@@ -6,9 +6,9 @@ import time
 
 import pytest
 from conftest import BLOCK_BYTES
-from nodes import until
 
 import hearth
+from hearth_testkit import until
 
 GRACE_SECONDS = 0.05
 # Additional delay on a busy machine.

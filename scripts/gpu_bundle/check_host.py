@@ -2,7 +2,7 @@
 NICs, and from a second host. Each case runs on idle GPUs and beside matrix multiplications.
 
 A case fails if a byte is wrong, if a block is missing, or if a load takes a slower path than the host should have. Rates are
-reported and have no limit. `run.sh` starts this program with the modules of `python/tests` on its path.
+reported and have no limit. `run.sh` starts this program with `hearth_testkit` on its path.
 """
 
 import argparse
@@ -21,11 +21,10 @@ from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 
-from cuda import Driver, Memory
-from nodes import Node, free_port
-
 import hearth
 from hearth.client import AdapterClient
+from hearth_testkit import free_port, start_node
+from hearth_testkit.cuda import Driver, Memory
 
 RDMA_DEVICES = Path("/sys/class/infiniband")
 BLOCK_COUNT = 12
@@ -281,7 +280,9 @@ def check_local_node(options: argparse.Namespace, *, has_rdma: bool) -> dict[str
             os.environ |= {"HEARTH_RDMA_LISTEN": f"0.0.0.0:{free_port()}", "HEARTH_RDMA_TRUSTED": "true"}
         case_bytes = options.gpus * BLOCK_COUNT * options.block_bytes
         capacity_mib = 256 + 4 * case_bytes // 2**20
-        node = Node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity=f"{capacity_mib}MiB", nvme_capacity="0")
+        node = start_node(
+            Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity=f"{capacity_mib}MiB", nvme_capacity="0"
+        )
         try:
             cases = [Case("local node", node.addr, transport="shm", path="shm", environment={"HEARTH_RDMA": "off"})]
             if has_rdma:

@@ -18,7 +18,7 @@ if [ "${1:-}" = serve ]; then
   exit
 fi
 
-export CUDA_DEVICE_ORDER=PCI_BUS_ID PYTHONPATH="$PWD/site:$PWD/tests"
+export CUDA_DEVICE_ORDER=PCI_BUS_ID PYTHONPATH="$PWD/site"
 export HEARTHD="$PWD/hearthd" HEARTH_CUDA="${HEARTH_CUDA:-libcuda.so.1}"
 exec > >(tee report.txt) 2>&1
 results=()
@@ -31,7 +31,7 @@ echo "locked memory: $(ulimit -l)"
 nvidia-smi --query-gpu=index,name,driver_version,pci.bus_id --format=csv
 nvidia-smi topo -m
 rdma link
-gpu_count="$(python3 -c 'import os, cuda; print(cuda.Driver(os.environ["HEARTH_CUDA"]).count_gpus())')" || exit
+gpu_count="$(python3 -c 'import os; from hearth_testkit import cuda; print(cuda.Driver(os.environ["HEARTH_CUDA"]).count_gpus())')" || exit
 
 step "kernel, streams and local paths" ./gpu-tests --ignored --test-threads 1 device::
 step "Python client" python3 -m pytest -q -rs -p no:cacheprovider tests/test_gpu.py

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from nodes import free_port, until
+
+from hearth_testkit import free_port, until
 
 BINARIES = Path(os.environ["BINARIES"])
 AGENTS_DIR = Path(os.environ["AGENTS_DIR"])

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 from conftest import BINARIES, VLLM_MODEL, ask, metric, serve_gateway, serve_vllm, write_model
-from nodes import Node, three_nodes, until
 
 import hearth
+from hearth_testkit import Node, running_cluster, until
 
 # The smallest capacity of a node.
 NODE_BYTES = 128 << 20
@@ -29,7 +29,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[list[Nod
     folder = tmp_path_factory.mktemp("retention")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HEARTH_SOCKET_DIR", str(folder))
-        with three_nodes(BINARIES / "hearthd", folder, str(NODE_BYTES), "0") as nodes:
+        with running_cluster(3, BINARIES / "hearthd", folder, host_capacity=str(NODE_BYTES), nvme_capacity="0") as nodes:
             command = [BINARIES / "hearth", "--addr", nodes[0].addr, "engine-config", "vllm", "-o", "json"]
             flags = ["--load-format", "dummy", "--block-size", str(BLOCK_TOKENS)]
             flags += ["--kv-cache-memory-bytes", str(ENGINE_BLOCKS * BLOCK_TOKENS * TOKEN_BYTES)]

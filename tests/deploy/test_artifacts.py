@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import sys
 import tarfile
-import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,7 +18,8 @@ from pathlib import Path
 import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
-from nodes import free_port, until
+
+from hearth_testkit import Node
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ["hearthd", "hearth", "hearth-gateway", "hearth-bench"]
@@ -51,28 +51,27 @@ def dist(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
 
 
 @contextmanager
-def running_node(command: list[str | Path], environment: dict[str, str]) -> Iterator[dict[str, str]]:
-    """Runs a node on free ports until it is ready, and yields the environment for its clients."""
-    control, data, http = (f"127.0.0.1:{free_port()}" for _ in range(3))
-    environment = EMULATOR | environment | {"HEARTH_LISTEN": control, "HEARTH_DATA_LISTEN": data, "HEARTH_HTTP_LISTEN": http}
-    environment |= {"HEARTH_ADDR": control, "HEARTH_HOST_CAPACITY": "128MiB", "HEARTH_NVME_CAPACITY": "256MiB"}
-    node = subprocess.Popen(command, env=environment)
-
-    def is_ready() -> bool:
-        assert node.poll() is None, "the node has ended"
-        try:
-            return urllib.request.urlopen(f"http://{http}/readyz", timeout=5).status == 200
-        except OSError:
-            return False
-
+def running_node(command: list[str | Path], environment: dict[str, str], folder: Path) -> Iterator[dict[str, str]]:
+    """Runs a node with its log in `folder`, and yields the environment for its clients."""
+    node = Node(Path(command[0]), folder / "node")
+    # The node gets no further flags, so that it uses the artifact's own command and data folder.
+    node.flags = [str(argument) for argument in command[1:]]
+    environment = EMULATOR | environment
+    environment |= {
+        "HEARTH_ADDR": node.addr,
+        "HEARTH_LISTEN": node.addr,
+        "HEARTH_DATA_LISTEN": f"127.0.0.1:{node.data_port}",
+        "HEARTH_HTTP_LISTEN": node.http,
+        "HEARTH_HOST_CAPACITY": "128MiB",
+        "HEARTH_NVME_CAPACITY": "256MiB",
+    }
+    node.environment = environment
+    node.start()
     try:
-        until(is_ready, 120)
         yield environment
-        node.terminate()
-        assert node.wait(60) == 0
+        node.stop(timeout_s=60)
     finally:
         node.kill()
-        node.wait()
 
 
 def test_every_artifact_has_a_checksum(dist):
@@ -96,7 +95,7 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
     assert "Name: hearth-kv\n" in run("pip", "show", "hearth-kv", env=environment)
     plugin = "from importlib.metadata import entry_points; entry_points(group='vllm.general_plugins')['hearth'].load()"
     run("python", "-c", plugin, env=environment)
-    with running_node([programs / "hearthd"], environment) as clients:
+    with running_node([programs / "hearthd"], environment, tmp_path) as clients:
         run("python", ROOT / "examples/python/put_and_get.py", clients["HEARTH_ADDR"], env=clients)
         block = os.urandom(1 << 20)
         (tmp_path / "block").write_bytes(block)
@@ -113,7 +112,7 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
 def test_the_tarball_runs_a_node(dist, tmp_path):
     run("tar", "-xf", only(dist, "*.tar.gz"), "--strip-components=1", cwd=tmp_path)
     assert sorted(file.name for file in (tmp_path / "bin").iterdir()) == sorted(PROGRAMS)
-    with running_node([tmp_path / "bin/hearthd"], {"HOME": str(tmp_path), "HEARTH_SOCKET_DIR": "off"}) as clients:
+    with running_node([tmp_path / "bin/hearthd"], {"HOME": str(tmp_path), "HEARTH_SOCKET_DIR": "off"}, tmp_path) as clients:
         run(tmp_path / "bin/hearth", "put", tmp_path / "LICENSE", env=clients)
 
 
@@ -130,7 +129,7 @@ def test_the_unit_of_the_package_is_valid_and_hardened_and_starts_a_node(dist, t
     # The exposure is 0 to 100; a unit without hardening has more than 90.
     run("systemd-analyze", "security", "--offline=true", "--threshold=30", unit)
     (start,) = (line for line in unit.read_text().splitlines() if line.startswith("ExecStart="))
-    with running_node(shlex.split(start.removeprefix("ExecStart=")), {}):
+    with running_node(shlex.split(start.removeprefix("ExecStart=")), {}, tmp_path):
         assert list((tmp_path / "run/hearth").iterdir()), "the socket is in the runtime directory"
 
 
@@ -149,6 +148,6 @@ def test_the_image_runs_a_node_without_privileges(dist, tmp_path):
     chroot = [shutil.which("chroot"), "--userspec={uid}:{gid}".format(**process["user"]), root]
     inside = [shutil.which("unshare"), "--mount", "/bin/sh", "-c", enter, root, *chroot]
     environment = dict(variable.split("=", 1) for variable in process["env"])
-    with running_node([*inside, *process["args"]], environment) as clients:
+    with running_node([*inside, *process["args"]], environment, tmp_path) as clients:
         run(*inside, "/bin/sh", "-c", "hearth put /etc/passwd && hearth-gateway --version", env=clients)
         assert list((root / "run/hearth").iterdir()), "the user can create the socket"

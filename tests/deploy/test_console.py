@@ -18,10 +18,10 @@ import msgpack
 import pytest
 import zmq
 from axe_playwright_python.sync_playwright import Axe
-from nodes import Node, free_port, until
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from hearth.client import AdapterClient
+from hearth_testkit import Node, free_port, until
 
 BLOCK_TOKENS = 16
 HOSTILE = '<img src=x onerror="document.title=1">'
@@ -35,18 +35,23 @@ class ConsoleNode(Node):
     """A node with a name and further flags, which starts without waiting until it is ready."""
 
     def __init__(self, hearthd: Path, folder: Path, join: str | None = None, *flags: str) -> None:
-        self._flags = ["--name", folder.name, *flags]
-        self._hearth = hearthd.with_name("hearth")
-        super().__init__(hearthd, folder, join)
+        super().__init__(hearthd, folder, join=join)
         self.url = f"http://{self.http}/"
-
-    def start(self) -> None:
-        self._command += self._flags
+        self.flags += ["--name", folder.name, *flags]
         self.begin()
 
     def run(self, *arguments: str, stdin: bytes = b"") -> dict:
         """Runs a command of `hearth`."""
-        command = [self._hearth, *arguments, "--addr", self.addr, "--deadline-ms", str(TIMEOUT_MS), "-o", "json"]
+        command = [
+            self.program.with_name("hearth"),
+            *arguments,
+            "--addr",
+            self.addr,
+            "--deadline-ms",
+            str(TIMEOUT_MS),
+            "-o",
+            "json",
+        ]
         return json.loads(subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True).stdout)
 
     def put(self, blocks: int) -> list[str]:

@@ -26,10 +26,10 @@ import msgpack
 import pytest
 import yaml
 import zmq
-from nodes import free_port, three_nodes, until
 
 import hearth
 from hearth.client import AdapterClient
+from hearth_testkit import Node, free_port, running_cluster, until
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "deploy/alerts.yml"
@@ -108,7 +108,9 @@ class Deployment:
         with pytest.MonkeyPatch.context() as environment:
             environment.setenv("HEARTH_ROUTER_MEMORY", "1MiB")
             environment.setenv("HEARTH_REPAIR_GRACE_MS", "5000")
-            self.nodes = stack.enter_context(three_nodes(binaries / "hearthd", folder, "128MiB", "256MiB"))
+            self.nodes = stack.enter_context(
+                running_cluster(3, binaries / "hearthd", folder, host_capacity="128MiB", nvme_capacity="256MiB")
+            )
         self.hearth("policy", "set", "--replicas", "2")
         self.hearth("namespace", "put", "default", "--pin-quota", "1GiB")
         self.client = stack.enter_context(hearth.Client(self.nodes[0].addr, deadline_ms=10_000))
@@ -129,29 +131,25 @@ class Deployment:
 
     def start_single_nodes(self) -> None:
         self.slab = self.folder / "slab"
-        self.disk_addr, self.disk_http = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        self.start_disk_node()
-        self.tls_addr, self.tls_http = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        self.disk_node = self.create_node("disk", f"--nvme-slab={self.slab}:256MiB")
+        self.disk_node.begin()
         self.openssl("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -keyout ca.key -out ca.crt")
         for role in ["node", "operator", "reader"]:
             self.issue(role, days=365)
-        self.start_node("tls", self.tls_addr, self.tls_http, "--nvme-capacity", 0, "--tls-dir", self.folder / "node")
+        self.tls_node = self.create_node("tls", "--nvme-capacity=0", f"--tls-dir={self.folder / 'node'}")
+        self.tls_node.begin()
         quota = ("namespace", "put", "default", "--pin-quota", "64MiB")
-        self.hearth("--tls-dir", self.folder / "operator", *quota, addr=self.tls_addr)
+        self.hearth("--tls-dir", self.folder / "operator", *quota, addr=self.tls_node.addr)
 
-    def start_node(self, name: str, addr: str, http: str, *flags: object) -> subprocess.Popen[bytes]:
-        listeners = ("--listen", addr, "--http-listen", http, "--data-listen", f"127.0.0.1:{free_port()}")
-        memory = ("--host-capacity", "128MiB", "--socket-dir", "off")
-        return self.start(name, self.binaries / "hearthd", "--data-dir", self.folder / name, *listeners, *memory, *flags)
-
-    def start_disk_node(self, *flags: str) -> None:
-        slab = ("--nvme-slab", f"{self.slab}:256MiB")
-        self.disk_node = self.start_node("disk", self.disk_addr, self.disk_http, *slab, *flags)
+    def create_node(self, name: str, *flags: str) -> Node:
+        node = Node(self.binaries / "hearthd", self.folder / name, host_capacity="128MiB", nvme_capacity=None)
+        node.flags += ["--socket-dir=off", *flags]
+        self.stack.callback(node.kill)
+        return node
 
     def restart_disk_node(self, *flags: str) -> None:
         self.disk_node.terminate()
-        self.disk_node.wait()
-        self.start_disk_node(*flags)
+        self.disk_node.begin(*flags)
         self.wait('hearth_ready{job="hearth-disk"} == 1')
 
     def openssl(self, arguments: str) -> None:
@@ -204,9 +202,9 @@ class Deployment:
         (self.folder / "alerts.yml").write_text(re.sub(r"\[\d+[mh]\]", "[3s]", rules))
         targets = {
             "hearth": [node.http for node in self.nodes],
-            "hearth-disk": [self.disk_http],
+            "hearth-disk": [self.disk_node.http],
             "hearth-gateway": [self.gateway],
-            "hearth-tls": [self.tls_http],
+            "hearth-tls": [self.tls_node.http],
         }
         jobs = [{"job_name": job, "static_configs": [{"targets": hosts}]} for job, hosts in targets.items()]
         files = {"ca_file": "ca.crt", "cert_file": "reader/tls.crt", "key_file": "reader/tls.key"}
@@ -309,7 +307,7 @@ def test_metrics_are_well_formed_and_documented(deployment: Deployment) -> None:
 
 def test_blocks_are_counted_and_only_readers_see_names(deployment: Deployment) -> None:
     keys = new_keys(5)
-    with hearth.Client(deployment.tls_addr, tls_dir=deployment.folder / "operator", deadline_ms=10_000) as client:
+    with hearth.Client(deployment.tls_node.addr, tls_dir=deployment.folder / "operator", deadline_ms=10_000) as client:
         assert all(client.put_from(keys[:3], [BLOCK] * 3))
         assert client.lookup(keys).prefix == 3
         assert all(client.get_into(keys[:2], [bytearray(len(BLOCK)) for _ in range(2)]))
@@ -325,7 +323,7 @@ def test_blocks_are_counted_and_only_readers_see_names(deployment: Deployment) -
         deployment.wait(f'{metric}{{job="hearth-tls", {labels}}} == {value}')
     anonymous = ssl.create_default_context(cafile=deployment.folder / "ca.crt")
     anonymous.check_hostname, anonymous.verify_flags = False, ssl.VERIFY_DEFAULT
-    text = call(f"https://{deployment.tls_http}/metrics", context=anonymous)
+    text = call(f"https://{deployment.tls_node.http}/metrics", context=anonymous)
     assert "hearth_get_seconds_bucket{" in text and '"default"' not in text
 
 
@@ -370,7 +368,7 @@ def test_engines_lose_their_prompts_and_flood_the_router(deployment: Deployment,
 @provokes("HearthCertificateExpiring", "HearthPutConflicts", "HearthPinQuotaNearlyFull", "HearthPutsRefused")
 def test_old_certificate_conflicts_and_memory_full_of_pins(deployment: Deployment, alerts: ExpectedAlerts) -> None:
     deployment.issue("node", days=1)
-    with hearth.Client(deployment.tls_addr, tls_dir=deployment.folder / "operator", deadline_ms=10_000) as client:
+    with hearth.Client(deployment.tls_node.addr, tls_dir=deployment.folder / "operator", deadline_ms=10_000) as client:
         keys, pin_id = new_keys(120), os.urandom(16)
         assert all(client.put_from(keys, [bytes(MIB)] * len(keys)))
         # The memory between the pinned blocks is too short for a long block.
@@ -379,13 +377,13 @@ def test_old_certificate_conflicts_and_memory_full_of_pins(deployment: Deploymen
         with repeating(lambda: client.put_from([keys[0], *new_keys(1)], [BLOCK, bytes(16 * MIB)])):
             alerts.wait_firing()
     deployment.issue("node", days=365)
-    deployment.hearth("--tls-dir", deployment.folder / "operator", "unpin", pin_id.hex(), addr=deployment.tls_addr)
+    deployment.hearth("--tls-dir", deployment.folder / "operator", "unpin", pin_id.hex(), addr=deployment.tls_node.addr)
 
 
 @provokes("HearthDirectoryFull")
 def test_the_directory_reaches_its_memory_limit(deployment: Deployment, alerts: ExpectedAlerts) -> None:
     deployment.restart_disk_node("--directory-memory", "1KiB")
-    with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
+    with hearth.Client(deployment.disk_node.addr, deadline_ms=10_000) as client:
         with repeating(lambda: client.put_from(new_keys(64), [bytes(4096)] * 64)):
             alerts.wait_firing()
     deployment.restart_disk_node()
@@ -406,7 +404,7 @@ def test_a_node_stalls_during_gets(deployment: Deployment, alerts: ExpectedAlert
         with paused(deployment.disk_node.pid):
             time.sleep(0.6)
 
-    with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
+    with hearth.Client(deployment.disk_node.addr, deadline_ms=10_000) as client:
         assert all(client.put_from(keys, buffers))
         with repeating(lambda: client.get_into(keys, buffers), 0), repeating(stall, 0.2):
             alerts.wait_firing()
@@ -414,18 +412,17 @@ def test_a_node_stalls_during_gets(deployment: Deployment, alerts: ExpectedAlert
 
 @provokes("HearthCorruptBlocks", "HearthDiskFull", "HearthDiskErrors", "HearthDiskWritesDropped")
 def test_a_disk_corrupts_blocks_fills_up_and_fails(deployment: Deployment, alerts: ExpectedAlerts) -> None:
-    with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
+    with hearth.Client(deployment.disk_node.addr, deadline_ms=10_000) as client:
         keys, marker = new_keys(400), os.urandom(4096)
         assert all(client.put_from(keys, [BLOCK] + [marker] * (len(keys) - 1), durable=True))
         deployment.disk_node.terminate()
-        deployment.disk_node.wait()
         # The slab becomes a damaged copy in a memory file. Unlike other files, it can be made to fail without privileges.
         memory = deployment.stack.enter_context(open(os.memfd_create("slab", os.MFD_ALLOW_SEALING), "wb"))
         memory.write(deployment.slab.read_bytes().replace(marker, marker[::-1]))
         memory.flush()
         deployment.slab.unlink()
         deployment.slab.symlink_to(f"/proc/{os.getpid()}/fd/{memory.fileno()}")
-        deployment.start_disk_node()
+        deployment.disk_node.begin()
         until(lambda: all(client.get_into(keys[:1], [bytearray(len(BLOCK))])), WAIT_SECONDS_MAX)
         deployment.wait('hearth_get_seconds_count{job="hearth-disk", tier="nvme"} > 0')
         with repeating(lambda: client.get_into([keys.pop()], [bytearray(len(marker))]), 0.25):
@@ -439,17 +436,16 @@ def test_a_disk_corrupts_blocks_fills_up_and_fails(deployment: Deployment, alert
             alerts.wait_firing("HearthDiskErrors", "HearthDiskWritesDropped")
     deployment.wait('time() - hearth_last_fault_timestamp_seconds{job="hearth-disk", kind="disk_error"} < 600')
     deployment.disk_node.kill()
-    deployment.disk_node.wait()
     shutil.copyfile(deployment.slab, deployment.folder / "new-slab")
     (deployment.folder / "new-slab").replace(deployment.slab)
-    deployment.start_disk_node("--nvme-reuse-failed-extents")
+    deployment.disk_node.begin("--nvme-reuse-failed-extents")
     deployment.wait('hearth_nvme_failed_extents{job="hearth-disk"} == 0')
 
 
 @provokes("HearthDriveWear")
 def test_a_disk_is_overwritten_three_times(deployment: Deployment, alerts: ExpectedAlerts) -> None:
     deployment.wait('hearth_ready{job="hearth-disk"} == 1')
-    with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
+    with hearth.Client(deployment.disk_node.addr, deadline_ms=10_000) as client:
         with repeating(lambda: client.put_from(new_keys(16), [bytes(MIB)] * 16, durable=True), 0):
             alerts.wait_firing()
     deployment.wait('hearth_nvme_drive_writes_per_day{job="hearth-disk"} > 3')

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 import zmq
-from nodes import free_port, until
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 import hearth
 from hearth.engine.traces import FailedLoads, traceparent_of
+from hearth_testkit import Node, free_port, until
 
 PARENT_SPAN = "b7ad6b7169203331"
 BLOCK = b"kv" * 2_048
@@ -74,19 +74,16 @@ def new_trace(flags: str = "01") -> tuple[str, str]:
     return trace_id, f"00-{trace_id}-{PARENT_SPAN}-{flags}"
 
 
-class LoggingNode:
+class LoggingNode(Node):
     """A node with a settings file and a log in JSON."""
 
     def __init__(self, hearthd: Path, folder: Path, variables: dict[str, str]) -> None:
-        self.addr, data, self.http = (f"127.0.0.1:{free_port()}" for _ in range(3))
-        self.settings, self._log = folder / "hearthd.toml", folder / "hearthd.log"
+        super().__init__(hearthd, folder / "node", host_capacity="128MiB", nvme_capacity="0")
+        self.settings = folder / "hearthd.toml"
         self.settings.write_text("")
-        flags = f"--listen {self.addr} --data-listen {data} --http-listen {self.http} --log-format json"
-        flags += " --host-capacity 128MiB --nvme-capacity 0"
-        command = [hearthd, "--config", self.settings, "--data-dir", folder / "data", *flags.split()]
+        self.flags += [f"--config={self.settings}", "--log-format=json"]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("OTEL_", "HEARTH_LOG"))}
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(command, stderr=log, env=inherited | {"OTEL_BSP_SCHEDULE_DELAY": "20"} | variables)
+        self.environment = inherited | {"OTEL_BSP_SCHEDULE_DELAY": "20"} | variables
         self.client = hearth.Client(self.addr, deadline_ms=30_000)
 
     def call(self, path: str, body: object = None, method: str | None = None, **headers: str) -> tuple[int, str]:
@@ -104,7 +101,7 @@ class LoggingNode:
 
     def events(self, text: str = "", **fields: object) -> list[dict[str, Any]]:
         """Returns the events of the log with a text in their message, and with these fields."""
-        events = map(json.loads, self._log.read_text().split("\n")[:-1])
+        events = map(json.loads, self.log.read_text().split("\n")[:-1])
         return [event for event in events if text in event["message"] and fields.items() <= event.items()]
 
     def put_and_get(self, traceparent: str | None = None) -> hearth.Job:
@@ -135,15 +132,13 @@ def start(hearthd: Path, tmp_path: Path) -> Iterator[StartNode]:
 
     def start(**variables: str) -> LoggingNode:
         nodes.append(node := LoggingNode(hearthd, tmp_path, variables))
-        until(lambda: node.process.poll() is not None or node.call("/readyz")[0] == 200, 60)
-        assert node.process.poll() is None, node.events()
+        node.start()
         return node
 
     yield start
     for node in nodes:
         node.client.close()
-        node.process.kill()
-        node.process.wait()
+        node.kill()
 
 
 @pytest.fixture
@@ -290,16 +285,14 @@ def test_a_silent_collector_delays_neither_requests_nor_the_exit(start: StartNod
         node = start(OTEL_EXPORTER_OTLP_ENDPOINT=url, OTEL_EXPORTER_OTLP_TIMEOUT="3600000", OTEL_BSP_MAX_QUEUE_SIZE="8")
         for _ in range(100):
             node.put_and_get()
-        node.process.terminate()
-        assert node.process.wait(60) == 0
+        node.stop(timeout_s=60)
     assert node.events("the last spans were not sent")
 
 
 def test_the_last_spans_are_sent_at_the_exit(start: StartNode, collector: CollectorServer):
     node = start(OTEL_EXPORTER_OTLP_ENDPOINT=collector.url, OTEL_BSP_SCHEDULE_DELAY="3600000")
     trace_id = node.put_and_get().trace_id
-    node.process.terminate()
-    assert node.process.wait(60) == 0
+    node.stop(timeout_s=60)
     # A busy machine may need longer than the node waits.
     assert "get" in collector.of(trace_id) or node.events("the last spans were not sent")
 

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 from names import current_names
-from nodes import until
-from programs import TIMEOUT_SECONDS, Build, Node
+from programs import TIMEOUT_SECONDS, Build
 from write_golden import BLOCKS, ENGINE, GOLDEN, PURGED, connect
+
+from hearth_testkit import Node, until
 
 TEAM_A = {
     "namespace_id": 1,
@@ -31,11 +32,11 @@ def golden(request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture
-def nodes(golden: Path, tmp_path: Path) -> Iterator[tuple[Node, Node]]:
+def nodes(release: Build, golden: Path, tmp_path: Path) -> Iterator[tuple[Node, Node]]:
     """The directory node and the storage node of the golden folders, with new addresses. They do not run yet."""
     subprocess.run(["tar", "-xzf", golden / "folders.tar.gz"], cwd=tmp_path, check=True)
-    directory = Node(tmp_path, "directory")
-    storage = Node(tmp_path, "storage")
+    directory = release.create_node(tmp_path, "directory")
+    storage = release.create_node(tmp_path, "storage")
     storage.flags += [f"--join={directory.addr}", "--storage-only=true"]
     yield directory, storage
     storage.kill()
@@ -55,7 +56,7 @@ def assert_has_metadata(build: Build, node: Node) -> None:
 def registered_engines(node: Node) -> list[str]:
     """Returns the names of the engines that the router follows, which are none until a node has become the router."""
     try:
-        with urllib.request.urlopen(f"{node.url}/workers", timeout=TIMEOUT_SECONDS) as response:
+        with urllib.request.urlopen(f"http://{node.http}/workers", timeout=TIMEOUT_SECONDS) as response:
             return [worker["instance_id"] for worker in json.load(response)]
     except OSError:
         return []
@@ -64,7 +65,7 @@ def registered_engines(node: Node) -> list[str]:
 def test_nodes_continue_with_the_data_folders_of_a_release(release: Build, nodes: tuple[Node, Node]):
     directory, storage = nodes
     for node in nodes:
-        node.start(release)
+        release.start(node)
 
     # A node that cannot read its metadata would have joined again, with another id.
     members = release.cli(directory.addr_flag, "nodes")["nodes"]
@@ -89,7 +90,7 @@ def test_the_backup_of_a_release_is_restored(release: Build, nodes: tuple[Node, 
     shutil.rmtree(directory.data_dir / "blocks")
     (directory.data_dir / "purged.json").unlink()
 
-    directory.start(release)
+    release.start(directory)
     assert_has_metadata(release, directory)
 
 

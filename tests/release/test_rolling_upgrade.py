@@ -12,8 +12,9 @@ from typing import Any
 
 import load
 import pytest
-from nodes import until
-from programs import TIMEOUT_SECONDS, Build, Node
+from programs import TIMEOUT_SECONDS, Build
+
+from hearth_testkit import Node, until
 
 REPLICAS = 2
 HITS_PER_STEP = 5
@@ -52,8 +53,8 @@ class Cluster:
     def __init__(self, release: Build, folder: Path) -> None:
         self.release = release
         self.folder = folder
-        self.directory_nodes = [Node(folder, f"directory-{number}") for number in range(3)]
-        self.storage_node = Node(folder, "storage")
+        self.directory_nodes = [release.create_node(folder, f"directory-{number}") for number in range(3)]
+        self.storage_node = release.create_node(folder, "storage")
         self.nodes = [*self.directory_nodes, self.storage_node]
         self.clients: list[LoadClient] = []
 
@@ -68,9 +69,9 @@ class Cluster:
     def start(self) -> None:
         """Forms the cluster, and gives it a policy, a namespace and a pinned chain with replicas."""
         for node in self.nodes:
-            node.begin(self.release)
+            self.release.begin(node)
         for node in self.nodes:
-            node.wait_until_ready()
+            node.wait()
 
         addr_flag = self.nodes[0].addr_flag
         self.release.cli(addr_flag, "policy", "set", f"--replicas={REPLICAS}")
@@ -96,7 +97,7 @@ class Cluster:
 
     def start_node(self, node: Node, build: Build) -> None:
         """Starts a node, and waits until the next one may be stopped."""
-        node.start(build)
+        build.start(node)
         self.wait_for_replicas()
         self.wait_for_hits()
 
@@ -194,13 +195,13 @@ def check_release_is_refused(cluster: Cluster, next_release: Build) -> None:
     """Checks that the release can neither use the folder of a member nor join, and that the members are unharmed."""
     for node in (cluster.directory_nodes[0], cluster.storage_node):
         cluster.stop_node(node)
-        assert "newer build" in node.start_refused(cluster.release)
+        assert "newer build" in cluster.release.start_refused(node)
         cluster.start_node(node, next_release)
 
-    newcomer = Node(cluster.folder, "newcomer")
+    newcomer = cluster.release.create_node(cluster.folder, "newcomer")
     newcomer.flags.append(cluster.join_flag)
     try:
-        assert "newer build" in newcomer.start_refused(cluster.release)
+        assert "newer build" in cluster.release.start_refused(newcomer)
     finally:
         newcomer.kill()
 
@@ -216,7 +217,7 @@ def test_a_cluster_is_upgraded_while_old_clients_use_it(cluster: Cluster, releas
 
     for node in cluster.nodes:
         refusal = release.run_cli(first.addr_flag, "upgrade", "finalize", f"--version={old_version + 1}")
-        assert_refused(refusal, f"{node.name} (knows {old_version})")
+        assert_refused(refusal, f"{node.data_dir.name} (knows {old_version})")
         cluster.restart_node(node, next_release)
         assert cluster.finalized_version(node) == old_version
 

@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from names import ROOT, current_names
-from programs import DEADLINE_MS, Build, Node
+from programs import DEADLINE_MS, Build
 
 import hearth
 from hearth.client import AdapterClient
+from hearth_testkit import Node
 
 GOLDEN = Path(__file__).resolve().parent / "golden"
 LAYOUT = hearth.Layout("golden", "r1", "bf16", 16, (1, 2), (2, 3), (4, 2, 16, 8), "page_first")
@@ -73,7 +74,9 @@ def write_metadata(build: Build, directory: Node) -> None:
         build.cli(directory.addr_flag, *command.split())
 
     headers = {"content-type": "application/json"}
-    urllib.request.urlopen(urllib.request.Request(f"{directory.url}/register", json.dumps(ENGINE).encode(), headers)).close()
+    urllib.request.urlopen(
+        urllib.request.Request(f"http://{directory.http}/register", json.dumps(ENGINE).encode(), headers)
+    ).close()
     with connect(directory) as client:
         layout = {"models": ["golden"], "kind": "test", "purge_tag": LAYOUT.id[:4].hex(), "block_tokens": 16}
         assert client.report_engine({"process": "1", "models": ["golden"], "layout": layout, "traits": "{}"})
@@ -84,13 +87,13 @@ def write_metadata(build: Build, directory: Node) -> None:
 def write_folders(build: Build, folder: Path) -> None:
     """Leaves the data folders `directory` and `storage` of a small cluster in `folder`."""
     # The folders record these addresses, and a restored node calls them. No test listens there.
-    directory = Node(folder, "directory", [7500, 7501, 7502])
-    storage = Node(folder, "storage", [7510, 7511, 7512])
+    directory = build.create_node(folder, "directory", [7500, 7501, 7502])
+    storage = build.create_node(folder, "storage", [7510, 7511, 7512])
     directory.flags += ["--cluster-name=golden", "--compression=lz4"]
     storage.flags += [f"--join={directory.addr}", "--storage-only=true", "--zone=b"]
     try:
-        directory.start(build)
-        storage.start(build)
+        build.start(directory)
+        build.start(storage)
         # The later blocks have the purged layout too, so a build that repeats the purge loses them.
         put(directory, PURGED)
         build.cli(directory.addr_flag, "purge", f"--layout={LAYOUT.id.hex()}")
@@ -102,7 +105,7 @@ def write_folders(build: Build, folder: Path) -> None:
         # At a start, RocksDB moves its data to tables. What follows is only in its write-ahead logs.
         for node in (storage, directory):
             node.stop()
-            node.start(build)
+            build.start(node)
         put(directory, BEFORE_CRASH)
     finally:
         storage.kill()

@@ -13,10 +13,12 @@ from typing import Any
 
 import psutil
 
+from hearth_testkit import free_port
+
 from . import RunError
 from .connectors import METER_FILE_VARIABLE, METERED_MODULE_VARIABLE
 from .network import Host
-from .processes import fetch, free_port, is_cpu, sum_metric
+from .processes import fetch, is_cpu, sum_metric
 from .sessions import BLOCK_TOKENS, MODEL_NAME, WORDS, random_text
 from .stores import Connection, Deployment, Store
 

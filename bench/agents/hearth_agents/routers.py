@@ -10,8 +10,10 @@ from typing import Any
 
 from aiohttp import ClientSession
 
+from hearth_testkit import free_port
+
 from .engines import EngineGroup
-from .processes import fetch, free_port, sum_metric
+from .processes import fetch, sum_metric
 from .sessions import BLOCK_TOKENS, MODEL_NAME, Answer, Turn, ask
 from .stores.hearth import HearthStore
 

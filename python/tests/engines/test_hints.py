@@ -5,11 +5,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from nodes import until
 
 import hearth
 from hearth.engine import hints
 from hearth.engine.hints import FinishedHints, Hints, Retention, envelope_of
+from hearth_testkit import until
 
 BLOCK_TOKENS = 16
 

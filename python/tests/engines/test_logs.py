@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from nodes import Node, free_port, until
 
 import hearth
+from hearth_testkit import Node, free_port, start_node, until
 
 KEYS = [b"k" * 32]
 BLOCKS = [b"block"]
@@ -56,7 +56,7 @@ def walled_node(hearthd: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("HEARTH_SOCKET_DIR", "off")
     monkeypatch.setenv("HEARTH_NAME", "walled")
     monkeypatch.setenv("HEARTH_ADVERTISE_HOST", "127.0.0.1")
-    node = Node(hearthd, tmp_path / "node", data_host="127.0.0.2")
+    node = start_node(hearthd, tmp_path / "node", data_host="127.0.0.2")
     yield node
     node.kill()
 

@@ -4,11 +4,11 @@ import gc
 from contextlib import ExitStack
 
 import pytest
-from nodes import until
 
 from hearth.client import AdapterClient
 from hearth.engine.reports.layouts import EngineLayout, PrefixHashing
 from hearth.engine.reports.reporter import EngineReporter, without_secrets
+from hearth_testkit import until
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from nodes import Node, until
 
 from hearth.client import AdapterClient
 from hearth.engine import weights
 from hearth.engine.weight_versions import UsedBlocks, WeightVersions
 from hearth.engine.weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, identify_checkpoint
 from hearth.vllm import Settings
+from hearth_testkit import start_node, until
 
 COMMIT = "a" * 40
 FILE_BYTES = 1 << 20
@@ -274,7 +274,7 @@ def test_unknown_weights_are_shared_only_under_a_revision_and_logged_once(caplog
 
 
 def test_blocks_of_replaced_weights_are_evicted_before_older_ones(tmp_path: Path):
-    node = Node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", host_capacity="128MiB", nvme_capacity="0")
+    node = start_node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", host_capacity="128MiB", nvme_capacity="0")
     try:
         with AdapterClient(node.addr, deadline_ms=10_000) as client:
 

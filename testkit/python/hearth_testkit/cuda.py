@@ -6,7 +6,7 @@ from ctypes import byref, c_int, c_size_t, c_uint, c_uint64, c_void_p
 from functools import partial
 from typing import Any
 
-from tensors import CUDA, vector
+from .tensors import CUDA, vector
 
 NON_BLOCKING = 1
 

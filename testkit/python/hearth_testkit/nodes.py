@@ -3,122 +3,105 @@
 import json
 import os
 import signal
-import socket
 import subprocess
-import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-READY_SECONDS_MAX = 60
-# Outside the kernel's range of ephemeral ports.
-FIRST_PORT, PORTS = 20_000, 12_000
-PORTS_PER_RESERVATION = 100
+from .ports import free_ports
 
-
-def _reserved_ports() -> Iterator[int]:
-    """Yields ports that other test programs do not use, even while a node restarts and does not listen.
-
-    A program reserves a range by listening on its first port until the program ends, like `testkit/harness/src/ports.rs`.
-    """
-    reservations = []
-    for first in range(FIRST_PORT, FIRST_PORT + PORTS, PORTS_PER_RESERVATION):
-        try:
-            reservations.append(socket.create_server(("127.0.0.1", first)))
-        except OSError:
-            continue
-        yield from range(first + 1, first + PORTS_PER_RESERVATION)
-
-
-_ports = _reserved_ports()
-_ports_lock = threading.Lock()
-
-
-def free_port() -> int:
-    """Returns a free loopback port."""
-    with _ports_lock:
-        for port in _ports:
-            # Like a node, this probe accepts a port in the state TIME_WAIT. So a node's ports are consecutive.
-            try:
-                socket.create_server(("127.0.0.1", port)).close()
-            except OSError:
-                continue
-            return port
-    raise AssertionError(f"all {PORTS} ports of the tests are in use")
-
-
-def until(condition: Callable[[], object], seconds: float = 30) -> None:
-    """Waits until the condition is true."""
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "the condition is still false at the timeout"
-        time.sleep(0.02)
-
-
-@contextmanager
-def three_nodes(hearthd: Path, folder: Path, *capacities: str) -> Iterator[list["Node"]]:
-    """Starts a cluster, and stops it at the end. `capacities` are those of memory and NVMe."""
-    nodes: list[Node] = []
-    try:
-        for index in range(3):
-            nodes.append(Node(hearthd, folder / str(index), nodes[0].addr if nodes else None, *capacities))
-        yield nodes
-    finally:
-        for node in nodes:
-            node.kill()
+WAIT_SECONDS_MAX = 120
+"""Limit of the start and of the end of a node. It allows for programs in an emulator on a busy machine."""
 
 
 class Node:
-    """One `hearthd`, which keeps its ports and its data over restarts."""
+    """One `hearthd`, which keeps its ports and its data over restarts.
+
+    A test may change `program`, `flags` and `environment` before each start.
+    """
 
     def __init__(
         self,
-        hearthd: Path,
-        folder: Path,
+        program: Path,
+        data_dir: Path,
+        *,
         join: str | None = None,
         host_capacity: str = "256MiB",
-        nvme_capacity: str = "256MiB",
+        nvme_capacity: str | None = "256MiB",
         data_host: str = "127.0.0.1",
+        ports: Sequence[int] = (),
     ) -> None:
-        folder.mkdir()
-        self.addr = f"127.0.0.1:{free_port()}"
-        self.data_port = free_port()
-        self.http = f"127.0.0.1:{free_port()}"
-        self._log = folder / "hearthd.log"
-        self._command = [
-            str(hearthd),
-            *("--data-dir", str(folder / "data")),
-            *("--listen", self.addr),
-            *("--data-listen", f"{data_host}:{self.data_port}"),
-            *("--http-listen", self.http),
-            *("--host-capacity", host_capacity),
-            *("--nvme-capacity", nvme_capacity),
-            *(("--join", join) if join else ()),
+        """Describes a node, and does not start it. The log is beside `data_dir`.
+
+        `nvme_capacity` must be `None` if other flags name the slabs. `ports` are those for gRPC, blocks and HTTP; by default they
+        are free ones.
+        """
+        control_port, self.data_port, self.http_port = ports or free_ports(3)
+        self.addr = f"127.0.0.1:{control_port}"
+        self.addr_flag = f"--addr={self.addr}"
+        self.http = f"127.0.0.1:{self.http_port}"
+        self.data_dir = data_dir
+        self.log = Path(f"{data_dir}.log")
+        self.program = program
+        self.flags = [
+            f"--data-dir={data_dir}",
+            f"--listen={self.addr}",
+            f"--data-listen={data_host}:{self.data_port}",
+            f"--http-listen={self.http}",
+            f"--host-capacity={host_capacity}",
         ]
+        if nvme_capacity is not None:
+            self.flags.append(f"--nvme-capacity={nvme_capacity}")
+        if join:
+            self.flags.append(f"--join={join}")
+        self.environment: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
-        self.start()
 
     def start(self) -> None:
-        """Starts the node, and waits until it is ready."""
+        """Starts the node, and waits until it is ready. Kills a node that does not become ready."""
         self.begin()
-        self.wait()
+        try:
+            self.wait()
+        except BaseException:
+            self.kill()
+            raise
 
-    def begin(self) -> None:
-        """Starts the node without waiting. Without a majority of its cluster it does not become ready."""
-        with self._log.open("ab") as log:
-            self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+    def begin(self, *extra_flags: str) -> None:
+        """Starts the node without waiting. `extra_flags` apply only to this start."""
+        assert self._process is None or self._process.poll() is not None, f"the node at {self.addr} still runs"
+        command = [str(self.program), *self.flags, *extra_flags]
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
 
     def wait(self) -> None:
-        """Waits until the node is ready."""
-        until = time.monotonic() + READY_SECONDS_MAX
+        """Waits until a node without TLS is ready, which needs a majority of its cluster. Fails at once if the process ends."""
+        assert self._process is not None
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
         while not self._is_ready():
-            assert self._process.poll() is None, f"hearthd ended: {self._log.read_text()[-2_000:]}"
-            assert time.monotonic() < until, f"hearthd is not ready: {self._log.read_text()[-2_000:]}"
+            assert self._process.poll() is None, f"hearthd has ended; {self._end_of_log()}"
+            assert time.monotonic() < deadline, f"hearthd is not ready; {self._end_of_log()}"
             time.sleep(0.05)
+
+    def stop(self, timeout_s: float = WAIT_SECONDS_MAX) -> None:
+        """Stops the node as systemd and Kubernetes do, and checks that it ends without an error."""
+        self.terminate(timeout_s)
+        self.expect_exit(0)
+
+    def terminate(self, timeout_s: float = WAIT_SECONDS_MAX) -> None:
+        """Sends SIGTERM, and waits until the process has ended with any status."""
+        assert self._process is not None
+        self._process.terminate()
+        self._process.wait(timeout_s)
+
+    def expect_exit(self, status: int) -> None:
+        """Waits until the process has ended, and checks its exit status."""
+        assert self._process is not None
+        actual_status = self._process.wait(WAIT_SECONDS_MAX)
+        assert actual_status == status, f"hearthd has ended with {actual_status}; {self._end_of_log()}"
 
     def lookup(self, model: str, tokens: list[int], **fields: str) -> dict[str, Any]:
         """Returns the router's answer to `/v1/lookup`; empty if it knows no such model. `fields` are those of the chain."""
@@ -140,13 +123,6 @@ class Node:
         """Returns the served models with their engines and tokens, by their names. The node must be the router."""
         with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
             return {model["name"]: model for model in json.load(response)["models"]}
-
-    def _is_ready(self) -> bool:
-        try:
-            with urllib.request.urlopen(f"http://{self.http}/readyz", timeout=1) as answer:
-                return answer.status == 200
-        except (urllib.error.URLError, OSError):
-            return False
 
     @property
     def pid(self) -> int:
@@ -172,3 +148,42 @@ class Node:
         """Resumes the process."""
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
+
+    def _is_ready(self) -> bool:
+        try:
+            with urllib.request.urlopen(f"http://{self.http}/readyz", timeout=5) as answer:
+                return answer.status == 200
+        except OSError:
+            return False
+
+    def _end_of_log(self) -> str:
+        return f"{self.log} ends with: {self.log.read_text()[-2_000:]}"
+
+
+def start_node(program: Path, data_dir: Path, **options: Any) -> Node:
+    """Returns a new node that is ready. `options` are those of `Node`."""
+    node = Node(program, data_dir, **options)
+    node.start()
+    return node
+
+
+@contextmanager
+def running_cluster(node_count: int, program: Path, folder: Path, **options: Any) -> Iterator[list[Node]]:
+    """Starts a cluster with its data in `folder`, and kills it at the end. `options` are those of `Node`."""
+    nodes: list[Node] = []
+    try:
+        for index in range(node_count):
+            seed = nodes[0].addr if nodes else None
+            nodes.append(start_node(program, folder / str(index), join=seed, **options))
+        yield nodes
+    finally:
+        for node in nodes:
+            node.kill()
+
+
+def until(condition: Callable[[], object], seconds: float = 30) -> None:
+    """Waits until the condition is true."""
+    end = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < end, "the condition is still false at the timeout"
+        time.sleep(0.02)

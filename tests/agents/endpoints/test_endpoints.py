@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 from conftest import AGENTS_DIR, VLLM_DIR, VLLM_MODEL, ask, send, serve, serve_gateway, serve_proxy, write_model
-from nodes import free_port
 from request_cases import ANSWER_BLOCKS, BASES, DEFERRED_TOOL, QUESTION, CaseGenerator
+
+from hearth_testkit import free_port
 
 # Shows everything that a template receives, and accepts every order of messages. The loop over the content makes vLLM
 # keep the parts apart.

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from nodes import Node, free_port
+
+from hearth_testkit import Node, free_port, free_ports
 
 MODEL = "served"
 WORKERS = 2
@@ -58,9 +59,8 @@ class Deployment:
         """Starts all processes, and waits until the frontend serves the model with all workers."""
         self._spawn("frontend", "dynamo.frontend", "--router-mode", "kv", "--http-port", str(self._port))
         for index in range(WORKERS):
-            events_port = free_port()
             # The worker serves the replay of its events on the next port.
-            free_port()
+            events_port, _ = free_ports(2)
             flags = run_hearth(node, "engine-config", "dynamo", "--kv-events-port", str(events_port))
             options = ["--model", str(model), "--served-model-name", MODEL, *shlex.split(flags.replace("\\\n", " "))]
             # The rest is not about Hearth: a small engine.

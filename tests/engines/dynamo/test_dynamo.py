@@ -9,10 +9,10 @@ from typing import Any
 import httpx
 import pytest
 from deployment import Deployment
-from nodes import Node, until
 from text_model import write_model
 
 import hearth
+from hearth_testkit import Node, start_node, until
 
 # A worker's own cache would have 1,088 tokens of such a prompt, so the number of cached tokens shows their source.
 PROMPT_TOKENS = 1_100
@@ -29,7 +29,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """A node with the hearthd binary at the path in `HEARTHD`."""
     folder, capacity = tmp_path_factory.mktemp("cluster"), f"{CAPACITY_BYTES >> 20}MiB"
     os.environ["HEARTH_SOCKET_DIR"] = str(folder)
-    node = Node(Path(os.environ["HEARTHD"]).resolve(), folder / "node", None, capacity, capacity)
+    node = start_node(Path(os.environ["HEARTHD"]).resolve(), folder / "node", host_capacity=capacity, nvme_capacity=capacity)
     yield node
     node.kill()
 

@@ -4,7 +4,6 @@ import http.client
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -13,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Any
+
+from hearth_testkit import Node, free_port, start_node
 
 CALL_S = 20.0
 READY_S = 60.0
@@ -72,19 +73,13 @@ class Indexer:
         raise AssertionError("the second attempt returns or raises")
 
 
-def free_port() -> int:
-    """Returns a loopback port on which no process listens."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 class Servers:
     """Starts hearthd and Dynamo's indexers. The end of the `with` block stops all of them."""
 
     def __init__(self, hearthd: Path) -> None:
         self._hearthd = hearthd
         self._folder = tempfile.TemporaryDirectory(prefix="hearth-engines-")
+        self._nodes: list[Node] = []
         self._running: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> "Servers":
@@ -104,23 +99,21 @@ class Servers:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+        for node in self._nodes:
+            node.kill()
         self._folder.cleanup()
 
     def hearth(self) -> Indexer:
         """Starts a cluster of one node and waits until it is ready."""
-        http = free_port()
-        command = [str(self._hearthd), "--data-dir", f"{self._folder.name}/hearth"]
-        command += ["--listen", f"127.0.0.1:{free_port()}", "--data-listen", f"127.0.0.1:{free_port()}"]
-        command += ["--http-listen", f"127.0.0.1:{http}", "--host-capacity", "128MiB", "--nvme-capacity", "0"]
-        return self._start("hearth", command, http, "/readyz")
+        node = start_node(self._hearthd, Path(self._folder.name, "hearth"), host_capacity="128MiB", nvme_capacity="0")
+        self._nodes.append(node)
+        return Indexer("hearth", node.http_port)
 
     def dynamo(self, threads: int) -> Indexer:
         """Starts Dynamo's standalone indexer. With one thread it uses a RadixTree, with several a concurrent index."""
-        http = free_port()
-        command = [sys.executable, "-m", "dynamo.indexer", "--port", str(http), "--threads", str(threads)]
-        return self._start(f"dynamo with {threads} threads", command, http, "/health")
-
-    def _start(self, name: str, command: list[str], port: int, ready: str) -> Indexer:
+        port = free_port()
+        command = [sys.executable, "-m", "dynamo.indexer", "--port", str(port), "--threads", str(threads)]
+        name = f"dynamo with {threads} threads"
         log = Path(self._folder.name) / f"{name}.log"
         environment = os.environ | {"DYN_LOG": "warn"}
         with log.open("wb") as output:
@@ -128,7 +121,7 @@ class Servers:
         self._running.append(process)
         indexer = Indexer(name, port)
         deadline = time.monotonic() + READY_S
-        while not indexer.is_ready(ready):
+        while not indexer.is_ready("/health"):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{name} does not start:\n{log.read_text(errors='replace')[-4000:]}")
             time.sleep(0.05)

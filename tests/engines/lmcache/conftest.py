@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 from adapters import Adapter, adapter_config
-from nodes import Node
 
-CAPACITIES = "1GiB", "1GiB"
+from hearth_testkit import Node, running_cluster, start_node
+
+CAPACITIES = {"host_capacity": "1GiB", "nvme_capacity": "1GiB"}
 
 
 @pytest.fixture
@@ -30,21 +31,14 @@ def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Two nodes that all tests share and no test stops."""
-    folder = tmp_path_factory.mktemp("cluster")
-    nodes = []
-    try:
-        for index in range(2):
-            nodes.append(Node(hearthd, folder / str(index), nodes[0].addr if nodes else None, *CAPACITIES))
+    with running_cluster(2, hearthd, tmp_path_factory.mktemp("cluster"), **CAPACITIES) as nodes:
         yield nodes
-    finally:
-        for node in nodes:
-            node.kill()
 
 
 @pytest.fixture
 def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
     """A separate node for one test."""
-    node = Node(hearthd, tmp_path / "node")
+    node = start_node(hearthd, tmp_path / "node")
     yield node
     node.kill()
 

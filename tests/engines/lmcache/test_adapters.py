@@ -15,9 +15,9 @@ from adapters import LAYOUT, SHAPE, Adapter, adapter_config, content, new_chunks
 from engine_log import client_lines
 from lmcache.v1.distributed.api import MemoryLayoutDesc
 from lmcache.v1.distributed.storage_manager import StorageManager
-from nodes import until
 
 from hearth.lmcache.layout import RELEASE
+from hearth_testkit import until
 
 COUNT = 8
 GRACE_SECONDS = 0.5

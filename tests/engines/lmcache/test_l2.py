@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from adapters import adapter_config
-from nodes import Node
+
+from hearth_testkit import Node
 
 ROUNDS = ("--num-keys", "32", "--in-flight", "2", "--rounds", "3", "--data-size-kb", "1024")
 KEYS = 192

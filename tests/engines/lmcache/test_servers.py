@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from nodes import Node, free_port, until
+
+from hearth_testkit import Node, free_port, until
 
 LMCACHE = Path(sys.executable).with_name("lmcache")
 MEMORY = ("--l1-size-gb", "1", "--eviction-policy", "LRU", "--chunk-size", "64")

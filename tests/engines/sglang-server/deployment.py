@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from nodes import Node, free_port, until
 from server import ANSWER_SECONDS_MAX, MODEL, PAGE_TOKENS, Completion, Server, is_ready
 from text_model import write_model
+
+from hearth_testkit import free_port, free_ports, start_node, until
 
 STORED_TOKENS = 8 * PAGE_TOKENS
 """The complete pages of a prompt. SGLang loads nothing for fewer than 256 tokens."""
@@ -35,7 +36,7 @@ class Deployment:
         self.changed_model = folder / "changed"
         write_model(self.original_model, seed=1)
         write_model(self.changed_model, seed=2)
-        self.node = Node(self._binaries / "hearthd", folder / "node", host_capacity="512MiB", nvme_capacity="0")
+        self.node = start_node(self._binaries / "hearthd", folder / "node", host_capacity="512MiB", nvme_capacity="0")
         self.reference = self._create_server("reference", [])
         """The server without a store."""
         self.first = self._create_server("first", self._engine_flags("first"))
@@ -125,7 +126,7 @@ class Deployment:
         return result.stdout
 
     def _engine_flags(self, instance: str) -> list[str]:
-        options = ["--instance", instance, "--kv-events-port", str(free_port_pair())]
+        options = ["--instance", instance, "--kv-events-port", str(free_ports(2)[0])]
         printed = self.run_hearth("engine-config", "sglang", *options)
         return shlex.split(printed.replace("\\\n", " "))
 
@@ -149,11 +150,3 @@ def with_long_deadlines(flags: list[str]) -> list[str]:
     index = flags.index("--hicache-storage-backend-extra-config") + 1
     config = json.loads(flags[index]) | LONG_DEADLINES
     return [*flags[:index], json.dumps(config), *flags[index + 1 :]]
-
-
-def free_port_pair() -> int:
-    """Returns the first of two consecutive free ports."""
-    port = free_port()
-    while (following := free_port()) != port + 1:
-        port = following
-    return port

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from nodes import free_port, until
+
+from hearth_testkit import free_port, until
 
 MODEL = "served"
 PAGE_TOKENS = 64

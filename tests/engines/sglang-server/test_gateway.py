@@ -7,8 +7,9 @@ from typing import Any
 import httpx
 import pytest
 from deployment import LOGPROB_TOLERANCE, STORED_TOKENS, Deployment
-from nodes import until
 from server import ANSWER_SECONDS_MAX, ANSWER_TOKENS, MODEL, PAGE_TOKENS
+
+from hearth_testkit import until
 
 CHAT_PATH = "v1/chat/completions"
 

@@ -13,9 +13,10 @@ from pathlib import Path
 import httpx
 import pytest
 from deployment import LOGPROB_TOLERANCE, STORED_TOKENS, new_prompt
-from nodes import Node, until
 from server import ANSWER_SECONDS_MAX, MODEL, PAGE_TOKENS, Completion, Server
 from text_model import write_model
+
+from hearth_testkit import Node, start_node, until
 
 SEGMENT_TOKENS = 256
 
@@ -53,7 +54,7 @@ def linked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LinkedServer]:
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("HEARTH_SOCKET_DIR", str(folder))
         environment.setenv("XDG_CACHE_HOME", str(folder / "cache"))
-        node = Node(Path(os.environ["HEARTHD"]), folder / "node", nvme_capacity="0")
+        node = start_node(Path(os.environ["HEARTHD"]), folder / "node", nvme_capacity="0")
         # With long deadlines, hits do not depend on the machine.
         settings = {"addr": node.addr, "staging_bytes": 64 << 20, "lookup_timeout_ms": 3_000, "load_timeout_ms": 10_000}
         config = {

@@ -3,8 +3,9 @@
 import json
 
 from deployment import STORED_TOKENS, Deployment, new_prompt
-from nodes import until
 from server import ANSWER_SECONDS_MAX, PAGE_TOKENS, Server
+
+from hearth_testkit import until
 
 VERIFIED_TOKENS = 2_048
 """The complete pages in a prompt of `hearth verify`."""

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from engine import Engine
 from models import write_checkpoint
-from nodes import Node, three_nodes
 
 from hearth.sglang import weight_changes
+from hearth_testkit import Node, running_cluster, start_node
 
-CAPACITIES = "512MiB", "1GiB"
+CAPACITIES = {"host_capacity": "512MiB", "nvme_capacity": "1GiB"}
 """Capacity for all block sizes of the tests, each of which needs its own extents."""
 
 
@@ -28,14 +28,14 @@ def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three nodes that all tests share. A test may pause them for a short time."""
-    with three_nodes(hearthd, tmp_path_factory.mktemp("cluster"), *CAPACITIES) as nodes:
+    with running_cluster(3, hearthd, tmp_path_factory.mktemp("cluster"), **CAPACITIES) as nodes:
         yield nodes
 
 
 @pytest.fixture
 def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
     """A separate node for one test."""
-    node = Node(hearthd, tmp_path / "node")
+    node = start_node(hearthd, tmp_path / "node")
     yield node
     node.kill()
 

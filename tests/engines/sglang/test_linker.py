@@ -14,12 +14,10 @@ from unittest.mock import Mock
 import pytest
 import sglang
 import torch
-from cuda import Driver
 from engine import prompt
 from fake_gpu import LIBRARY, FakeGpu
 from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
-from nodes import Node, until
 from renaming import PACKAGE, attribute_names, imported_names, renamed
 from scheduler import ModellessScheduler
 from sglang.srt.managers.req import Req
@@ -33,6 +31,8 @@ from hearth.sglang import weight_changes
 from hearth.sglang.linker import device_pool, saver
 from hearth.sglang.linker.hooks import end_transfers
 from hearth.sglang.linker.linker import HearthLinker
+from hearth_testkit import Node, until
+from hearth_testkit.cuda import Driver
 
 SEGMENT_PAGES = SEGMENT_TOKENS // PAGE_TOKENS
 OWNERS = {"prefetch": UnifiedCacheLinkerWrapper, "_offload_node": UnifiedCacheLinkerWrapper, "pause_generation": Scheduler}

@@ -4,11 +4,11 @@ from unittest.mock import patch
 
 from engine import hashes_of, prompt
 from models import PAGE_TOKENS
-from nodes import until
 from sglang.srt.mem_cache.hicache_storage import PoolName
 
 from hearth import Client
 from hearth.sglang.host_pool import key_of
+from hearth_testkit import until
 
 
 def envelope(action, **payload):

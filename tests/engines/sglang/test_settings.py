@@ -8,7 +8,6 @@ import pytest
 import sglang
 from engine import PROMPT_TOKENS, prompt
 from models import write_checkpoint
-from nodes import until
 from sglang.srt.environ import EnvField, Envs
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.mem_cache.hicache_storage import PoolName
@@ -17,6 +16,7 @@ from sglang.srt.runtime_context import get_context
 from hearth.engine.classification import Classification
 from hearth.sglang import HearthHiCache
 from hearth.sglang.layout import CLASSIFICATION
+from hearth_testkit import until
 
 
 def test_every_setting_and_variable_is_classified(engine):

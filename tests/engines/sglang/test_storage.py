@@ -15,7 +15,6 @@ import torch
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from engine_log import client_lines
 from models import PAGE_TOKENS
-from nodes import until
 from prometheus_client import REGISTRY
 from sglang.srt.managers.req import FINISH_LENGTH, Req
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
@@ -28,6 +27,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from hearth.sglang import reports
 from hearth.sglang.host_pool import key_of
 from hearth.sglang.storage import HearthHiCache
+from hearth_testkit import until
 
 HEADS = 2
 GRACE_SECONDS = 0.5

@@ -7,7 +7,6 @@ from unittest.mock import patch
 import pytest
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import write_checkpoint
-from nodes import until
 from scheduler import UPDATES, ModellessScheduler
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
@@ -16,6 +15,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolName
 from hearth import Client
 from hearth.sglang.host_pool import key_of
 from hearth.sglang.weight_changes import COMPUTING_REQUESTS, PASSIVE_REQUESTS
+from hearth_testkit import until
 
 MISS = {}, 0
 SAVER = {"enable_memory_saver": True}

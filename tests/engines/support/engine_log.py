@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from nodes import Node
+from hearth_testkit import Node
 
 CLIENT = """
 import sys, hearth

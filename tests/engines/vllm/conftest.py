@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from nodes import Node, three_nodes
 
 from hearth import logs
 from hearth.engine.settings import EngineSettings
+from hearth_testkit import Node, running_cluster
 
 # `caplog` reads the root logger, which receives nothing from vLLM's logger. Engines in other processes are not affected.
 logs.join_logger = lambda name: None
@@ -115,7 +115,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     folder = tmp_path_factory.mktemp("cluster")
     hearthd = Path(os.environ["HEARTHD"]).resolve()
     os.environ["HEARTH_SOCKET_DIR"] = str(folder)
-    with three_nodes(hearthd, folder, "1GiB", "1GiB") as nodes:
+    with running_cluster(3, hearthd, folder, host_capacity="1GiB", nvme_capacity="1GiB") as nodes:
         yield nodes
 
 

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 from conftest import LOAD_TIMEOUT_MS, Engine
-from nodes import Node, free_port, until
+
+from hearth_testkit import Node, free_port, until
 
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
 SEGMENT_TOKENS = 256

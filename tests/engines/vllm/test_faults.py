@@ -12,9 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from conftest import Engine
-from nodes import Node, until
 from test_engine import count_tokens, prompt, stalled, stored_tokens
 from test_kinds import KINDS
+
+from hearth_testkit import Node, until
 
 SOAK_SECONDS = float(os.environ.get("SOAK_SECONDS", "60"))
 STALL_SECONDS = 4

@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 import torch
 from conftest import Engine
-from nodes import Node, until
 from test_engine import BLOCK_TOKENS, SEGMENT_TOKENS, answer_without_store, count_tokens, prompt, stalled, stored_tokens
+
+from hearth_testkit import Node, until
 
 PROMPT_TOKENS = 2_000
 NO_CHECKPOINTS = {"max_num_batched_tokens": 128}

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from conftest import Engine
 from models import write_checkpoint
-from nodes import until
 from test_engine import count_tokens, prompt
+
+from hearth_testkit import until
 
 PROMPT = prompt(21, 1_050)
 MODEL = {"model": "small-llama"}

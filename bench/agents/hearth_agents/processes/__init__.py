@@ -1,11 +1,10 @@
-"""The processes of one run, with their ports and logs."""
+"""The processes of one run, with their logs."""
 
 import json
 import multiprocessing
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -14,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import cache
 from importlib.metadata import entry_points, version
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -32,9 +30,6 @@ STOP_SECONDS_MAX = 30
 """Time after SIGTERM until a process is killed, as in Kubernetes."""
 KILL_SECONDS_MAX = 2
 """Longest wait for the children of a killed process. One that has left its process group is not killed."""
-FIRST_PORT = 20_000
-PORT_COUNT = 12_000
-"""A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
 PACKAGES = {
     "aiperf": "aiperf==0.13.0",
     "hearth": "hearth_kv-*.whl",
@@ -43,8 +38,6 @@ PACKAGES = {
     "mooncake_master": "mooncake-transfer-engine",
 }
 """The packages of the programs whose names do not suffice to install them."""
-_port_offsets = count(os.getpid() * 97)
-"""Positions in the range of ports. Concurrent commands start at different ones."""
 
 
 class Processes(ExitStack):
@@ -204,16 +197,6 @@ def find_program(name: str) -> str:
     if path is None:
         raise RunError(f"the program {name} is missing: add its folder to PATH, or run `pip install {PACKAGES.get(name, name)}`")
     return path
-
-
-def free_port() -> int:
-    """Returns a free loopback port that no recent call has returned."""
-    for _ in range(PORT_COUNT):
-        port = FIRST_PORT + next(_port_offsets) % PORT_COUNT
-        with suppress(OSError), socket.socket() as probe:
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise RunError(f"all ports from {FIRST_PORT} on are in use")
 
 
 def fetch(url: str, body: Any = None, method: str | None = None, timeout_s: float = START_SECONDS_MAX) -> str:

@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hearth_testkit import free_port
+
 from .. import RunError
 from ..network import Host, Site
-from ..processes import fetch, find_program, free_port, sum_metric
+from ..processes import fetch, find_program, sum_metric
 from . import DEFAULT_TENANT, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Store, StoreSettings
 
 NODE = "hearthd"

@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hearth_testkit import free_port
+
 from ..network import Host, Site
-from ..processes import fetch, free_port, is_alive
+from ..processes import fetch, is_alive
 from . import GIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Store, StoreSettings
 
 SERVER = "lmcache"

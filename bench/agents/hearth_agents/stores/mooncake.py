@@ -10,8 +10,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from hearth_testkit import free_port
+
 from ..network import Host, Site
-from ..processes import fetch, free_port, is_cpu, sum_metric
+from ..processes import fetch, is_cpu, sum_metric
 from . import DEFAULT_TENANT, MIB, OTHER_TENANT, OTHER_TENANT_SHARE, Connection, Deployment, Store, StoreSettings
 
 MASTER = "master"

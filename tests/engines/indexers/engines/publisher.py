@@ -8,7 +8,8 @@ from typing import Any
 import msgspec
 import zmq
 
-from ..servers import free_port
+from hearth_testkit import free_port
+
 from .events import Batch, Cleared, Event, Hash, Removed, Stored, extra_keys
 
 END = b"\xff" * 8

@@ -1,6 +1,6 @@
 """Benchmark: transfers of pages between SGLang's memory and a node, compared with copies within that memory.
 
-    HEARTHD=.../hearthd python bench.py      # in the environment of `make test-sglang`, with the wheel of `make wheel`
+Run it with the Python, `HEARTHD` and `PYTHONPATH` of `make test-sglang`.
 
 Both transfer the same bytes in turns. Every page is verified. The output has the medians and their ratio.
 """
@@ -16,14 +16,12 @@ from pathlib import Path
 
 import numpy as np
 import torch
-
-sys.path.append(str(Path(__file__).parents[4] / "python/tests"))
-
 from engine import Engine, hashes_of
 from models import PAGE_TOKENS
-from nodes import Node
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.pool_host import HostKVCache
+
+from hearth_testkit import start_node
 
 PAGES = 64
 ROUNDS = 9
@@ -81,7 +79,7 @@ def main() -> int:
     wrong = 0
     with tempfile.TemporaryDirectory() as folder:
         os.environ["HEARTH_SOCKET_DIR"] = folder
-        node = Node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity="1GiB", nvme_capacity="0")
+        node = start_node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity="1GiB", nvme_capacity="0")
         try:
             for transport in ("shm", "tcp"):
                 os.environ["HEARTH_SOCKET_DIR"] = folder if transport == "shm" else "off"

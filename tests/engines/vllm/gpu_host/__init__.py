@@ -22,7 +22,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
-from nodes import Node
+from hearth_testkit import start_node
 
 MODELS = "Llama-70B", "DeepSeek-V3", "Qwen3-Next"
 WINDOW_MODELS = "DeepSeek-V4-Flash", "gpt-oss-120b", "Gemma-3-27B"
@@ -51,10 +51,10 @@ def run_scenarios(model: str, scenarios: Sequence[str] = (), *, measures_cpu: bo
             "LD_PRELOAD": str(_build_runtime(Path(folder))),
             "OMP_NUM_THREADS": "1",
             "PYTHONHASHSEED": "7",
-            "PYTHONPATH": os.pathsep.join([str(HERE.parent), str(HERE.parent / "support"), *sys.path]),
+            "PYTHONPATH": os.pathsep.join([str(HERE.parent), str(HERE.parent / "support"), os.environ["PYTHONPATH"]]),
         }
         timing = "measured" if measures_cpu else "fixed"
-        node = Node(Path(os.environ["HEARTHD"]), Path(folder, "node"), None, "1GiB", "1GiB")
+        node = start_node(Path(os.environ["HEARTHD"]), Path(folder, "node"), host_capacity="1GiB", nvme_capacity="1GiB")
         try:
             command = [sys.executable, "-m", "gpu_host.scenarios", folder, model, timing, node.addr, str(node.pid), *scenarios]
             subprocess.run(command, env=environment, stdout=sys.stderr, check=True, timeout=RUN_SECONDS_MAX)

@@ -1,7 +1,6 @@
 """Prints the figures of the model of a host with eight GPUs as a Markdown table.
 
-Run it in `tests/engines/vllm` with the Python of the newest vLLM. `PYTHONPATH` must have the package `hearth` and
-`python/tests`, and `HEARTHD` is the path of a node's binary.
+`make gpu-host-figures` runs it.
 """
 
 from argparse import ArgumentParser

@@ -9,9 +9,10 @@ from typing import Any
 
 import httpx
 from conftest import print_engine_flags
-from nodes import Node, free_port, until
 from served_model import write_model
 from server import Server
+
+from hearth_testkit import Node, free_ports, start_node, until
 
 MODEL = "served"
 INSTANCES = ("first", "second")
@@ -35,12 +36,12 @@ class Deployment:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._started_count = 0
-        self._event_ports = {instance: free_port_pair() for instance in INSTANCES}
+        self._event_ports = {instance: free_ports(2)[0] for instance in INSTANCES}
         self._ended_tokens = Counter[str]()
         self.servers: dict[str, Server] = {}
         """The running servers, by their instance names."""
         write_model(folder / "model")
-        self.node = Node(Path(os.environ["HEARTHD"]), folder / "node", host_capacity=NODE_CAPACITY, nvme_capacity="0")
+        self.node = start_node(Path(os.environ["HEARTHD"]), folder / "node", host_capacity=NODE_CAPACITY, nvme_capacity="0")
 
     def start(self, *instances: str) -> None:
         """Starts servers, and waits until they are ready and the router receives their events."""
@@ -115,11 +116,3 @@ def count_prompt_tokens(server: Server) -> dict[str, int]:
 def count_tokens_from(server: Server, field: str) -> int:
     """Returns the prompt tokens that a server has counted for one field of `SOURCES`."""
     return int(server.counter("prompt_tokens_by_source_total", f'source="{SOURCES[field]}"'))
-
-
-def free_port_pair() -> int:
-    """Returns the first of two consecutive free ports."""
-    port = free_port()
-    while (following := free_port()) != port + 1:
-        port = following
-    return port

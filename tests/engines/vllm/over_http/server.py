@@ -4,7 +4,6 @@ import base64
 import io
 import os
 import shlex
-import socket
 import subprocess
 import sys
 import time
@@ -14,6 +13,8 @@ from typing import Any
 
 import httpx
 from PIL import Image
+
+from hearth_testkit import free_port
 
 START_SECONDS_MAX = 600
 ANSWER_TOKENS = 12
@@ -33,8 +34,7 @@ class Server:
     """`vllm serve` with the flags that `hearth engine-config` prints."""
 
     def __init__(self, model: Path, log: Path, flags: str, *options: str, **environment: str) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         command = [Path(sys.executable).with_name("vllm"), "serve", model, "--port", str(port), *shlex.split(flags)]
         # The rest is not about Hearth: a small engine that reports how many tokens it had cached.

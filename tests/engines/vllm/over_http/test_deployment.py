@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 from deployment import INSTANCES, MODEL, SEGMENT_TOKENS, SOURCES, Deployment, run_hearth
-from nodes import Node, free_port, until
 from sessions import Sessions, Turn
+
+from hearth_testkit import Node, free_port, start_node, until
 
 FIRST, SECOND = INSTANCES
 SEED = 65
@@ -186,7 +187,7 @@ def test_verify_does_not_take_a_hit_in_the_engines_own_cache_for_a_load(deployme
 
 
 def test_verify_fails_for_a_cluster_that_the_engine_does_not_use(deployment: Deployment, tmp_path: Path):
-    other_node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node", nvme_capacity="0")
+    other_node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", nvme_capacity="0")
     try:
         output = run_hearth(other_node, "verify", deployment.servers[FIRST].url, status=FAILED)
     finally:

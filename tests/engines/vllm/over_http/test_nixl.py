@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from conftest import print_engine_flags
 from models import write_checkpoint
-from nodes import Node, free_port
 from server import Completion, Server
+
+from hearth_testkit import Node, free_port
 
 TURN_TOKENS = 800
 

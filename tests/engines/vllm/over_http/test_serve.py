@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from conftest import print_engine_flags
-from nodes import Node, until
 from PIL import Image
 from served_model import write_adapter, write_model
 from server import Server
+
+from hearth_testkit import Node, until
 
 MODEL = "served"
 ADAPTERS = ("first", "second")

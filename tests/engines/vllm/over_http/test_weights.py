@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from conftest import print_engine_flags
 from models import write_checkpoint
-from nodes import Node
 from server import Server
+
+from hearth_testkit import Node
 
 PROMPT_TOKENS = 530
 TRAINER = """

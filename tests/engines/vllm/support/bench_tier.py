@@ -1,6 +1,6 @@
 """Benchmark: transfers of chunks between the memory of vLLM's tiering manager and a node, compared with copies.
 
-    HEARTHD=.../hearthd python bench_tier.py      # in the environment of `make test-vllm`, with the wheel of `make wheel`
+Run it with the Python, `HEARTHD` and `PYTHONPATH` of `make test-vllm`. Add the folder `without_engine` to that path.
 
 One engine loads the chunks that another one has stored. Every byte is verified. The output has the medians and their
 ratio.
@@ -14,12 +14,10 @@ import time
 from pathlib import Path
 
 import numpy as np
-
-sys.path += [str(Path(__file__).parents[1] / folder) for folder in (".", "without_engine", "../../../python/tests")]
-
 import test_tier
-from nodes import Node
 from vllm.v1.kv_offload.base import ReqContext
+
+from hearth_testkit import start_node
 
 CHUNK_BYTES = 1 << 20
 CHUNKS = 64
@@ -67,7 +65,9 @@ def main() -> int:
     test_tier.CHUNKS = CHUNKS
     with tempfile.TemporaryDirectory() as folder:
         os.environ["HEARTH_SOCKET_DIR"] = folder
-        node = Node(Path(os.environ["HEARTHD"]).resolve(), Path(folder) / "node", None, "2GiB", "2GiB")
+        node = start_node(
+            Path(os.environ["HEARTHD"]).resolve(), Path(folder) / "node", host_capacity="2GiB", nvme_capacity="2GiB"
+        )
         try:
             wrong = measure(node.addr)
         finally:

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cuda import Driver
 
 from hearth import GpuCache
 from hearth.engine.device import pages, self_test, transport
+from hearth_testkit.cuda import Driver
 
 LIBRARY = str(Path(os.environ["HEARTHD"]).with_name("libhearth_fake_cuda.so"))
 

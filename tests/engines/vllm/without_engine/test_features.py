@@ -22,7 +22,6 @@ import test_segments
 import torch
 import vllm
 from configuration import attention, served, spec_of
-from nodes import until
 from test_layouts import START_METHODS
 from test_segments import ANSWER_SECONDS_MAX, OTHER_MODELS, PAGE_TOKENS, Engine, engine, prompt
 from vllm import PoolingParams, SamplingParams
@@ -40,6 +39,7 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.internals import HAS_GROUP_MANAGERS, RELEASE
 from hearth.vllm.weight_changes import HARMLESS_METHODS, PARAMETERS
+from hearth_testkit import until
 
 __all__ = ["engine"]
 

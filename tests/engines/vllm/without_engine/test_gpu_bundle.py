@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 from fake_gpu import LIBRARY
-from nodes import Node
+
+from hearth_testkit import Node
 
 ROOT = Path(__file__).parents[4]
 
@@ -21,8 +22,7 @@ def test_all_gpus_load_from_both_hosts_and_an_unused_nic_fails(cluster: list[Nod
         (port / "rate").write_text("400 Gb/sec (4X NDR)")
     command = [sys.executable, ROOT / "scripts/gpu_bundle/check_host.py", "--gpus=2", "--block-bytes=4096", "--busy-device=cpu"]
     command += [f"--peer={cluster[0].addr}", f"--rdma-devices={tmp_path}", f"--json={tmp_path}/host.json"]
-    python_path = os.pathsep.join([str(ROOT / "python/tests"), os.environ["PYTHONPATH"]])
-    environment = {**os.environ, "HEARTH_CUDA": LIBRARY, "PYTHONPATH": python_path}
+    environment = {**os.environ, "HEARTH_CUDA": LIBRARY}
     finished = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert finished.returncode == int(has_unused_nic), finished.stdout + finished.stderr
     results = json.loads((tmp_path / "host.json").read_text())

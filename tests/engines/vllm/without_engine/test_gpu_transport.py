@@ -16,7 +16,6 @@ import pytest
 import torch
 from configuration import served
 from fake_gpu import FakeGpu
-from nodes import Node
 from vllm.config import KVTransferConfig
 from vllm.v1.worker.worker_base import WorkerWrapperBase
 
@@ -26,6 +25,7 @@ from hearth.engine.device.pages import CachePages
 from hearth.engine.device.transport import DeviceTransport
 from hearth.vllm import Settings, install_plugin
 from hearth.vllm.connector import reservation
+from hearth_testkit import Node
 
 CPU, PAGES = torch.device("cpu"), 9
 LAYOUTS = ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC"]

@@ -13,13 +13,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 from engine_log import client_lines
-from nodes import Node, until
 
 import hearth
 from hearth.engine.device.loader import LoadResult, SegmentLoader
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.engine.device.transfer import CacheId, PlannedLoad, SegmentTransfer
+from hearth_testkit import Node, until
 
 BLOCKS, STAGED_BLOCKS = 6, 2
 CPU = torch.device("cpu")

@@ -13,7 +13,6 @@ import pytest
 import torch
 import vllm
 from configuration import attention, cache_of, served
-from nodes import Node, until
 from renaming import PACKAGE, attribute_names, imported_names, probed_names, renamed, syntax_of
 from test_segments import PAGE_TOKENS, Engine, StandInCore, engine, prompt
 from test_tier import STORE_OPTIONS, Memory
@@ -27,6 +26,7 @@ from vllm.v1.request import Request
 from hearth.vllm.connector import HearthConnector
 from hearth.vllm.connector.worker import Worker
 from hearth.vllm.tier.tier import HearthTier
+from hearth_testkit import Node, until
 
 __all__ = ["engine"]
 

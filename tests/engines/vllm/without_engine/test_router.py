@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from configuration import served
-from nodes import Node, until
 from test_segments import MODELS, Engine, engine, own_node, prompt
 from test_tier import Memory, asked, chunks
 from vllm import SamplingParams
@@ -18,6 +17,7 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
 from hearth.vllm.internals import RELEASE
+from hearth_testkit import Node, until
 
 __all__ = ["engine", "own_node"]
 

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from nodes import Node, until
 
 import hearth
 from hearth.client import AdapterClient
@@ -24,6 +23,7 @@ from hearth.vllm.connector.scheduling.save_queue import SaveQueue
 from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.connector.worker import Worker
 from hearth.vllm.layout import WorkerRegistration
+from hearth_testkit import Node, until
 
 BLOCKS, STAGED_BLOCKS = 12, 5
 CPU = torch.device("cpu")

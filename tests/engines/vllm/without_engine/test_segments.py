@@ -29,7 +29,6 @@ from configuration import (
     state,
 )
 from fake_gpu import FakeGpu
-from nodes import Node, until
 from runner import Runner
 from vllm import SamplingParams
 from vllm.config import ModelConfig, VllmConfig
@@ -55,6 +54,7 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import CopyStream, DirectStream
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth_testkit import Node, start_node, until
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
 ANSWER_SECONDS_MAX = 120
@@ -264,7 +264,7 @@ def engine(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
 @pytest.fixture
 def own_node(tmp_path: Path) -> Iterator[Node]:
     """A cluster of one node. In the shared cluster, blocks may also come from the other nodes."""
-    node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node", None, "1GiB", "1GiB")
+    node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", host_capacity="1GiB", nvme_capacity="1GiB")
     yield node
     node.kill()
 

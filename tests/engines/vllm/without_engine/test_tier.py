@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from configuration import attention, cache_of, caches_of, served, write_model
-from nodes import Node, until
 from vllm import SamplingParams
 from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
@@ -44,6 +43,7 @@ from hearth.engine.hints import Retention
 from hearth.vllm import OffloadingConnector, TierSettings
 from hearth.vllm.tier.chunk_store import ChunkStore, chunk_runs
 from hearth.vllm.tier.offloading import choose_chunk_length, current_request, set_current_request
+from hearth_testkit import start_node, until
 
 CHUNK_BYTES, BLOCK_TOKENS = 64 << 10, 16
 CHUNKS = 8
@@ -373,7 +373,7 @@ def test_a_silent_store_is_a_miss_on_time(memory, cluster):
 
 
 def test_stored_and_lost_chunks_are_published(tmp_path):
-    node = Node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", nvme_capacity="0")
+    node = start_node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", nvme_capacity="0")
     memory = Memory([node.addr], publishes=True, enable_kv_events=True, locality="REMOTE")
 
     def take_storage_events() -> list[OffloadingEvent]:

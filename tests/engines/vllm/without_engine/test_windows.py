@@ -11,7 +11,6 @@ import pytest
 import test_segments
 import torch
 from configuration import first_attended, spec_of
-from nodes import until
 from test_segments import MODELS, PAGE_TOKENS, SEGMENT_TOKENS, WINDOW_MODELS, Engine, engine, prompt
 from vllm.v1.request import Request, RequestStatus
 
@@ -22,6 +21,7 @@ from hearth.vllm import internals
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling import steps
 from hearth.vllm.connector.scheduling.checkpoint_queue import CheckpointQueue, is_branch
+from hearth_testkit import until
 
 __all__ = ["engine"]
 

@@ -11,7 +11,6 @@ from unittest.mock import MagicMock
 
 import pytest
 from configuration import served
-from nodes import Node, until
 from vllm import PoolingParams, SamplingParams
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
@@ -31,6 +30,7 @@ from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.layout import WorkerRegistration
 from hearth.vllm.lookup import ATTEMPTS_MAX
 from hearth.vllm.weight_changes import EngineWeights
+from hearth_testkit import Node, until
 
 BLOCK_TOKENS, BLOCKS, BATCH = 4, 12, 2
 STEP_TOKENS = 4 * BLOCK_TOKENS

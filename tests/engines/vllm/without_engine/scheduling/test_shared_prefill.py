@@ -5,13 +5,13 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
-from nodes import Node, until
 from test_scheduler import BLOCKS, PROMPT, STEP_TOKENS, asked, client_of, loadable, make_scheduler, step, store
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from hearth.vllm.connector.scheduler import Scheduler
 from hearth.vllm.connector.scheduling import shared_prefill
+from hearth_testkit import Node, until
 
 __all__ = ["asked"]
 

@@ -3,7 +3,6 @@
 from unittest.mock import MagicMock
 
 import pytest
-from nodes import Node
 from test_scheduler import BLOCK_TOKENS, BLOCKS, asked, make_scheduler, report, step, store
 from vllm import SamplingParams
 from vllm.v1.outputs import KVConnectorOutput
@@ -14,6 +13,7 @@ from hearth.vllm.connector.scheduler import Scheduler
 from hearth.vllm.connector.scheduling import steps as limits
 from hearth.vllm.connector.scheduling.load_cost import STEP_TOKENS_MIN
 from hearth.vllm.connector.scheduling.steps import IDLE_SECONDS, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
+from hearth_testkit import Node
 
 __all__ = ["asked"]
 

@@ -1,0 +1,10 @@
+"""Support for the tests and benchmarks in Python: nodes, ports and waits. The Makefile puts this package on `PYTHONPATH`.
+
+The modules `cuda` and `tensors` have buffers for tests, and need numpy. The rest needs only the standard library. The wheel
+contains this package, because the benchmarks of `hearth_agents` use its ports.
+"""
+
+from .nodes import Node, running_cluster, start_node, until
+from .ports import free_port, free_ports
+
+__all__ = ["Node", "free_port", "free_ports", "running_cluster", "start_node", "until"]
