@@ -19,6 +19,21 @@
 //! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each export of the metrics;
 //! 4. stops the router by cancelling the token of [`Routing::new`] and awaiting [`Routing::close`].
 //!
+//! # Parts
+//!
+//! Each part refers only to the parts that it needs, all of them further down in this table.
+//!
+//! | type | task |
+//! |---|---|
+//! | `Forwarder` | decides which node answers a call |
+//! | `Registry` | follows the KV events of the registered engines |
+//! | `Placer`, `Explainer` | select a worker, and explain a miss with the records of other nodes |
+//! | `PrefixLookup` | finds what workers and nodes hold of a chain |
+//! | `StoreLookup`, `MissCauses` | read the directory, and the eviction records of this node |
+//! | `EngineReports` | owns the engine table, and passes measurements to the fleet |
+//! | `RecentUsage`, `RouterMetrics` | count requests for the console and for Prometheus |
+//! | `OwnNode` | gives access to the cluster, the store and the clock of this node |
+//!
 //! # Modules
 //!
 //! | module | content |
@@ -37,80 +52,61 @@ mod http;
 mod ingest;
 mod json;
 mod metrics;
-mod openapi;
+mod node;
 mod partition_names;
 mod usage;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use axum::middleware::from_fn_with_state;
 use futures::future::BoxFuture;
 use hearth_cluster::Cluster;
+use hearth_proto::ClusterId;
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
 use hearth_proto::router::engines_server::EnginesServer;
 use hearth_proto::router::router_server::RouterServer;
-use hearth_proto::router_nodes::EvictionRecord;
+use hearth_proto::router::{Chain, ExplainMissRequest, ExplainMissResponse, MissReason, ServedModel};
 pub use hearth_proto::router_nodes::PlacedWorker;
 use hearth_proto::router_nodes::router_nodes_server::RouterNodesServer;
-use hearth_proto::{BlockId, ClusterId};
 use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
 use hearth_router::workers::Fleet;
 use hearth_service_common::run_blocking;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub use self::api::EXPLAIN_TIMEOUT;
-use self::api::{EnginesApi, RouterApi};
-use self::forwarding::{RouterConnection, RouterNodesService};
+use self::api::{EnginesApi, Explainer, MissCauses, Placer, PrefixLookup, RouterApi, StoreLookup};
+use self::compat::dump::Dumps;
+use self::forwarding::{Forwarder, RouterNodesService, forward_http};
+use self::http::limit_bodies;
 pub use self::http::local_http_routes;
-use self::ingest::{EngineTable, Registry};
+pub use self::http::openapi::openapi_document;
+use self::ingest::{EngineReports, Registry};
+use self::metrics::RouterMetrics;
 pub use self::metrics::describe_metrics;
-pub use self::openapi::openapi_document;
+pub use self::node::EvictionSource;
+use self::node::OwnNode;
+use self::usage::RecentUsage;
 pub use self::usage::UsageReport;
 
 /// Largest request that is parsed on the thread that receives it. Larger ones would delay other requests.
 const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
-/// Largest number of concurrent dumps.
-const DUMPS_MAX: usize = 4;
-/// Largest number of concurrent explanations, because each one calls other nodes.
-const EXPLAINS_MAX: usize = 16;
 
-/// Handle of the router. Clones share its state.
+/// The interface of the router to its node. It creates and connects the parts of the router. Clones share the parts.
 #[derive(Clone)]
-pub struct Routing(Arc<RoutingInner>);
-
-/// The block store of this node, as far as the router needs it: to explain why a block is missing.
-pub trait EvictionSource: Send + Sync {
-    /// Returns one record for each block, in the order of `blocks`. The record is empty if the store knows of no
-    /// eviction of the block. Every lookup with a miss calls this method, so it must not wait for I/O.
-    fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord>;
-}
-
-struct RoutingInner {
+pub struct Routing {
+    node: Arc<OwnNode>,
     catalog: Arc<Catalog>,
-    /// Memory limit of the catalog.
-    bytes_max: usize,
-    metrics: metrics::RouterMetrics,
-    fleet: Mutex<Fleet>,
-    engines: Mutex<EngineTable>,
-    usage: Mutex<usage::UsageTables>,
-    clock: Clock,
-    registry: Registry,
-    /// The connection over which this node has last forwarded a call.
-    router_connection: Mutex<Option<Arc<RouterConnection>>>,
-    /// Set once the node has joined its cluster.
-    cluster: OnceLock<Cluster>,
-    /// Set together with `cluster`.
-    evictions: OnceLock<Box<dyn EvictionSource>>,
-    explain_permits: Arc<Semaphore>,
-    dump_permits: Arc<Semaphore>,
-    /// Threads that process KV events. They are separate, so that a burst does not delay Raft.
-    threads: Handle,
-    stop: CancellationToken,
+    fleet: Arc<Mutex<Fleet>>,
+    metrics: Arc<RouterMetrics>,
+    usage: Arc<RecentUsage>,
+    registry: Arc<Registry>,
+    dumps: Dumps,
+    api: RouterApi,
 }
 
 /// Clock of the router, in milliseconds since the start of the node.
@@ -166,30 +162,56 @@ impl Routing {
     /// blocks. Its tasks run on `threads`, and end when `stop` is cancelled.
     pub fn new(bytes_max: usize, threads: Handle, stop: CancellationToken) -> Self {
         let random_seed: [u64; 2] = uuid::Uuid::new_v4().as_u64_pair().into();
-        let settings = CatalogSettings::new(bytes_max, random_seed);
-        Self(Arc::new(RoutingInner {
-            catalog: Arc::new(Catalog::new(settings)),
-            bytes_max,
-            metrics: metrics::RouterMetrics::new(),
-            fleet: Mutex::new(Fleet::new(placement::PlacementSettings::default())),
-            engines: Mutex::default(),
-            usage: Mutex::default(),
-            clock: Clock::start(),
-            registry: Registry::default(),
-            router_connection: Mutex::default(),
-            cluster: OnceLock::new(),
-            evictions: OnceLock::new(),
-            explain_permits: Arc::new(Semaphore::new(EXPLAINS_MAX)),
-            dump_permits: Arc::new(Semaphore::new(DUMPS_MAX)),
+        let catalog = Arc::new(Catalog::new(CatalogSettings::new(bytes_max, random_seed)));
+        let fleet = Arc::new(Mutex::new(Fleet::new(placement::PlacementSettings::default())));
+        let node = Arc::new(OwnNode::new());
+        let metrics = Arc::new(RouterMetrics::new(bytes_max));
+        let usage = Arc::new(RecentUsage::new(node.clock));
+        let dumps = Dumps::new(Arc::clone(&catalog), stop.clone());
+
+        let reports = Arc::new(EngineReports::new(
+            Arc::clone(&node),
+            Arc::clone(&catalog),
+            Arc::clone(&fleet),
+            Arc::clone(&metrics),
+        ));
+        let registry = Arc::new(Registry::new(
+            Arc::clone(&node),
+            Arc::clone(&catalog),
+            Arc::clone(&fleet),
+            Arc::clone(&reports),
+            Arc::clone(&usage),
             threads,
             stop,
-        }))
+        ));
+
+        let causes = MissCauses { node: Arc::clone(&node) };
+        let lookup = Arc::new(PrefixLookup {
+            node: Arc::clone(&node),
+            catalog: Arc::clone(&catalog),
+            store: StoreLookup { node: Arc::clone(&node), reports: Arc::clone(&reports) },
+            causes: causes.clone(),
+            metrics: Arc::clone(&metrics),
+            usage: Arc::clone(&usage),
+        });
+        let placer = Arc::new(Placer {
+            lookup: Arc::clone(&lookup),
+            causes: causes.clone(),
+            fleet: Arc::clone(&fleet),
+            metrics: Arc::clone(&metrics),
+            usage: Arc::clone(&usage),
+        });
+        let explainer =
+            Arc::new(Explainer::new(Arc::clone(&node), Arc::clone(&catalog), Arc::clone(&lookup), causes));
+        let forwarder = Arc::new(Forwarder::new(Arc::clone(&node), Arc::clone(&registry)));
+        let api = RouterApi { forwarder, lookup, placer, reports, explainer };
+        Self { node, catalog, fleet, metrics, usage, registry, dumps, api }
     }
 
     /// Creates a router without a node.
     #[cfg(test)]
     fn standalone() -> Self {
-        static THREADS: OnceLock<tokio::runtime::Runtime> = OnceLock::new();
+        static THREADS: std::sync::OnceLock<tokio::runtime::Runtime> = std::sync::OnceLock::new();
         let threads = THREADS.get_or_init(|| {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
         });
@@ -199,11 +221,9 @@ impl Routing {
     /// Connects this node with its cluster. The returned future follows the registered engines whenever this node is
     /// the router, until the node stops.
     pub fn run(self, cluster: Cluster, evictions: Box<dyn EvictionSource>) -> BoxFuture<'static, ()> {
-        // The node calls this function once, so the cells are empty.
-        let _ = self.0.evictions.set(evictions);
-        let _ = self.0.cluster.set(cluster);
+        self.node.connect(cluster, evictions);
         // An `async fn` would be compiled again in the caller's crate.
-        Box::pin(async move { self.follow_registrations().await })
+        Box::pin(async move { self.registry.follow_registrations().await })
     }
 
     /// Adds the gRPC services `Router`, `Engines` and `RouterNodes` to `routes`. They do not check the permissions of callers.
@@ -214,68 +234,95 @@ impl Routing {
         cluster_id: ClusterId,
         http_routes: axum::Router,
     ) -> Routes {
-        let router = RouterServer::new(RouterApi { routing: self.clone() });
-        let engines = EnginesServer::new(EnginesApi { routing: self.clone() });
-        let nodes =
-            RouterNodesServer::new(RouterNodesService { routing: self.clone(), cluster_id, http_routes });
+        let router = RouterServer::new(self.api.clone());
+        let engines = EnginesServer::new(EnginesApi {
+            node: Arc::clone(&self.node),
+            forwarder: Arc::clone(&self.api.forwarder),
+            reports: Arc::clone(&self.api.reports),
+        });
+        let nodes = RouterNodesServer::new(RouterNodesService {
+            node: Arc::clone(&self.node),
+            forwarder: Arc::clone(&self.api.forwarder),
+            reports: Arc::clone(&self.api.reports),
+            cluster_id,
+            http_routes,
+        });
         routes
             .add_service(router.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
             .add_service(engines)
             .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 
-    /// Discards all reservations, sessions, reports and usage.
-    fn reset_placement(&self) {
-        *self.fleet() = Fleet::new(placement::PlacementSettings::default());
-        *self.engines() = EngineTable::default();
-        *self.0.usage.lock() = usage::UsageTables::default();
+    /// Returns the HTTP routes that only the router can answer. They do not check the permissions of callers.
+    pub fn http_routes(&self) -> axum::Router {
+        let compatible =
+            compat::routes(Arc::clone(&self.registry), Arc::clone(&self.api.lookup), self.dumps.clone());
+        limit_bodies(api::routes(self.api.clone()).merge(compatible))
     }
 
-    fn catalog(&self) -> &Arc<Catalog> {
-        &self.0.catalog
+    /// Returns routes that answer with `routes` while this node is the router, and otherwise forward each request.
+    pub fn with_forwarding(&self, routes: axum::Router) -> axum::Router {
+        limit_bodies(routes.route_layer(from_fn_with_state(Arc::clone(&self.api.forwarder), forward_http)))
     }
 
-    fn metrics(&self) -> &metrics::RouterMetrics {
-        &self.0.metrics
+    /// Waits until all tasks that follow publishers have ended. The caller must first cancel the token that it has
+    /// passed to [`Routing::new`].
+    pub async fn close(&self) {
+        self.registry.close().await;
     }
 
-    fn cluster(&self) -> Option<&Cluster> {
-        self.0.cluster.get()
+    /// Copies the current values of the catalog and the fleet into the exporter.
+    pub fn refresh_metrics(&self) {
+        self.metrics.refresh(&self.catalog, &self.fleet);
+        self.registry.refresh_metrics();
     }
 
-    fn evictions(&self) -> Option<&dyn EvictionSource> {
-        self.0.evictions.get().map(Box::as_ref)
+    /// Returns the served models of all namespaces. Only the router knows their numbers of engines and tokens.
+    pub fn served_models(&self) -> Vec<ServedModel> {
+        self.api.reports.served_models()
     }
 
-    fn fleet(&self) -> MutexGuard<'_, Fleet> {
-        self.0.fleet.lock()
+    /// Returns a message for each model whose running engines hash prompts in a way that the router cannot repeat.
+    pub fn models_with_unknown_hashes(&self) -> Vec<String> {
+        self.api.reports.models_with_unknown_hashes()
     }
 
-    fn engines(&self) -> MutexGuard<'_, EngineTable> {
-        self.0.engines.lock()
+    /// Describes each registered engine whose KV events do not arrive: its name, its address and the cause.
+    pub async fn disconnected_engines(&self) -> Vec<String> {
+        self.registry.disconnected_engines().await
     }
 
-    fn clock(&self) -> Clock {
-        self.0.clock
+    /// Number of blocks that the router has evicted from its index to free memory, counted once for each worker.
+    pub fn evicted_blocks(&self) -> u64 {
+        self.catalog.evicted().copies
     }
 
-    fn now_ms(&self) -> u64 {
-        self.0.clock.now_ms()
+    /// Returns the most used prefixes, the latest sessions and misses, and the number of workers.
+    pub async fn usage_report(&self) -> UsageReport {
+        let workers = self.registry.workers().await;
+        self.usage.report(workers.into_iter().map(|worker| worker.partition))
     }
 
-    fn dump_permits(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.0.dump_permits)
+    /// Drops the examples of misses whose lifetime has ended, so that no prompt stays in memory for long.
+    pub fn expire_miss_examples(&self) {
+        self.usage.expire_miss_examples();
     }
 
-    fn explain_permits(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.0.explain_permits)
-    }
-
-    fn threads(&self) -> &Handle {
-        &self.0.threads
-    }
-
-    fn stop(&self) -> &CancellationToken {
-        &self.0.stop
+    /// Answers `ExplainMiss` for the chain of the latest miss with this reason.
+    ///
+    /// # Errors
+    /// A message for people: there is no such chain, or the router cannot explain it now.
+    pub async fn explain_latest_miss(
+        &self,
+        reason: MissReason,
+        deadline: Instant,
+    ) -> Result<ExplainMissResponse, String> {
+        let chain = self.usage.latest_miss(reason);
+        let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
+        let explaining = self
+            .api
+            .explainer
+            .explain(move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) }), deadline);
+        explaining.await.map_err(|error| error.to_string())
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::router::{Miss, PromptTokens};
-use hearth_router::catalog::{EvictionCounts, PartitionKey, PartitionStats};
+use hearth_router::catalog::{Catalog, EvictionCounts, PartitionKey, PartitionStats};
+use hearth_router::workers::Fleet;
 use hearth_service_common::metrics::latency::{
     LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS,
 };
@@ -12,8 +13,6 @@ use hearth_service_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use crate::Routing;
-use crate::ingest::PublisherCounts;
 use crate::partition_names::served_name;
 
 /// Records lookups and placements.
@@ -23,15 +22,17 @@ pub(crate) struct RouterMetrics {
     models: BoundedLabel<String>,
     /// The partitions whose gauges were set last.
     exported_partitions: Mutex<Vec<PartitionKey>>,
+    catalog_bytes_max: usize,
 }
 
 impl RouterMetrics {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(catalog_bytes_max: usize) -> Self {
         Self {
             lookup_seconds: LOOKUP_SECONDS.register(&[("index", "router")]),
             place_seconds: PLACE_SECONDS.register(&[]),
             models: BoundedLabel::default(),
             exported_partitions: Mutex::default(),
+            catalog_bytes_max,
         }
     }
 
@@ -62,6 +63,27 @@ impl RouterMetrics {
         let model = self.model_label(served_name(partition));
         let reason = reason_label(miss.reason());
         counter!("hearth_router_misses_total", "model" => model, "reason" => reason).increment(1);
+    }
+
+    /// Copies the current values of the catalog and the fleet into the exporter.
+    pub(crate) fn refresh(&self, catalog: &Catalog, fleet: &Mutex<Fleet>) {
+        let mut exported = self.exported_partitions.lock();
+        for key in exported.drain(..) {
+            // The exporter keeps the last value of a gauge, so a former router would still report its index.
+            if catalog.partition(&key).is_none() {
+                set_partition_gauges(&key, &PartitionStats::default());
+            }
+        }
+        for partition in catalog.partitions() {
+            set_partition_gauges(partition.key(), &partition.stats());
+            exported.push(partition.key().clone());
+        }
+
+        let EvictionCounts { runs, copies } = catalog.evicted();
+        counter!("hearth_router_evicted_runs_total").absolute(runs);
+        counter!("hearth_router_evicted_blocks_total").absolute(copies);
+        gauge!("hearth_router_reserved_requests").set(fleet.lock().reservation_count() as f64);
+        set_budget("router", catalog.bytes(), self.catalog_bytes_max);
     }
 
     /// Returns the value of the label `model` in metrics. The number of distinct values is bounded.
@@ -133,35 +155,6 @@ pub fn describe_metrics() {
         "hearth_router_publishers",
         "Registered publishers of KV events, by state: connected or disconnected"
     );
-}
-
-impl Routing {
-    /// Copies the current values of the catalog and the fleet into the exporter.
-    pub fn refresh_metrics(&self) {
-        gauge!("hearth_router_active").set(f64::from(self.is_active()));
-
-        let mut exported = self.metrics().exported_partitions.lock();
-        for key in exported.drain(..) {
-            // The exporter keeps the last value of a gauge, so a former router would still report its index.
-            if self.0.catalog.partition(&key).is_none() {
-                set_partition_gauges(&key, &PartitionStats::default());
-            }
-        }
-        for partition in self.0.catalog.partitions() {
-            set_partition_gauges(partition.key(), &partition.stats());
-            exported.push(partition.key().clone());
-        }
-
-        let EvictionCounts { runs, copies } = self.0.catalog.evicted();
-        counter!("hearth_router_evicted_runs_total").absolute(runs);
-        counter!("hearth_router_evicted_blocks_total").absolute(copies);
-        gauge!("hearth_router_reserved_requests").set(self.fleet().reservation_count() as f64);
-        set_budget("router", self.0.catalog.bytes(), self.0.bytes_max);
-        if let Some(PublisherCounts { connected, disconnected }) = self.count_publishers() {
-            gauge!("hearth_router_publishers", "state" => "connected").set(connected as f64);
-            gauge!("hearth_router_publishers", "state" => "disconnected").set(disconnected as f64);
-        }
-    }
 }
 
 fn set_partition_gauges(key: &PartitionKey, stats: &PartitionStats) {

@@ -6,18 +6,16 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::Instant;
 
-use hearth_proto::router::{
-    Chain, ExplainMissRequest, ExplainMissResponse, Miss, MissReason, PlacePromptRequest, PlacePromptResponse,
-};
+use hearth_proto::router::{Chain, Miss, MissReason, PlacePromptRequest, PlacePromptResponse};
 use hearth_router::catalog::PartitionKey;
 use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
 use hearth_router::workers::session_id;
+use parking_lot::Mutex;
 use prost::Message;
 use serde::Serialize;
 
-use crate::Routing;
+use crate::Clock;
 use crate::partition_names::served_name;
 
 /// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
@@ -37,9 +35,15 @@ const EXAMPLE_INTERVAL_MS: u64 = 1_000;
 /// Largest encoded chain of an example: about 300,000 tokens.
 const EXAMPLE_BYTES_MAX: usize = 1 << 20;
 
+/// Owns the tables, and adds the answered lookups and placements to them.
+pub(crate) struct RecentUsage {
+    tables: Mutex<UsageTables>,
+    clock: Clock,
+}
+
 /// The tables of a router.
 #[derive(Default)]
-pub(crate) struct UsageTables {
+struct UsageTables {
     prefixes: RankedTable<PrefixUsage>,
     sessions: RankedTable<SessionUsage>,
     examples: BTreeMap<MissReason, MissExample>,
@@ -111,10 +115,18 @@ impl UsageTables {
     }
 }
 
-impl Routing {
+impl RecentUsage {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self { tables: Mutex::default(), clock }
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.tables.lock() = UsageTables::default();
+    }
+
     /// Adds an answered placement to the tables that the console shows: its cached prefix, its miss, and the tokens of
     /// its session. A dry run is ignored.
-    pub(crate) fn record_placement_usage(
+    pub(crate) fn record_placement(
         &self,
         request: &PlacePromptRequest,
         partition: &PartitionKey,
@@ -123,15 +135,15 @@ impl Routing {
         if request.dry_run {
             return;
         }
-        self.record_chain_usage(request.chain.as_ref(), partition, placed.miss.as_ref());
+        self.record_chain(request.chain.as_ref(), partition, placed.miss.as_ref());
 
         let Some(plan) = &placed.plan else { return };
         if request.session.is_empty() {
             return;
         }
         let key = session_id(partition, &request.session);
-        let now_ms = self.now_ms();
-        let mut tables = self.0.usage.lock();
+        let now_ms = self.clock.now_ms();
+        let mut tables = self.tables.lock();
         let row = tables.sessions.count(key, 1, now_ms, || SessionUsage::new(&request.session, partition));
         // The least recently used session is replaced first.
         row.rank = now_ms;
@@ -142,15 +154,10 @@ impl Routing {
 
     /// Adds an answered lookup or placement to the tables that the console shows. Counts a use of the chain's cached
     /// prefix, which ends at `miss`, and keeps the miss as an example.
-    pub(crate) fn record_chain_usage(
-        &self,
-        chain: Option<&Chain>,
-        partition: &PartitionKey,
-        miss: Option<&Miss>,
-    ) {
+    pub(crate) fn record_chain(&self, chain: Option<&Chain>, partition: &PartitionKey, miss: Option<&Miss>) {
         let Some(chain) = chain else { return };
         let model = served_name(partition);
-        let now_ms = self.now_ms();
+        let now_ms = self.clock.now_ms();
 
         // Hashing a long prompt again is expensive. Such a prompt is therefore hashed only with a probability of 1 in
         // `weight`, and then counts as `weight` requests.
@@ -160,7 +167,7 @@ impl Routing {
         let cached_blocks_max = miss.map_or(usize::MAX, |miss| miss.block as usize);
         let cached_prefix = if is_sampled { last_block(chain, partition, cached_blocks_max) } else { None };
 
-        let mut tables = self.0.usage.lock();
+        let mut tables = self.tables.lock();
         if let Some((hash, blocks)) = cached_prefix {
             // Equal tokens have equal hashes in all models, so the key also contains a hash of the model and the tenant.
             let key = hash ^ session_id(partition, "");
@@ -176,15 +183,16 @@ impl Routing {
         }
     }
 
-    /// Returns the most used prefixes, the latest sessions and misses, and the number of workers.
-    pub async fn usage_report(&self) -> UsageReport {
+    /// Returns the most used prefixes, the latest sessions and misses, and the number of workers. `partitions` has the
+    /// partition of each registered worker.
+    pub(crate) fn report(&self, partitions: impl Iterator<Item = PartitionKey>) -> UsageReport {
         let mut workers = BTreeMap::new();
-        for view in self.workers().await {
-            let model = served_name(&view.partition).to_owned();
+        for partition in partitions {
+            let model = served_name(&partition).to_owned();
             *workers.entry(model).or_default() += 1;
         }
-        let now_ms = self.now_ms();
-        let tables = self.0.usage.lock();
+        let now_ms = self.clock.now_ms();
+        let tables = self.tables.lock();
         UsageReport {
             now_ms,
             prefixes: tables.prefixes.top(now_ms, |row| row.requests),
@@ -194,45 +202,15 @@ impl Routing {
         }
     }
 
-    /// Describes each registered engine whose KV events do not arrive: its name, its address and the cause.
-    pub async fn disconnected_engines(&self) -> Vec<String> {
-        // Counting is much cheaper than listing, and usually shows that all engines are connected.
-        if self.count_publishers().is_some_and(|publishers| publishers.disconnected == 0) {
-            return Vec::new();
-        }
-        let mut engines = Vec::new();
-        for view in self.workers().await.iter().filter(|view| !view.status.is_connected) {
-            let cause = view.status.last_error.as_deref().unwrap_or("not connected yet");
-            engines.push(format!("engine {} at {}: {cause}", view.worker.instance(), view.endpoint));
-        }
-        engines
-    }
-
-    /// Number of blocks that the router has evicted from its index to free memory, counted once for each worker.
-    pub fn evicted_blocks(&self) -> u64 {
-        self.0.catalog.evicted().copies
+    /// Returns the chain of the latest miss with this reason; `None` if the chain has expired or was too large to keep.
+    pub(crate) fn latest_miss(&self, reason: MissReason) -> Option<Arc<Chain>> {
+        self.tables.lock().examples.get(&reason)?.chain.clone()
     }
 
     /// Drops the examples whose lifetime has ended, so that no prompt stays in memory for long.
-    pub fn expire_miss_examples(&self) {
-        let now_ms = self.now_ms();
-        self.0.usage.lock().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
-    }
-
-    /// Answers `ExplainMiss` for the chain of the latest miss with this reason.
-    ///
-    /// # Errors
-    /// A message for people: there is no such chain, or the router cannot explain it now.
-    pub async fn explain_latest_miss(
-        &self,
-        reason: MissReason,
-        deadline: Instant,
-    ) -> Result<ExplainMissResponse, String> {
-        let chain = self.0.usage.lock().examples.get(&reason).and_then(|example| example.chain.clone());
-        let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
-        let explaining =
-            self.explain(move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) }), deadline);
-        explaining.await.map_err(|error| error.to_string())
+    pub(crate) fn expire_miss_examples(&self) {
+        let now_ms = self.clock.now_ms();
+        self.tables.lock().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
     }
 }
 

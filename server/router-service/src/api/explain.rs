@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -15,19 +16,24 @@ use hearth_cluster::{Cluster, ReplicaLocation};
 use hearth_proto::router::{ExplainMissRequest, ExplainMissResponse, LookupPrefixResponse, Miss, MissReason};
 use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::router_nodes::{EvictionRecord, ListEvictionsRequest};
-use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId, v1};
-use hearth_router::catalog::{PartitionKey, Query, QueryResult};
+use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
+use hearth_router::catalog::{Catalog, PartitionKey, Query, QueryResult};
 use hearth_service_common::peers::{is_serving, open_channel};
 use hearth_service_common::run_blocking;
+use tokio::sync::Semaphore;
 
+use super::causes::{MissCauses, latest};
 use super::chain::ChainQuery;
-use super::lookup::LookupResult;
+use super::lookup::PrefixLookup;
+use super::lookup_result::LookupResult;
 use super::reasons;
 use super::stored::StoredSegments;
-use crate::Routing;
 use crate::error::ApiError;
 use crate::forwarding::FORWARD_TIMEOUT;
+use crate::node::OwnNode;
 
+/// Largest number of concurrent explanations, because each one calls other nodes.
+const EXPLAINS_MAX: usize = 16;
 /// Largest number of other partitions that are searched for one chain.
 const EXPLAIN_PARTITIONS_MAX: usize = 64;
 /// Largest number of nodes that are queried for one chain, so that the cost does not grow with the cluster.
@@ -75,103 +81,23 @@ struct NodeRecords {
     of_first_missing: Option<EvictionRecord>,
 }
 
-impl Routing {
-    /// Returns the reason for the first block of a chain that no worker holds and no node can provide, or `None` if no
-    /// block is missing. The function uses only the records of this node, so that lookups and placements need no
-    /// further call.
-    pub(super) fn explain_miss(
-        &self,
-        chain_query: &ChainQuery<'_>,
-        lookup: &LookupResult<'_>,
-    ) -> Option<Miss> {
-        let block = lookup.first_missing();
-        if block >= lookup.blocks {
-            return None;
-        }
-        let query = chain_query.partition_query();
+/// Answers `ExplainMiss`, and limits the number of concurrent explanations.
+pub(crate) struct Explainer {
+    node: Arc<OwnNode>,
+    catalog: Arc<Catalog>,
+    lookup: Arc<PrefixLookup>,
+    causes: MissCauses,
+    permits: Semaphore,
+}
 
-        if let Some(stored) = lookup.store.best()
-            && block > 0
-            && block == lookup.stored_blocks()
-        {
-            return self.explain_end_of_stored_prefix(query, lookup, stored, block);
-        }
-        Some(self.explain_missing_block(query, lookup, block))
-    }
-
-    /// Returns why the prefix that is stored on the nodes ends at `block`, for a chain of which no worker holds more.
-    /// Nodes store whole segments, so the cause is the latest eviction of the segment that begins there. Returns `None`
-    /// if the remaining blocks are no complete segment, because engines never store those.
-    fn explain_end_of_stored_prefix(
-        &self,
-        query: Query<'_>,
-        lookup: &LookupResult<'_>,
-        stored: &StoredSegments,
-        block: usize,
-    ) -> Option<Miss> {
-        let segment = lookup.segment_of(stored, block);
-        let key = *stored.keys.get(segment)?;
-        let store_eviction = self.store_eviction(key, block);
-
-        // An engine may have evicted the first blocks of the segment without ever holding all of it. Only an eviction
-        // of its last block shows that the whole segment existed.
-        let segment_end = lookup.first_block_of(stored, segment + 1).max(block + 1);
-        let worker_eviction = self.worker_eviction(query, lookup, segment_end - 1);
-        let worker_eviction = worker_eviction.map(|miss| Miss { block: block as u32, ..miss });
-
-        let eviction = latest(worker_eviction.into_iter().chain(store_eviction));
-        // Without an eviction, the result names no worker or node that held the block.
-        Some(eviction.unwrap_or_else(|| self.never_stored(lookup, block, String::new())))
-    }
-
-    /// Returns the cause for the missing block at this position of the chain. The cause is the block's latest eviction
-    /// by a worker or by this node. Without one, it is a loss of the router's state that may have hidden the block, or
-    /// else that the block was never stored.
-    fn explain_missing_block(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Miss {
-        let store_eviction = lookup.segment_key(block).and_then(|key| self.store_eviction(key, block));
-        let worker_eviction = self.worker_eviction(query, lookup, block);
-        if let Some(eviction) = latest(worker_eviction.into_iter().chain(store_eviction)) {
-            return eviction;
-        }
-
-        // The remaining causes name no worker or node that held the block, so their `holder` is the empty string.
-        if let Some((partition, result)) = lookup.events
-            && let Some((loss, at_ms)) = partition.state_loss(query, result, block)
-        {
-            return reasons::state_lost(block, String::new(), loss, self.clock().unix_ms_at(at_ms));
-        }
-        self.never_stored(lookup, block, String::new())
-    }
-
-    /// Returns the reason for a block of which no eviction is recorded. If the partition has dropped old records, the
-    /// reason includes their time, because the block may have been evicted before it. `holder` names the worker or node
-    /// that lacks the block, and is empty if the reason concerns all of them.
-    fn never_stored(&self, lookup: &LookupResult<'_>, block: usize, holder: String) -> Miss {
-        let forgotten_ms = lookup.events.and_then(|(partition, _)| partition.forgotten_until_ms());
-        reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.clock().unix_ms_at(at_ms)))
-    }
-
-    /// Returns why this node's store has dropped the block with this key, or `None` if the store has no record. `block`
-    /// is the position in the chain that the result states.
-    fn store_eviction(&self, key: BlockKey, block: usize) -> Option<Miss> {
-        let record = self.eviction_records(&[key]).pop()?;
-        reasons::from_node(block, || self.node_name(), record)
-    }
-
-    /// Returns the latest eviction of a block by a worker.
-    fn worker_eviction(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Option<Miss> {
-        let (partition, result) = lookup.events?;
-        let eviction = partition.last_eviction(query, result, block)?;
-        Some(reasons::evicted_by_worker(block, &eviction, self.clock()))
-    }
-
-    /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
-    /// unknown block is empty.
-    pub(crate) fn eviction_records(&self, keys: &[BlockKey]) -> Vec<EvictionRecord> {
-        let Some(source) = self.evictions() else { return vec![EvictionRecord::default(); keys.len()] };
-        let ids: Vec<BlockId> =
-            keys.iter().map(|&key| BlockId { namespace: NamespaceId::DEFAULT, key }).collect();
-        source.eviction_records(&ids)
+impl Explainer {
+    pub(crate) fn new(
+        node: Arc<OwnNode>,
+        catalog: Arc<Catalog>,
+        lookup: Arc<PrefixLookup>,
+        causes: MissCauses,
+    ) -> Self {
+        Self { node, catalog, lookup, causes, permits: Semaphore::new(EXPLAINS_MAX) }
     }
 
     /// Answers `ExplainMiss`: looks up a chain, and asks other nodes for their eviction records. The call waits for
@@ -180,19 +106,20 @@ impl Routing {
     /// `read` returns the request. It runs on a thread for blocking work, because parsing a long request would delay
     /// other requests.
     pub(crate) async fn explain(
-        &self,
+        self: &Arc<Self>,
         read: impl FnOnce() -> Result<ExplainMissRequest, ApiError> + Send + 'static,
         deadline: Instant,
     ) -> Result<ExplainMissResponse, ApiError> {
-        let _permit =
-            self.explain_permits().try_acquire_owned().map_err(|_| ApiError::TooManyExplanations)?;
+        let _permit = self.permits.try_acquire().map_err(|_| ApiError::TooManyExplanations)?;
 
-        let routing = self.clone();
+        let explainer = Arc::clone(self);
         let explanation = run_blocking(move || {
             let request = read()?;
             let mut chain_query = ChainQuery::parse(request.chain.as_ref())?;
             chain_query.includes_unused_layouts = true;
-            routing.lookup_chain(&chain_query, |lookup| Ok(routing.explain_locally(&chain_query, &lookup)))
+            explainer
+                .lookup
+                .with_result(&chain_query, |lookup| Ok(explainer.explain_locally(&chain_query, &lookup)))
         })
         .await?;
 
@@ -204,8 +131,8 @@ impl Routing {
     fn explain_locally(&self, chain_query: &ChainQuery<'_>, lookup: &LookupResult<'_>) -> ChainExplanation {
         let query = chain_query.partition_query();
         let first_missing = lookup.first_missing();
-        let worker_ends = self.explain_worker_ends(query, lookup);
-        let node_ends = match (self.cluster(), lookup.store.best()) {
+        let worker_ends = self.causes.explain_worker_ends(query, lookup);
+        let node_ends = match (self.node.cluster(), lookup.store.best()) {
             (Some(cluster), Some(stored)) => find_node_ends(cluster, lookup, stored),
             _ => Vec::new(),
         };
@@ -217,27 +144,13 @@ impl Routing {
         }
 
         ChainExplanation {
-            lookup: self.lookup_response(chain_query, lookup),
+            lookup: self.lookup.response(chain_query, lookup),
             worker_ends,
             first_missing,
             missing_key: lookup.segment_key(first_missing),
             held_elsewhere,
             node_ends,
         }
-    }
-
-    /// Returns why the prefixes of the workers that publish events end.
-    fn explain_worker_ends(&self, query: Query<'_>, lookup: &LookupResult<'_>) -> Vec<Miss> {
-        let Some((partition, result)) = lookup.events else { return Vec::new() };
-        let mut misses = Vec::new();
-        for end in partition.prefix_ends(query, result) {
-            let miss = match reasons::prefix_end(&end, self.clock()) {
-                Some(miss) => miss,
-                None => self.never_stored(lookup, end.block, reasons::worker_name(&end.worker)),
-            };
-            misses.push(miss);
-        }
-        misses
     }
 
     /// Asks the nodes in `explanation` for their eviction records, and searches for replicas on nodes that are down.
@@ -307,7 +220,7 @@ impl Routing {
     /// Returns a reason for each replica of the block with this key that is on a node that is down. `block` is the
     /// position in the chain that the reasons state. The result is empty if the key is unknown.
     async fn find_on_down_nodes(&self, block: usize, key: Option<BlockKey>, deadline: Instant) -> Vec<Miss> {
-        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
         let Some(key) = key else { return Vec::new() };
         let replicas = cluster.offline_replicas(NamespaceId::DEFAULT, key, deadline).await;
 
@@ -331,10 +244,10 @@ impl Routing {
         missing_key: Option<BlockKey>,
         deadline: Instant,
     ) -> Option<NodeRecords> {
-        let cluster = self.cluster()?;
+        let cluster = self.node.cluster()?;
         let keys: Vec<BlockKey> = std::iter::once(end.key).chain(missing_key).collect();
         let records = if end.node == cluster.node_id() {
-            self.eviction_records(&keys)
+            self.node.eviction_records(&keys)
         } else {
             request_eviction_records(cluster, &end.address, &keys, deadline).await?
         };
@@ -354,7 +267,7 @@ impl Routing {
         own: &PartitionKey,
         first_missing: usize,
     ) -> Vec<Miss> {
-        let mut partitions = self.catalog().partitions();
+        let mut partitions = self.catalog.partitions();
         partitions.retain(|other| other.key() != own && applies_to(query, own, other.key()));
         partitions.truncate(EXPLAIN_PARTITIONS_MAX);
 
@@ -374,42 +287,6 @@ impl Routing {
         // This moves the partitions of other tenants to the end, because `false` sorts first.
         misses.sort_by_key(|miss| miss.reason() == MissReason::NamespaceDiffers);
         misses
-    }
-
-    fn node_name(&self) -> String {
-        self.cluster().map(|cluster| cluster.name().to_owned()).unwrap_or_default()
-    }
-}
-
-impl LookupResult<'_> {
-    /// Returns the position of the first block that no worker holds and that cannot be loaded from the nodes.
-    fn first_missing(&self) -> usize {
-        let worker_prefixes = self.workers.iter().map(|worker| worker.prefix.disk_blocks as usize);
-        let longest_worker_prefix = worker_prefixes.max().unwrap_or(0);
-        longest_worker_prefix.max(self.stored_blocks())
-    }
-
-    /// Returns the number of blocks that can be loaded from the nodes.
-    fn stored_blocks(&self) -> usize {
-        let Some(stored) = self.store.best() else { return 0 };
-        (stored.prefix.tokens() / self.key.block_size()) as usize
-    }
-
-    /// Returns the key of the segment in which a block begins, in the layout with the longest prefix. `None` if there is no
-    /// such layout, or if the segment is incomplete.
-    fn segment_key(&self, block: usize) -> Option<BlockKey> {
-        let stored = self.store.best()?;
-        stored.keys.get(self.segment_of(stored, block)).copied()
-    }
-
-    /// Returns the position of the segment in which a block begins.
-    fn segment_of(&self, stored: &StoredSegments, block: usize) -> usize {
-        block * self.key.block_size() as usize / stored.prefix.segment_tokens() as usize
-    }
-
-    /// Returns the position of the block in which a segment begins.
-    fn first_block_of(&self, stored: &StoredSegments, segment: usize) -> usize {
-        segment * stored.prefix.segment_tokens() as usize / self.key.block_size() as usize
     }
 }
 
@@ -506,11 +383,6 @@ fn find_node_ends(
 
 fn includes_node(replicas: &[ReplicaLocation], node: NodeId) -> bool {
     replicas.iter().any(|replica| replica.node == node)
-}
-
-/// Returns the miss with the latest time. Among equal ones, it is the last.
-fn latest(misses: impl IntoIterator<Item = Miss>) -> Option<Miss> {
-    misses.into_iter().max_by_key(|miss| miss.at_ms)
 }
 
 /// Returns the name of a node, or its id if it has none.

@@ -1,5 +1,7 @@
 //! gRPC front end of the `Router` service. A node that is not the router forwards each call.
 
+use std::sync::Arc;
+
 use hearth_proto::router::router_server::Router;
 use hearth_proto::router::{
     ExplainMissRequest, ExplainMissResponse, LookupPrefixRequest, LookupPrefixResponse, PlacePromptRequest,
@@ -11,13 +13,19 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::place::placed_worker;
-use crate::forwarding::Destination;
-use crate::{Routing, run_request};
+use super::{Explainer, Placer, PrefixLookup};
+use crate::forwarding::{Destination, Forwarder};
+use crate::ingest::EngineReports;
+use crate::run_request;
 
 /// The gRPC service.
 #[derive(Clone)]
 pub(crate) struct RouterApi {
-    pub(crate) routing: Routing,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) lookup: Arc<PrefixLookup>,
+    pub(crate) placer: Arc<Placer>,
+    pub(crate) reports: Arc<EngineReports>,
+    pub(crate) explainer: Arc<Explainer>,
 }
 
 #[tonic::async_trait]
@@ -26,7 +34,7 @@ impl Router for RouterApi {
         &self,
         request: Request<LookupPrefixRequest>,
     ) -> Result<Response<LookupPrefixResponse>, Status> {
-        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(
                     request,
@@ -34,9 +42,9 @@ impl Router for RouterApi {
                 )
                 .await;
         }
-        let routing = self.routing.clone();
+        let lookup = Arc::clone(&self.lookup);
         let request = request.into_inner();
-        let response = run_request(request.encoded_len(), move || routing.lookup(&request)).await?;
+        let response = run_request(request.encoded_len(), move || lookup.answer(&request)).await?;
         Ok(Response::new(response))
     }
 
@@ -44,7 +52,7 @@ impl Router for RouterApi {
         &self,
         request: Request<PlacePromptRequest>,
     ) -> Result<Response<PlacePromptResponse>, Status> {
-        let mut response = match self.routing.grpc_destination(request.metadata()).await? {
+        let mut response = match self.forwarder.grpc_destination(request.metadata()).await? {
             Destination::Router(router) => {
                 router
                     .forward_grpc(
@@ -54,9 +62,9 @@ impl Router for RouterApi {
                     .await?
             }
             Destination::ThisNode => {
-                let routing = self.routing.clone();
+                let placer = Arc::clone(&self.placer);
                 let request = request.into_inner();
-                let placed = run_request(request.encoded_len(), move || routing.place(&request)).await?;
+                let placed = run_request(request.encoded_len(), move || placer.place(&request)).await?;
                 Response::new(placed)
             }
         };
@@ -69,35 +77,35 @@ impl Router for RouterApi {
         &self,
         request: Request<ReportCompletionRequest>,
     ) -> Result<Response<ReportCompletionResponse>, Status> {
-        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move {
                     client.report_completion(request).await
                 })
                 .await;
         }
-        Ok(Response::new(self.routing.complete(request.get_ref())?))
+        Ok(Response::new(self.placer.complete(request.get_ref())?))
     }
 
     async fn report_measurements(
         &self,
         request: Request<ReportMeasurementsRequest>,
     ) -> Result<Response<ReportMeasurementsResponse>, Status> {
-        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move {
                     client.report_measurements(request).await
                 })
                 .await;
         }
-        Ok(Response::new(self.routing.report(request.get_ref())?))
+        Ok(Response::new(self.reports.record_measurements(request.get_ref())?))
     }
 
     async fn explain_miss(
         &self,
         request: Request<ExplainMissRequest>,
     ) -> Result<Response<ExplainMissResponse>, Status> {
-        if let Destination::Router(router) = self.routing.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
             return router
                 .forward_grpc(
                     request,
@@ -107,6 +115,6 @@ impl Router for RouterApi {
         }
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
-        Ok(Response::new(self.routing.explain(move || Ok(request), deadline).await?))
+        Ok(Response::new(self.explainer.explain(move || Ok(request), deadline).await?))
     }
 }

@@ -1,60 +1,49 @@
 //! The `LookupPrefix` call: the prefix of a chain that each worker and each node holds.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use hearth_proto::router::{
     ClusterMatch, LayoutMatch, LookupPrefixRequest, LookupPrefixResponse, NodeMatch, WorkerMatch,
 };
-use hearth_router::catalog::{Partition, PartitionKey, QueryResult, SelectError, TierPrefix, WorkerKey};
+use hearth_router::catalog::{Catalog, PartitionKey, QueryResult, SelectError, TierPrefix};
 use hearth_router::stored::StoredPrefix;
 
+use super::causes::MissCauses;
 use super::chain::ChainQuery;
-use super::stored::{LayoutLookup, StoreMatches, WorkerStore};
-use crate::Routing;
+use super::lookup_result::{LookupResult, WorkerHoldings};
+use super::stored::{LayoutLookup, StoreLookup, StoreMatches};
 use crate::error::ApiError;
+use crate::metrics::RouterMetrics;
+use crate::node::OwnNode;
+use crate::usage::RecentUsage;
 
 thread_local! {
     /// Buffer for query results, reused by all lookups of a thread.
     static RESULT: RefCell<QueryResult> = RefCell::new(QueryResult::new());
 }
 
-/// Everything that the router knows about a chain.
-pub(super) struct LookupResult<'a> {
-    /// The model, tenant, adapter and block size of the chain.
-    pub(super) key: &'a PartitionKey,
-    /// Number of blocks in the chain.
-    pub(super) blocks: usize,
-    /// The index of the engines' events with its result; `None` if no engine of this partition publishes any.
-    pub(super) events: Option<(&'a Partition, &'a QueryResult)>,
-    pub(super) store: &'a StoreMatches,
-    /// All workers, ordered by name.
-    pub(super) workers: Vec<WorkerHoldings<'a>>,
+/// Combines what the workers hold of a chain with what the nodes store of it.
+pub(crate) struct PrefixLookup {
+    pub(crate) node: Arc<OwnNode>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) store: StoreLookup,
+    pub(crate) causes: MissCauses,
+    pub(crate) metrics: Arc<RouterMetrics>,
+    pub(crate) usage: Arc<RecentUsage>,
 }
 
-/// The blocks that a worker has, and those that it can load.
-pub(super) struct WorkerHoldings<'a> {
-    pub(super) worker: &'a WorkerKey,
-    pub(super) prefix: TierPrefix,
-    pub(super) store: WorkerStore<'a>,
-}
-
-impl<'a> WorkerHoldings<'a> {
-    fn new(worker: &'a WorkerKey, prefix: TierPrefix, store: &'a StoreMatches) -> Self {
-        Self { worker, prefix, store: store.of_worker(worker.instance(), worker.dp_rank()) }
-    }
-}
-
-impl Routing {
+impl PrefixLookup {
     /// Finds the blocks of a chain that workers hold, according to their KV events, and those that are stored on the
     /// nodes. The result is passed to `then` instead of being returned, because it borrows a buffer that this thread
     /// reuses.
-    pub(super) fn lookup_chain<T>(
+    pub(super) fn with_result<T>(
         &self,
         chain_query: &ChainQuery<'_>,
         then: impl FnOnce(LookupResult<'_>) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         let selector = chain_query.partition_selector();
-        let partition = match self.catalog().select(&selector) {
+        let partition = match self.catalog.select(&selector) {
             Ok(partition) => Some(partition),
             Err(SelectError::UnknownPartition) => None,
             Err(error) => return Err(error.into()),
@@ -69,7 +58,7 @@ impl Routing {
                 let block_size = selector.block_size.unwrap_or(block_tokens);
                 PartitionKey::new(selector.model, selector.tenant, selector.lora, block_size)?
             }
-            (None, None) => return Err(ApiError::UnknownModel { served_names: self.served_names() }),
+            (None, None) => return Err(ApiError::UnknownModel { served_names: self.store.served_names() }),
         };
 
         RESULT.with_borrow_mut(|result| {
@@ -93,28 +82,28 @@ impl Routing {
     ) -> Result<StoreMatches, ApiError> {
         if let Some(block_size) = block_size
             && let Some((layout_id, keys)) = chain_query.stored_keys(chain_query.blocks(block_size))?
-            && let Some(cluster) = self.cluster()
+            && let Some(cluster) = self.node.cluster()
         {
             return Ok(StoreMatches::of_keys(cluster, layout_id.0.to_vec().into(), keys, block_size));
         }
-        Ok(self.find_stored(&chain_query.store_query()))
+        Ok(self.store.find(&chain_query.store_query()))
     }
 
     /// Answers `LookupPrefix` with the prefix of a chain that each worker and each node holds. Also records the lookup
     /// in the metrics and the usage tables.
-    pub(crate) fn lookup(&self, request: &LookupPrefixRequest) -> Result<LookupPrefixResponse, ApiError> {
-        let _timer = self.metrics().time_lookup();
+    pub(crate) fn answer(&self, request: &LookupPrefixRequest) -> Result<LookupPrefixResponse, ApiError> {
+        let _timer = self.metrics.time_lookup();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-        self.lookup_chain(&chain_query, |lookup| {
-            let response = self.lookup_response(&chain_query, &lookup);
-            self.metrics().count_miss(lookup.key, response.miss.as_ref());
-            self.record_chain_usage(request.chain.as_ref(), lookup.key, response.miss.as_ref());
+        self.with_result(&chain_query, |lookup| {
+            let response = self.response(&chain_query, &lookup);
+            self.metrics.count_miss(lookup.key, response.miss.as_ref());
+            self.usage.record_chain(request.chain.as_ref(), lookup.key, response.miss.as_ref());
             Ok(response)
         })
     }
 
     /// Converts the result of a lookup to the wire format, and adds the cause of its first missing block.
-    pub(super) fn lookup_response(
+    pub(super) fn response(
         &self,
         chain_query: &ChainQuery<'_>,
         lookup: &LookupResult<'_>,
@@ -128,7 +117,7 @@ impl Routing {
             nodes: best.map(|best| self.node_matches(&best.prefix, block_size)).unwrap_or_default(),
             cluster: best.map(|best| cluster_match(&best.prefix, block_size)),
             staleness_ms: best.and_then(|best| best.staleness).map(|staleness| staleness.as_millis() as u64),
-            miss: self.explain_miss(chain_query, lookup),
+            miss: self.causes.explain_miss(chain_query, lookup),
             layouts: lookup.store.layouts.iter().map(|layout| layout_match(layout, block_size)).collect(),
         }
     }
@@ -138,7 +127,7 @@ impl Routing {
         let mut matches = Vec::new();
         for id in prefix.nodes() {
             let held = prefix.on_node(id);
-            let node = self.cluster().and_then(|cluster| cluster.node(id));
+            let node = self.node.cluster().and_then(|cluster| cluster.node(id));
             matches.push(NodeMatch {
                 node_id: id.0,
                 name: node.map(|node| node.name).unwrap_or_default(),

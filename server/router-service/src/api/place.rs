@@ -1,6 +1,7 @@
 //! The `PlacePrompt` and `ReportCompletion` calls: selection of a worker, and the end of its reservation.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 use hearth_proto::router::{
@@ -13,13 +14,18 @@ use hearth_router::placement::{
 };
 use hearth_router::stored::StoreSources;
 use hearth_router::workers::{
-    FamilyId, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
+    FamilyId, Fleet, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
 };
+use parking_lot::Mutex;
 
+use super::causes::MissCauses;
 use super::chain::ChainQuery;
-use super::lookup::LookupResult;
+use super::lookup::PrefixLookup;
+use super::lookup_result::LookupResult;
 use crate::error::ApiError;
-use crate::{Routing, non_empty, unix_ms};
+use crate::metrics::RouterMetrics;
+use crate::usage::RecentUsage;
+use crate::{non_empty, unix_ms};
 
 /// The workers among which a request is placed.
 struct PlacementCandidates<'a> {
@@ -35,22 +41,31 @@ pub(super) fn placed_worker(placed: &PlacePromptResponse) -> PlacedWorker {
     PlacedWorker { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
 }
 
-impl Routing {
+/// Selects workers for requests, and begins and ends their reservations in the fleet.
+pub(crate) struct Placer {
+    pub(crate) lookup: Arc<PrefixLookup>,
+    pub(crate) causes: MissCauses,
+    pub(crate) fleet: Arc<Mutex<Fleet>>,
+    pub(crate) metrics: Arc<RouterMetrics>,
+    pub(crate) usage: Arc<RecentUsage>,
+}
+
+impl Placer {
     /// Answers `PlacePrompt`: looks up the prompt, and selects the worker with the lowest expected cost. Unless the
     /// request is a dry run, also reserves that worker, and records the request in the metrics and the usage tables.
     pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
-        let _timer = self.metrics().time_place();
+        let _timer = self.metrics.time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-        self.lookup_chain(&chain_query, |lookup| {
+        self.lookup.with_result(&chain_query, |lookup| {
             let routing_request = build_request(request, &chain_query, &lookup)?;
             let candidates = PlacementCandidates::of(&lookup, &request.instances)?;
             let mut response = self.select_worker(request, &routing_request, &candidates)?;
 
-            response.miss = self.explain_miss(&chain_query, &lookup);
+            response.miss = self.causes.explain_miss(&chain_query, &lookup);
             if !request.dry_run {
-                self.metrics().count_miss(lookup.key, response.miss.as_ref());
+                self.metrics.count_miss(lookup.key, response.miss.as_ref());
             }
-            self.record_placement_usage(request, lookup.key, &response);
+            self.usage.record_placement(request, lookup.key, &response);
             Ok(response)
         })
     }
@@ -66,11 +81,12 @@ impl Routing {
     ) -> Result<PlacePromptResponse, ApiError> {
         let now_ms = unix_ms();
         if !request.explain {
-            let decision = self.fleet().place(routing_request, &candidates.workers, now_ms)?;
+            let decision = self.fleet.lock().place(routing_request, &candidates.workers, now_ms)?;
             return Ok(candidates.response(routing_request, decision));
         }
 
-        let (decision, explanation) = self.fleet().explain(routing_request, &candidates.workers, now_ms)?;
+        let (decision, explanation) =
+            self.fleet.lock().explain(routing_request, &candidates.workers, now_ms)?;
         let mut response = candidates.response(routing_request, decision);
         response.candidates = candidates.evaluations(explanation);
         Ok(response)
@@ -85,8 +101,8 @@ impl Routing {
         let id = parse_request_id(&request.request_id)
             .ok_or_else(|| ApiError::RequestId(request.request_id.clone()))?;
         let outcome = match Stage::try_from(request.stage) {
-            Ok(Stage::Complete) => self.fleet().complete(id, unix_ms()),
-            Ok(Stage::PrefillDone) => self.fleet().prefill_done(id, unix_ms()),
+            Ok(Stage::Complete) => self.fleet.lock().complete(id, unix_ms()),
+            Ok(Stage::PrefillDone) => self.fleet.lock().prefill_done(id, unix_ms()),
             Err(_) => return Err(ApiError::UnknownKind("`stage`")),
         };
         Ok(ReportCompletionResponse { changed: outcome == ChangeOutcome::Changed })

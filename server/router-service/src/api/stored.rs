@@ -15,9 +15,9 @@ use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
 use hearth_router::catalog::WorkerKey;
 use hearth_router::stored::{HashedPrompt, StoredLayout, StoredPrefix};
 
-use super::engines::{decode_layout, layouts_of_model};
-use crate::Routing;
-use crate::ingest::ReportingEngine;
+use super::engines::layouts_of_model;
+use crate::ingest::{EngineReports, ReportingEngine, decode_layout};
+use crate::node::OwnNode;
 use crate::partition_names::DEFAULT_TENANT;
 
 /// Limit of the layouts that one request is looked up in, because each one hashes the prompt.
@@ -99,15 +99,21 @@ struct KeySpace<'a> {
     adapter: Option<&'a EngineAdapter>,
 }
 
-impl Routing {
+/// Finds the blocks of a prompt that the nodes store.
+pub(crate) struct StoreLookup {
+    pub(crate) node: Arc<OwnNode>,
+    pub(crate) reports: Arc<EngineReports>,
+}
+
+impl StoreLookup {
     /// Looks up a prompt in the directory, once for each combination of layout and adapter that the running engines of
     /// its model use. The result also maps each engine to its layout, so that the caller can tell what a worker can
     /// load.
     ///
     /// Layouts without a running engine are searched only if the query asks for them, or if no layout is in use. The
     /// result is empty for any tenant but the default one.
-    pub(crate) fn find_stored(&self, query: &StoreQuery<'_>) -> StoreMatches {
-        let Some(cluster) = self.cluster() else { return StoreMatches::default() };
+    pub(crate) fn find(&self, query: &StoreQuery<'_>) -> StoreMatches {
+        let Some(cluster) = self.node.cluster() else { return StoreMatches::default() };
         if query.tenant != DEFAULT_TENANT {
             return StoreMatches::default();
         }
@@ -115,12 +121,12 @@ impl Routing {
         if records.is_empty() {
             return StoreMatches::default();
         }
-        let engines = self.engines_serving(query.model);
+        let engines = self.reports.engines_serving(query.model);
 
         // An engine reports an adapter only after loading it. Until then, it probably has the same one as the other
         // engines.
         let common_adapter = engines.iter().find_map(|engine| adapter_of(engine, query));
-        let now_ms = self.now_ms();
+        let now_ms = self.node.clock.now_ms();
         let mut matches = StoreMatches { needs_events: query.has_additional_salt, ..StoreMatches::default() };
         let mut spaces = Vec::new();
         for engine in engines.iter().filter(|engine| engine.is_running(now_ms)) {
@@ -153,15 +159,9 @@ impl Routing {
         matches
     }
 
-    /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
-    fn engines_serving(&self, model: &str) -> Vec<Arc<ReportingEngine>> {
-        let table = self.engines();
-        table.engines(NamespaceId::DEFAULT).filter(|engine| engine.serves(model)).cloned().collect()
-    }
-
     /// Returns the served names of the default namespace.
     pub(crate) fn served_names(&self) -> Vec<String> {
-        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
         let records = cluster.layouts(NamespaceId::DEFAULT);
         let mut names: Vec<String> = records.iter().flat_map(|record| record.models.clone()).collect();
         names.sort_unstable();

@@ -18,19 +18,37 @@ use futures::StreamExt;
 use futures::stream::once;
 use hearth_proto::Tier;
 use hearth_proto::limits::STALL_TIMEOUT;
-use hearth_router::catalog::{Partition, WorkerKey};
+use hearth_router::catalog::{Catalog, Partition, WorkerKey};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::Routing;
 use crate::json::ErrorResponse;
 use crate::partition_names::{model_and_salt, served_name};
 
 /// Size of the pieces in which a dump is sent.
 const DUMP_CHUNK_BYTES: usize = 1 << 20;
+/// Largest number of concurrent dumps.
+const DUMPS_MAX: usize = 4;
+
+/// The state that all dumps of a node share.
+#[derive(Clone)]
+pub(crate) struct Dumps {
+    catalog: Arc<Catalog>,
+    permits: Arc<Semaphore>,
+    stop: CancellationToken,
+}
+
+impl Dumps {
+    /// Creates the state for dumps of `catalog`, which end when `stop` is cancelled.
+    pub(crate) fn new(catalog: Arc<Catalog>, stop: CancellationToken) -> Self {
+        Self { catalog, permits: Arc::new(Semaphore::new(DUMPS_MAX)), stop }
+    }
+}
 
 /// Selection of workers. An omitted parameter matches all workers.
 #[derive(Debug, Default, Deserialize, IntoParams)]
@@ -76,23 +94,20 @@ impl DumpFilter {
 }
 
 /// Handles `/dump`.
-pub(super) async fn dump(
-    State(routing): State<Routing>,
-    Parameters(filter): Parameters<DumpFilter>,
-) -> Response {
-    dump_response(routing, &filter, STALL_TIMEOUT)
+pub(super) async fn dump(State(dumps): State<Dumps>, Parameters(filter): Parameters<DumpFilter>) -> Response {
+    dump_response(dumps, &filter, STALL_TIMEOUT)
 }
 
 /// Starts a dump, whose reader has `piece_timeout` for each piece. A client that has stopped reading would otherwise keep
 /// one of the few permits for dumps.
-fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration) -> Response {
-    let Ok(permit) = routing.dump_permits().try_acquire_owned() else {
+fn dump_response(dumps: Dumps, filter: &DumpFilter, piece_timeout: Duration) -> Response {
+    let Ok(permit) = Arc::clone(&dumps.permits).try_acquire_owned() else {
         let error = "the router has reached its limit of concurrent dumps; retry later".to_owned();
         return (StatusCode::TOO_MANY_REQUESTS, Json(ErrorResponse { error })).into_response();
     };
 
     let mut workers = Vec::new();
-    for partition in routing.catalog().partitions() {
+    for partition in dumps.catalog.partitions() {
         for worker in partition.workers() {
             if filter.matches(&partition, &worker) {
                 workers.push((Arc::clone(&partition), worker));
@@ -105,7 +120,7 @@ fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration)
     let writer = tokio::spawn(async move {
         let _permit = permit;
         let writing = write_lines(workers, &sender, piece_timeout);
-        match routing.stop().run_until_cancelled(writing).await {
+        match dumps.stop.run_until_cancelled(writing).await {
             Some(result) => result,
             None => Err(io::Error::other("the node is stopping")),
         }
@@ -171,7 +186,6 @@ fn encode_line(partition: &Partition, worker: &WorkerKey) -> io::Result<Vec<u8>>
 
 #[cfg(test)]
 mod tests {
-    use crate::DUMPS_MAX;
     use axum::body::to_bytes;
     use hearth_router::catalog::PartitionKey;
 
@@ -179,18 +193,18 @@ mod tests {
 
     #[tokio::test]
     async fn slow_dump_reader_is_disconnected() {
-        let routing = Routing::standalone();
+        let dumps = crate::Routing::standalone().dumps;
         let partition = PartitionKey::new("m", "t", None, 16).unwrap();
         for rank in 0..9 {
-            routing.catalog().register(&partition, &WorkerKey::new("e", rank).unwrap(), 0).unwrap();
+            dumps.catalog.register(&partition, &WorkerKey::new("e", rank).unwrap(), 0).unwrap();
         }
         let ask = |piece_timeout_ms| {
-            dump_response(routing.clone(), &DumpFilter::default(), Duration::from_millis(piece_timeout_ms))
+            dump_response(dumps.clone(), &DumpFilter::default(), Duration::from_millis(piece_timeout_ms))
         };
         let unread: Vec<Response> = (0..DUMPS_MAX).map(|_| ask(100)).collect();
         assert_eq!(ask(100).status(), StatusCode::TOO_MANY_REQUESTS);
         let all = u32::try_from(DUMPS_MAX).unwrap();
-        drop(routing.dump_permits().acquire_many_owned(all).await.unwrap());
+        drop(Arc::clone(&dumps.permits).acquire_many_owned(all).await.unwrap());
         let whole = to_bytes(ask(60_000).into_body(), usize::MAX).await.unwrap();
         assert_eq!(whole.iter().filter(|byte| **byte == b'\n').count(), 9);
         for answer in unread {

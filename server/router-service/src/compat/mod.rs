@@ -15,7 +15,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_cluster::CommandError;
 use hearth_proto::v1::RefusalReason;
-use hearth_router::catalog::{Partition, Query, QueryError, QueryResult, SelectError, hashes};
+use hearth_router::catalog::{Catalog, Partition, Query, QueryError, QueryResult, SelectError, hashes};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -24,24 +24,28 @@ use self::requests::{
     PrefixQuery, QueriedChain, QueryRequest, RegisterRequest, RequestError, UnregisterRequest,
 };
 use self::responses::InstanceMatches;
+use crate::api::PrefixLookup;
 use crate::error::FollowError;
+use crate::ingest::Registry;
 use crate::json::{ErrorResponse, JsonError, parse_json};
 use crate::partition_names::served_name;
-use crate::{Routing, run_request};
+use crate::run_request;
 
 /// Nesting depth of the field `token_ids` in a query. The parser exempts that list from its limit of JSON values.
 const TOKENS_DEPTH: Option<usize> = Some(1);
 
 /// Returns the compatible routes.
-pub(super) fn routes(routing: Routing) -> Router {
+pub(super) fn routes(registry: Arc<Registry>, lookup: Arc<PrefixLookup>, dumps: dump::Dumps) -> Router {
     Router::new()
         .route("/register", post(register))
         .route("/unregister", post(unregister))
         .route("/workers", get(workers))
+        .with_state(registry)
         .route("/query", post(query))
         .route("/query_by_hash", post(query_by_hash))
+        .with_state(lookup)
         .route("/dump", get(dump::dump))
-        .with_state(routing)
+        .with_state(dumps)
 }
 
 /// Reason why a request failed. Each message names the fix.
@@ -96,18 +100,18 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
 
 /// Handles `/register`: commits the registration of an engine's KV events, which the router then follows. The response
 /// does not wait for the connection to the engine.
-async fn register(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
+async fn register(State(registry): State<Arc<Registry>>, body: Bytes) -> Result<Response, CompatError> {
     let registration = parse_body::<RegisterRequest>(&body)?.validate()?;
     let response = responses::register_response(&registration);
-    routing.register(registration).await?;
+    registry.register(registration).await?;
     Ok((StatusCode::CREATED, Json(response)).into_response())
 }
 
 /// Handles `/unregister`: removes all registrations that match the request. It is an error if none matches.
-async fn unregister(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
+async fn unregister(State(registry): State<Arc<Registry>>, body: Bytes) -> Result<Response, CompatError> {
     let selector = parse_body::<UnregisterRequest>(&body)?.validate()?;
     let task_selector = selector.clone();
-    let removed = routing.unregister(move |key| task_selector.matches(&key.partition, &key.worker)).await?;
+    let removed = registry.unregister(move |key| task_selector.matches(&key.partition, &key.worker)).await?;
     if removed.is_empty() {
         return Err(CompatError::UnknownWorker);
     }
@@ -125,8 +129,11 @@ pub(super) struct WorkerFilter {
 }
 
 /// Handles `/workers`: lists the engines whose KV events the router follows, with the state of their connections.
-async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<WorkerFilter>) -> Response {
-    let mut workers = routing.workers().await;
+async fn workers(
+    State(registry): State<Arc<Registry>>,
+    Parameters(filter): Parameters<WorkerFilter>,
+) -> Response {
+    let mut workers = registry.workers().await;
     if let Some(model) = filter.model_name {
         workers.retain(|view| served_name(&view.partition) == model);
     }
@@ -136,40 +143,43 @@ async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<
     Json(responses::instance_views(&workers)).into_response()
 }
 
-async fn query(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
-    answer_query(routing, body, QueryRequest::by_tokens).await
+async fn query(State(lookup): State<Arc<PrefixLookup>>, body: Bytes) -> Result<Response, CompatError> {
+    answer_query(lookup, body, QueryRequest::by_tokens).await
 }
 
-async fn query_by_hash(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
-    answer_query(routing, body, QueryRequest::by_hash).await
+async fn query_by_hash(
+    State(lookup): State<Arc<PrefixLookup>>,
+    body: Bytes,
+) -> Result<Response, CompatError> {
+    answer_query(lookup, body, QueryRequest::by_hash).await
 }
 
 /// Parses and answers a query. A large query runs on a thread for blocking work, so that it does not delay other
 /// requests.
 async fn answer_query(
-    routing: Routing,
+    lookup: Arc<PrefixLookup>,
     body: Bytes,
     validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
 ) -> Result<Response, CompatError> {
     run_request(body.len(), move || {
         let request = parse_json(&body, TOKENS_DEPTH).map_err(RequestError::from)?;
         let prefix_query = validate(request)?;
-        let matches = find_matches(&routing, &prefix_query)?;
+        let matches = find_matches(&lookup, &prefix_query)?;
         Ok(Json(matches).into_response())
     })
     .await
 }
 
 /// Returns how many tokens of a chain each instance holds or can load from the nodes, in the format of the query.
-fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
-    let _timer = routing.metrics().time_lookup();
-    let store = routing.find_stored(&prefix_query.store_query());
-    let partitions = match partitions(routing, prefix_query) {
+fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
+    let _timer = lookup.metrics.time_lookup();
+    let store = lookup.store.find(&prefix_query.store_query());
+    let partitions = match partitions(&lookup.catalog, prefix_query) {
         Ok(partitions) => partitions,
         // No engine of the model publishes events, but the store may have blocks.
         Err(SelectError::UnknownPartition) if store.block_tokens().is_some() => Vec::new(),
         Err(SelectError::UnknownPartition) => {
-            return Err(CompatError::UnknownModel { served_names: routing.served_names() });
+            return Err(CompatError::UnknownModel { served_names: lookup.store.served_names() });
         }
         Err(error) => return Err(error.into()),
     };
@@ -197,8 +207,7 @@ fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Instanc
 
 /// Returns the partitions that a query searches: those of all adapters if the query matches any adapter, and otherwise
 /// at most one.
-fn partitions(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Partition>>, SelectError> {
-    let catalog = routing.catalog();
+fn partitions(catalog: &Catalog, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Partition>>, SelectError> {
     let selector = prefix_query.partition_selector();
     if prefix_query.matches_any_adapter() {
         return catalog.select_all(&selector);
@@ -222,6 +231,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::Routing;
 
     const TOKENS: [u32; 4] = [1, 2, 3, 4];
 
@@ -233,11 +243,11 @@ mod tests {
         let hold = |instance, lora, tier, blocks: usize| {
             let key = PartitionKey::new("m", "default", lora, 2).unwrap();
             for rank in [0, 1] {
-                routing.0.catalog.register(&key, &WorkerKey::new(instance, rank).unwrap(), 0).unwrap();
+                routing.catalog.register(&key, &WorkerKey::new(instance, rank).unwrap(), 0).unwrap();
             }
             let (hashes, tokens) = (&[10, 20][..blocks], &TOKENS[..2 * blocks]);
             let blocks = StoredBlocks { hashes, tokens, ..StoredBlocks::default() };
-            let partition = routing.0.catalog.partition(&key).unwrap();
+            let partition = routing.catalog.partition(&key).unwrap();
             partition.add_blocks(&WorkerKey::new(instance, 0).unwrap(), tier, &blocks, 0).unwrap();
         };
         hold("1", None, Tier::Gpu, 2);
@@ -251,7 +261,7 @@ mod tests {
         validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
     ) -> Result<Value, CompatError> {
         let ask = serde_json::from_value(request).expect("a valid request");
-        let answer = find_matches(&routing(), &validate(ask).expect("a valid query"))?;
+        let answer = find_matches(&routing().api.lookup, &validate(ask).expect("a valid query"))?;
         Ok(serde_json::to_value(answer).expect("the response can be encoded"))
     }
 

@@ -1,6 +1,8 @@
 //! Forwarding of HTTP requests. They travel in the gRPC call `ForwardHttp`, because nodes reach each other only at
 //! their gRPC ports.
 
+use std::sync::Arc;
+
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -12,18 +14,17 @@ use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::router_nodes::{ForwardHttpRequest, HttpHead};
 use tonic::Status;
 
-use super::{Destination, FORWARD_TIMEOUT, RouterConnection, RouterUnavailable};
-use crate::Routing;
+use super::{Destination, FORWARD_TIMEOUT, Forwarder, RouterConnection, RouterUnavailable};
 use crate::ingest::REGISTER_TIMEOUT;
 
 /// Middleware that sends an HTTP request to the node that is the router. If this node is the router, the request goes
 /// to the local handler. Otherwise it is forwarded in a gRPC call, and the router's response is returned.
 pub(crate) async fn forward_http(
-    State(routing): State<Routing>,
+    State(forwarder): State<Arc<Forwarder>>,
     request: Request,
     next: Next,
 ) -> Result<Response, RouterUnavailable> {
-    let router = match routing.destination().await? {
+    let router = match forwarder.destination().await? {
         Destination::ThisNode => return Ok(next.run(request).await),
         Destination::Router(router) => router,
     };

@@ -28,14 +28,16 @@ use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::{NamespaceId, TraceParent, v1};
 use hearth_service_common::grpc::request::deadline_of;
 use hearth_service_common::peers::open_channel;
+use parking_lot::Mutex;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 pub(crate) use self::http::forward_http;
 pub(crate) use self::service::RouterNodesService;
-use crate::Routing;
+use crate::ingest::Registry;
 use crate::json::ErrorResponse;
+use crate::node::OwnNode;
 
 /// Longest wait for the router. It is shorter than a takeover, so that a caller does not wait for a router that has
 /// been replaced.
@@ -78,7 +80,19 @@ pub(crate) enum RouterUnavailable {
     Unanswered { name: String, cause: String },
 }
 
-impl Routing {
+/// Decides which node answers a call, and owns the connection to the router.
+pub(crate) struct Forwarder {
+    node: Arc<OwnNode>,
+    registry: Arc<Registry>,
+    /// The connection over which this node has last forwarded a call.
+    connection: Mutex<Option<Arc<RouterConnection>>>,
+}
+
+impl Forwarder {
+    pub(crate) fn new(node: Arc<OwnNode>, registry: Arc<Registry>) -> Self {
+        Self { node, registry, connection: Mutex::default() }
+    }
+
     /// Returns the node that answers a gRPC call: this node, or the router to which the call has to be forwarded. A
     /// call that another node has already forwarded is answered here or refused, so that calls cannot circulate.
     pub(crate) async fn grpc_destination(
@@ -95,9 +109,9 @@ impl Routing {
     /// Returns the node that answers the call of a client: this node if it is the router, or else a connection to the
     /// router. If this node has just become the router, the call first waits until the registered engines are known.
     pub(crate) async fn destination(&self) -> Result<Destination, RouterUnavailable> {
-        let cluster = self.cluster().ok_or(RouterUnavailable::Starting)?;
+        let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
         if cluster.is_router() {
-            self.finish_takeover().await;
+            self.registry.finish_takeover().await;
             return Ok(Destination::ThisNode);
         }
 
@@ -115,7 +129,7 @@ impl Routing {
         cluster: &Cluster,
         router: v1::Node,
     ) -> Result<Arc<RouterConnection>, RouterUnavailable> {
-        let mut cached = self.0.router_connection.lock();
+        let mut cached = self.connection.lock();
         if let Some(connection) = cached.as_ref()
             && connection.node == router
         {
@@ -129,11 +143,11 @@ impl Routing {
     /// Checks that this node is the router of the cluster from which a call was forwarded. A node of another cluster
     /// may have taken the address of the router.
     async fn accept_forwarded(&self, cluster_id: &[u8]) -> Result<(), RouterUnavailable> {
-        let cluster = self.cluster().ok_or(RouterUnavailable::Starting)?;
+        let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
         if cluster_id != cluster.cluster_id().0 || !cluster.is_router() {
             return Err(RouterUnavailable::NotRouter { name: cluster.name().to_owned() });
         }
-        self.finish_takeover().await;
+        self.registry.finish_takeover().await;
         Ok(())
     }
 }

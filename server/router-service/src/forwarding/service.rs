@@ -1,5 +1,7 @@
 //! gRPC service for the calls between the router and the other nodes.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::http::header;
 use futures::stream::{self, BoxStream};
@@ -15,11 +17,15 @@ use hearth_service_common::grpc::request::keys_of;
 use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
-use crate::Routing;
+use super::Forwarder;
+use crate::ingest::EngineReports;
+use crate::node::OwnNode;
 
 /// The gRPC service.
 pub(crate) struct RouterNodesService {
-    pub(crate) routing: Routing,
+    pub(crate) node: Arc<OwnNode>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) reports: Arc<EngineReports>,
     pub(crate) cluster_id: ClusterId,
     /// The handlers of forwarded requests. They do not forward.
     pub(crate) http_routes: axum::Router,
@@ -35,7 +41,7 @@ impl RouterNodes for RouterNodesService {
         request: Request<ForwardHttpRequest>,
     ) -> Result<Response<Self::ForwardHttpStream>, Status> {
         let ForwardHttpRequest { cluster_id, method, path_and_query, body } = request.into_inner();
-        self.routing.accept_forwarded(&cluster_id).await?;
+        self.forwarder.accept_forwarded(&cluster_id).await?;
 
         let request = axum::http::Request::builder()
             .method(method.as_str())
@@ -65,8 +71,8 @@ impl RouterNodes for RouterNodesService {
         request: Request<ForwardEngineReportRequest>,
     ) -> Result<Response<ReportEngineResponse>, Status> {
         let ForwardEngineReportRequest { cluster_id, namespace_id, report } = request.into_inner();
-        self.routing.accept_forwarded(&cluster_id).await?;
-        let response = self.routing.record_report(NamespaceId(namespace_id), &report.unwrap_or_default())?;
+        self.forwarder.accept_forwarded(&cluster_id).await?;
+        let response = self.reports.record_report(NamespaceId(namespace_id), &report.unwrap_or_default())?;
         Ok(Response::new(response))
     }
 
@@ -83,7 +89,7 @@ impl RouterNodes for RouterNodesService {
             )));
         }
         let keys = keys_of(&keys, 1)?;
-        let blocks = self.routing.eviction_records(&keys);
+        let blocks = self.node.eviction_records(&keys);
         Ok(Response::new(ListEvictionsResponse { blocks }))
     }
 }

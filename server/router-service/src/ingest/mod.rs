@@ -3,6 +3,8 @@
 mod address;
 mod engines;
 mod registry;
+mod report_format;
+mod reports;
 mod status;
 mod zmq_subscriber;
 
@@ -20,10 +22,10 @@ use hearth_router::workers::{FamilyId, WorkerRef};
 use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
-pub(super) use self::engines::{EngineTable, REPORT_INTERVAL_MS_MIN, RegistrationId, ReportingEngine};
-pub(super) use self::registry::{
-    EngineKey, PublisherCounts, REGISTER_TIMEOUT, Registration, Registry, WorkerView,
-};
+pub(super) use self::engines::{REPORT_INTERVAL_MS_MIN, ReportingEngine};
+pub(super) use self::registry::{EngineKey, REGISTER_TIMEOUT, Registration, Registry, WorkerView};
+pub(super) use self::report_format::{check_report, decode_layout, registration_id};
+pub(super) use self::reports::EngineReports;
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the
 /// model, and one for each adapter.

@@ -11,18 +11,24 @@ use std::time::{Duration, Instant};
 use hearth_cluster::Cluster;
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1;
-use hearth_router::catalog::{PartitionKey, WorkerKey};
-use hearth_router::workers::FamilyId;
+use hearth_router::catalog::{Catalog, PartitionKey, WorkerKey};
+use hearth_router::placement::PlacementSettings;
+use hearth_router::workers::{FamilyId, Fleet};
 use hearth_service_common::zmtp::PUBLISHER_IDLE_MS;
+use metrics::gauge;
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::reports::EngineReports;
 use super::status::{SourceStatus, StatusView};
 use super::zmq_subscriber::ZmqSubscriber;
 use super::{EngineFeed, PublisherAddress};
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
-use crate::{Routing, non_empty};
+use crate::node::OwnNode;
+use crate::non_empty;
+use crate::usage::RecentUsage;
 
 /// Timeout of changing a registration in the metadata of the cluster. The commit may have to wait for an election.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
@@ -47,13 +53,20 @@ pub(crate) struct EngineKey {
     pub(crate) worker: WorkerKey,
 }
 
-/// The registered engines.
-#[derive(Default)]
+/// Owns the tasks that follow the registered engines. It discards the routing state when another node becomes the router.
 pub(crate) struct Registry {
     /// Locked during every change, so that the old source of a worker has ended before a new one starts.
     entries: Mutex<RegistryEntries>,
     /// Whether this node is the router and has applied the registrations.
     is_active: AtomicBool,
+    node: Arc<OwnNode>,
+    catalog: Arc<Catalog>,
+    fleet: Arc<parking_lot::Mutex<Fleet>>,
+    reports: Arc<EngineReports>,
+    usage: Arc<RecentUsage>,
+    /// Threads that process KV events. They are separate, so that a burst does not delay Raft.
+    threads: Handle,
+    stop: CancellationToken,
 }
 
 #[derive(Default)]
@@ -115,9 +128,9 @@ pub(crate) struct WorkerView {
 }
 
 /// Numbers of the followed publishers, by the state of their connections.
-pub(crate) struct PublisherCounts {
-    pub(crate) connected: usize,
-    pub(crate) disconnected: usize,
+struct PublisherCounts {
+    connected: usize,
+    disconnected: usize,
 }
 
 impl Registration {
@@ -126,11 +139,33 @@ impl Registration {
     }
 }
 
-impl Routing {
+impl Registry {
+    pub(crate) fn new(
+        node: Arc<OwnNode>,
+        catalog: Arc<Catalog>,
+        fleet: Arc<parking_lot::Mutex<Fleet>>,
+        reports: Arc<EngineReports>,
+        usage: Arc<RecentUsage>,
+        threads: Handle,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            entries: Mutex::default(),
+            is_active: AtomicBool::new(false),
+            node,
+            catalog,
+            fleet,
+            reports,
+            usage,
+            threads,
+            stop,
+        }
+    }
+
     /// Waits until all tasks that follow publishers have ended. The caller must first cancel the token that it has
-    /// passed to [`Routing::new`].
-    pub async fn close(&self) {
-        let engines = std::mem::take(&mut self.0.registry.entries.lock().await.followed);
+    /// passed to [`Self::new`].
+    pub(crate) async fn close(&self) {
+        let engines = std::mem::take(&mut self.entries.lock().await.followed);
         for followed in engines.into_values() {
             // A task that panicked has ended too.
             let _ = followed.task.await;
@@ -138,16 +173,16 @@ impl Routing {
     }
 
     /// Whether this node follows the registered publishers.
-    pub(crate) fn is_active(&self) -> bool {
-        self.0.registry.is_active.load(Ordering::Acquire)
+    fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Acquire)
     }
 
     /// If this node has just become the router, waits until it has started to follow the registered publishers. Each
     /// call to the router does this first, because a registered model would otherwise be refused as unknown.
-    pub(crate) async fn finish_takeover(&self) {
+    pub(crate) async fn finish_takeover(self: &Arc<Self>) {
         if !self.is_active() {
-            let routing = self.clone();
-            run_to_completion(async move { routing.refresh_registrations().await }).await;
+            let registry = Arc::clone(self);
+            run_to_completion(async move { registry.refresh_registrations().await }).await;
         }
     }
 
@@ -156,19 +191,19 @@ impl Routing {
     /// discarded.
     ///
     /// *Cancel safety*: the registration continues if the future is dropped.
-    pub(crate) async fn register(&self, registration: Registration) -> Result<(), FollowError> {
-        let routing = self.clone();
-        run_to_completion(async move { routing.register_now(registration).await }).await
+    pub(crate) async fn register(self: &Arc<Self>, registration: Registration) -> Result<(), FollowError> {
+        let registry = Arc::clone(self);
+        run_to_completion(async move { registry.register_now(registration).await }).await
     }
 
     /// Commits a registration, and follows its publisher if this node is still the router.
     async fn register_now(&self, registration: Registration) -> Result<(), FollowError> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
-        let cluster = self.cluster().ok_or(FollowError::Starting)?;
+        let cluster = self.node.cluster().ok_or(FollowError::Starting)?;
         cluster.put_engine(encode_engine(&registration), deadline).await?;
 
         let key = registration.key();
-        let mut entries = self.0.registry.entries.lock().await;
+        let mut entries = self.entries.lock().await;
         let failures = self.apply_registrations(&mut entries).await;
         if let Some((_, error)) = failures.into_iter().find(|(failed_key, _)| *failed_key == key) {
             return Err(error);
@@ -188,11 +223,11 @@ impl Routing {
     ///
     /// *Cancel safety*: the removal continues if the future is dropped.
     pub(crate) async fn unregister(
-        &self,
+        self: &Arc<Self>,
         is_match: impl Fn(&EngineKey) -> bool + Send + 'static,
     ) -> Result<Vec<EngineKey>, FollowError> {
-        let routing = self.clone();
-        run_to_completion(async move { routing.unregister_now(is_match).await }).await
+        let registry = Arc::clone(self);
+        run_to_completion(async move { registry.unregister_now(is_match).await }).await
     }
 
     /// Commits the removal of each matching registration, and stops following its publisher.
@@ -201,7 +236,7 @@ impl Routing {
         is_match: impl Fn(&EngineKey) -> bool,
     ) -> Result<Vec<EngineKey>, FollowError> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
-        let cluster = self.cluster().ok_or(FollowError::Starting)?;
+        let cluster = self.node.cluster().ok_or(FollowError::Starting)?;
         // A registration through the previous router may not have arrived here yet.
         cluster.refresh_control(deadline).await;
         let (_, engines) = cluster.engines(0).unwrap_or_default();
@@ -222,14 +257,14 @@ impl Routing {
     /// Follows the registered publishers whenever this node is the router, until the node stops.
     pub(crate) async fn follow_registrations(&self) {
         let both_loops = async { tokio::join!(self.poll_registrations(), self.expire_registrations()) };
-        self.stop().run_until_cancelled(both_loops).await;
+        self.stop.run_until_cancelled(both_loops).await;
     }
 
     /// Applies changed registrations, and forgets silent engines, in an endless loop.
     async fn poll_registrations(&self) {
         loop {
             self.refresh_registrations().await;
-            self.expire_engines();
+            self.reports.expire_engines();
             tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
         }
     }
@@ -255,7 +290,7 @@ impl Routing {
 
     /// Returns the registrations that may expire, and whose publishers have been unreachable for `UNREACHABLE_MAX`.
     async fn find_expired_registrations(&self) -> BTreeSet<EngineKey> {
-        let entries = self.0.registry.entries.lock().await;
+        let entries = self.entries.lock().await;
         let mut expired = BTreeSet::new();
         for (key, followed) in &entries.followed {
             let disconnected_at = followed.status.view().disconnected_at;
@@ -268,7 +303,7 @@ impl Routing {
 
     /// Applies the current registrations, and logs the new ones that cannot be followed.
     async fn refresh_registrations(&self) {
-        let mut entries = self.0.registry.entries.lock().await;
+        let mut entries = self.entries.lock().await;
         let failures = self.apply_registrations(&mut entries).await;
         for (EngineKey { partition, worker }, error) in failures {
             tracing::warn!(%partition, %worker, %error, "cannot follow a registered publisher");
@@ -279,8 +314,8 @@ impl Routing {
     /// stopped being the router, it stops following all publishers and discards its routing state. Returns the new
     /// registrations that cannot be followed, each with its error.
     async fn apply_registrations(&self, entries: &mut RegistryEntries) -> Vec<(EngineKey, FollowError)> {
-        let Some(cluster) = self.cluster().filter(|cluster| cluster.is_router()) else {
-            let was_active = self.0.registry.is_active.swap(false, Ordering::AcqRel);
+        let Some(cluster) = self.node.cluster().filter(|cluster| cluster.is_router()) else {
+            let was_active = self.is_active.swap(false, Ordering::AcqRel);
             if was_active {
                 tracing::info!("this node is no longer the router; releasing its index");
                 self.release_engines(entries).await;
@@ -289,7 +324,7 @@ impl Routing {
         };
 
         let failures = self.follow_changes(cluster, entries).await;
-        let was_active = self.0.registry.is_active.swap(true, Ordering::AcqRel);
+        let was_active = self.is_active.swap(true, Ordering::AcqRel);
         if !was_active {
             tracing::info!(publishers = entries.followed.len(), "this node is now the router");
         }
@@ -304,7 +339,9 @@ impl Routing {
         }
         entries.registered.clear();
         entries.revision = 0;
-        self.reset_placement();
+        *self.fleet.lock() = Fleet::new(PlacementSettings::default());
+        self.reports.clear();
+        self.usage.clear();
     }
 
     /// Starts following the publishers that were registered since the last call, and stops following those that were
@@ -351,10 +388,19 @@ impl Routing {
         failures
     }
 
+    /// Updates the gauges of the publishers, and the gauge that shows whether this node is the router.
+    pub(crate) fn refresh_metrics(&self) {
+        gauge!("hearth_router_active").set(f64::from(self.is_active()));
+        if let Some(PublisherCounts { connected, disconnected }) = self.count_publishers() {
+            gauge!("hearth_router_publishers", "state" => "connected").set(connected as f64);
+            gauge!("hearth_router_publishers", "state" => "disconnected").set(disconnected as f64);
+        }
+    }
+
     /// Returns the numbers of connected and of disconnected publishers. Returns `None` instead of waiting if another
     /// task holds the lock of the registry.
-    pub(crate) fn count_publishers(&self) -> Option<PublisherCounts> {
-        let entries = self.0.registry.entries.try_lock().ok()?;
+    fn count_publishers(&self) -> Option<PublisherCounts> {
+        let entries = self.entries.try_lock().ok()?;
         let connected = entries.followed.values().filter(|engine| engine.status.view().is_connected).count();
         Some(PublisherCounts { connected, disconnected: entries.followed.len() - connected })
     }
@@ -362,7 +408,7 @@ impl Routing {
     /// Returns the workers whose publishers this node follows, with the state of their connections, sorted by partition
     /// and name.
     pub(crate) async fn workers(&self) -> Vec<WorkerView> {
-        let entries = self.0.registry.entries.lock().await;
+        let entries = self.entries.lock().await;
         let mut views = Vec::new();
         for (EngineKey { partition, worker }, followed) in &entries.followed {
             views.push(WorkerView {
@@ -377,6 +423,20 @@ impl Routing {
         views
     }
 
+    /// Describes each registered engine whose KV events do not arrive: its name, its address and the cause.
+    pub(crate) async fn disconnected_engines(&self) -> Vec<String> {
+        // Counting is much cheaper than listing, and usually shows that all engines are connected.
+        if self.count_publishers().is_some_and(|publishers| publishers.disconnected == 0) {
+            return Vec::new();
+        }
+        let mut engines = Vec::new();
+        for view in self.workers().await.iter().filter(|view| !view.status.is_connected) {
+            let cause = view.status.last_error.as_deref().unwrap_or("not connected yet");
+            engines.push(format!("engine {} at {}: {cause}", view.worker.instance(), view.endpoint));
+        }
+        engines
+    }
+
     /// Registers a worker in the catalog, and spawns the task that connects to its publisher and applies its KV events.
     /// An earlier task for the same worker is stopped first, which discards that worker's blocks.
     async fn follow_publisher(
@@ -384,7 +444,7 @@ impl Routing {
         entries: &mut RegistryEntries,
         registration: Registration,
     ) -> Result<(), FollowError> {
-        if self.0.stop.is_cancelled() {
+        if self.stop.is_cancelled() {
             return Err(FollowError::Stopping);
         }
         let key = registration.key();
@@ -396,25 +456,26 @@ impl Routing {
             previous.stop().await;
             // The worker has restarted, so its load and measurements are no longer valid.
             let worker_id = FamilyId::of(&partition).worker(&worker).id;
-            self.fleet().reset_worker(worker_id);
+            self.fleet.lock().reset_worker(worker_id);
         } else if entries.followed.len() >= ROUTER_PUBLISHERS_MAX {
             return Err(FollowError::TooMany);
         }
 
         entries.started_count += 1;
-        let catalog = Arc::clone(self.catalog());
-        let feed = EngineFeed::new(catalog, &partition, worker, entries.started_count, self.now_ms())?;
+        let catalog = Arc::clone(&self.catalog);
+        let feed =
+            EngineFeed::new(catalog, &partition, worker, entries.started_count, self.node.clock.now_ms())?;
         let status = Arc::new(SourceStatus::default());
         let subscriber = ZmqSubscriber {
             endpoint: endpoint.clone(),
             replay: replay.clone(),
             feed,
-            clock: self.clock(),
+            clock: self.node.clock,
             status: Arc::clone(&status),
-            routing: self.clone(),
+            fleet: Arc::clone(&self.fleet),
         };
-        let stop = self.0.stop.child_token();
-        let task = self.threads().spawn(subscriber.run(stop.clone()));
+        let stop = self.stop.child_token();
+        let task = self.threads.spawn(subscriber.run(stop.clone()));
         let followed = FollowedEngine { endpoint, replay, has_numeric_name, expires, status, stop, task };
         let replaced = entries.followed.insert(key, followed);
         debug_assert!(replaced.is_none(), "the earlier task of this worker was stopped above (INV-LEAK)");
@@ -429,23 +490,13 @@ impl Routing {
         }
     }
 
-    /// Removes the workers of a publisher and their blocks from the catalog. Workers that no other publisher reports
-    /// are also removed from the fleet.
-    pub(super) fn remove_feed(&self, feed: EngineFeed) {
-        let removed = feed.unregister();
-        let mut fleet = self.fleet();
-        for worker in removed {
-            fleet.remove_worker(worker.id);
-        }
-    }
-
     /// Forgets the prefill speed that was learned for a partition's model and tenant, if the router follows none of
     /// their workers any more.
     fn remove_unused_family(&self, entries: &RegistryEntries, partition: &PartitionKey) {
         let family = FamilyId::of(partition);
         let has_workers = entries.followed.keys().any(|key| FamilyId::of(&key.partition) == family);
         if !has_workers {
-            self.fleet().remove_family(family);
+            self.fleet.lock().remove_family(family);
         }
     }
 }

@@ -5,22 +5,24 @@
 //! subscriber opens a test connection. If an engine is unreachable for some time, the router discards its
 //! blocks, but keeps trying to connect.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_router::catalog::StateLoss;
 use hearth_router::events::{ClearReason, EventMessage, EventStream, StreamAction, replay_request};
+use hearth_router::workers::Fleet;
 use hearth_service_common::zmtp::{PUBLISHER_CONNECT_MS, PUBLISHER_IDLE_MS, ZmtpError, ZmtpSocket};
 use hearth_service_common::{BudgetPermit, MemoryBudget};
 use metrics::counter;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::status::SourceStatus;
 use super::{EngineFeed, PublisherAddress};
-use crate::{Clock, Routing};
+use crate::Clock;
 
 /// Pause between two attempts to connect to a publisher that was reachable recently. Its workers get no requests until an
 /// attempt succeeds.
@@ -49,9 +51,9 @@ pub(super) struct ZmqSubscriber {
     pub(super) replay: Option<PublisherAddress>,
     pub(super) feed: EngineFeed,
     pub(super) clock: Clock,
-    pub(super) status: std::sync::Arc<SourceStatus>,
-    /// The router, whose fleet must know whether the engine is reachable.
-    pub(super) routing: Routing,
+    pub(super) status: Arc<SourceStatus>,
+    /// The fleet, which must know whether the engine is reachable.
+    pub(super) fleet: Arc<Mutex<Fleet>>,
 }
 
 /// A batch, with its share of the memory for large ones.
@@ -90,10 +92,15 @@ struct PublisherSockets {
 }
 
 impl ZmqSubscriber {
-    /// Runs until `stop` is cancelled, and then removes the worker from the catalog.
+    /// Runs until `stop` is cancelled, and then removes the publisher's workers and their blocks from the catalog.
+    /// Workers that no other publisher reports are also removed from the fleet.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         stop.run_until_cancelled(self.follow_publisher()).await;
-        self.routing.remove_feed(self.feed);
+        let removed = self.feed.unregister();
+        let mut fleet = self.fleet.lock();
+        for worker in removed {
+            fleet.remove_worker(worker.id);
+        }
     }
 
     /// Applies the events of the publisher, and connects again after each failure. It never returns.
@@ -151,7 +158,7 @@ impl ZmqSubscriber {
     /// Marks the workers of this publisher as offline in the fleet, except those that other publishers report too.
     fn set_workers_offline(&self) {
         let workers: Vec<_> = self.feed.workers().collect();
-        let mut fleet = self.routing.fleet();
+        let mut fleet = self.fleet.lock();
         for (worker, publisher_count) in workers {
             if publisher_count == 1 {
                 fleet.set_offline(worker, true);
@@ -162,7 +169,7 @@ impl ZmqSubscriber {
     /// Marks all workers of this publisher as online in the fleet.
     fn set_workers_online(&self) {
         let workers: Vec<_> = self.feed.workers().collect();
-        let mut fleet = self.routing.fleet();
+        let mut fleet = self.fleet.lock();
         for (worker, _) in workers {
             fleet.set_offline(worker, false);
         }

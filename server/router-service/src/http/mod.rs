@@ -1,33 +1,20 @@
-//! HTTP routes of the router: the `Router` service in JSON, the routes compatible with other routers, and the
-//! OpenAPI document.
+//! The HTTP routes that every node answers itself, and the limit for the bodies of the router's routes.
+
+pub(crate) mod openapi;
 
 use std::sync::LazyLock;
 
 use axum::extract::DefaultBodyLimit;
 use axum::http::{StatusCode, header};
-use axum::middleware::{from_fn_with_state, map_response};
+use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use hearth_proto::limits::ROUTER_REQUEST_BYTES_MAX;
 
-use crate::forwarding::forward_http;
 use crate::json::ErrorResponse;
-use crate::{Routing, api, compat, openapi};
 
 static OPENAPI: LazyLock<utoipa::openapi::OpenApi> = LazyLock::new(openapi::openapi_document);
-
-impl Routing {
-    /// Returns the HTTP routes that only the router can answer. They do not check the permissions of callers.
-    pub fn http_routes(&self) -> Router {
-        limit_bodies(api::routes(self.clone()).merge(compat::routes(self.clone())))
-    }
-
-    /// Returns routes that answer with `routes` while this node is the router, and otherwise forward each request.
-    pub fn with_forwarding(&self, routes: Router) -> Router {
-        limit_bodies(routes.route_layer(from_fn_with_state(self.clone(), forward_http)))
-    }
-}
 
 /// Returns the HTTP routes of the router's API that every node answers itself.
 pub fn local_http_routes() -> Router {
@@ -37,7 +24,7 @@ pub fn local_http_routes() -> Router {
 }
 
 /// Makes the routes refuse bodies above [`ROUTER_REQUEST_BYTES_MAX`], with an error in JSON.
-fn limit_bodies(routes: Router) -> Router {
+pub(crate) fn limit_bodies(routes: Router) -> Router {
     routes.layer(DefaultBodyLimit::max(ROUTER_REQUEST_BYTES_MAX)).layer(map_response(explain_size_limit))
 }
 

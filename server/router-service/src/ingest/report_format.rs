@@ -1,0 +1,78 @@
+//! The limits of an engine's report, and the id and the encoding of its layout.
+
+use hearth_proto::limits::{PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
+use hearth_proto::router::{EngineLayout, ReportEngineRequest};
+use hearth_proto::v1;
+use hearth_router::stored::{LayoutError, StoredLayout};
+use prost::Message;
+
+use super::engines::RegistrationId;
+use crate::error::ApiError;
+
+/// Limit of the served names of an engine.
+const SERVED_NAMES_MAX: usize = 16;
+/// Limit of the encoded layout, which every lookup of its model decodes.
+const LAYOUT_BYTES_MAX: usize = 8 << 10;
+/// Limit of the encoded adapters of an engine.
+const ADAPTERS_BYTES_MAX: usize = 128 << 10;
+
+/// Checks that a report has its required fields, and is within the limits.
+pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
+    if report.process.is_empty() {
+        return Err(ApiError::Missing("`process`"));
+    }
+    check_served_names(&report.models)?;
+    let names = [&report.process, &report.engine_id, &report.instance];
+    if names.iter().any(|name| name.len() > PARTITION_NAME_BYTES_MAX) {
+        return Err(ApiError::TooLarge {
+            what: "the name or the id of an engine",
+            bytes_max: PARTITION_NAME_BYTES_MAX,
+        });
+    }
+    let adapters_bytes: usize = report.adapters.iter().map(Message::encoded_len).sum();
+    if adapters_bytes > ADAPTERS_BYTES_MAX {
+        return Err(ApiError::TooLarge { what: "the list of adapters", bytes_max: ADAPTERS_BYTES_MAX });
+    }
+    if report.prefills.len() > ROUTER_MEASURES_MAX {
+        return Err(ApiError::TooManyMeasurements);
+    }
+    if let Some(layout) = &report.layout {
+        check_layout(layout)?;
+    }
+    Ok(())
+}
+
+/// Checks that a layout is valid, and within the limits. A layout whose hashes the router cannot compute is valid too.
+fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
+    check_served_names(&layout.models)?;
+    if layout.encoded_len() > LAYOUT_BYTES_MAX {
+        return Err(ApiError::TooLarge { what: "a layout", bytes_max: LAYOUT_BYTES_MAX });
+    }
+    if ![4, 8].contains(&layout.purge_tag.len()) {
+        return Err(LayoutError::Invalid("purge tag").into());
+    }
+    match StoredLayout::parse(layout) {
+        Ok(_) | Err(LayoutError::UnknownHashes) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn check_served_names(models: &[String]) -> Result<(), ApiError> {
+    let has_valid_count = (1..=SERVED_NAMES_MAX).contains(&models.len());
+    let has_valid_lengths = models.iter().all(|name| (1..=PARTITION_NAME_BYTES_MAX).contains(&name.len()));
+    if !has_valid_count || !has_valid_lengths {
+        return Err(ApiError::ServedNames { names_max: SERVED_NAMES_MAX });
+    }
+    Ok(())
+}
+
+/// Returns the id under which a layout is registered: a digest of its whole description.
+pub(crate) fn registration_id(layout: &EngineLayout) -> RegistrationId {
+    let digest = blake3::hash(&layout.encode_to_vec());
+    *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
+}
+
+/// Returns the layout of a record; `None` if this build cannot read it.
+pub(crate) fn decode_layout(record: &v1::LayoutRecord) -> Option<EngineLayout> {
+    EngineLayout::decode(record.description.clone()).ok()
+}

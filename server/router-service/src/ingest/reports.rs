@@ -1,0 +1,337 @@
+//! What engines report to the router: their periodic reports, and the measurements and load of workers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hearth_cluster::Cluster;
+use hearth_proto::limits::ROUTER_MEASURES_MAX;
+use hearth_proto::router::{
+    self, ReportEngineRequest, ReportEngineResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
+    ServedModel,
+};
+use hearth_proto::{NamespaceId, NodeId, Tier};
+use hearth_router::catalog::{Catalog, PartitionKey, WorkerKey};
+use hearth_router::placement::{Origin, PrefillReport, TransferReport};
+use hearth_router::workers::{FamilyId, Fleet, ReportedLoad, SourceTier, WorkerReport};
+use metrics::counter;
+use parking_lot::Mutex;
+
+use super::engines::{EngineTable, ReportingEngine};
+use super::report_format::{check_report, decode_layout, registration_id};
+use crate::error::ApiError;
+use crate::metrics::RouterMetrics;
+use crate::node::OwnNode;
+use crate::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default};
+use crate::unix_ms;
+
+/// The worker to which the prefills of engines without a name are attributed. It gets no requests, but the workers that a
+/// new gateway names begin with the speed of their model.
+const UNNAMED_INSTANCE: &str = "(unnamed)";
+/// The label of all models of tenants in metrics. With their own names, one tenant could use up the values of the label.
+const TENANTS_LABEL: &str = "(tenants)";
+
+/// Owns the table of the engines that use Hearth, and passes their measurements to the fleet.
+pub(crate) struct EngineReports {
+    table: Mutex<EngineTable>,
+    node: Arc<OwnNode>,
+    catalog: Arc<Catalog>,
+    fleet: Arc<Mutex<Fleet>>,
+    metrics: Arc<RouterMetrics>,
+}
+
+impl EngineReports {
+    pub(crate) fn new(
+        node: Arc<OwnNode>,
+        catalog: Arc<Catalog>,
+        fleet: Arc<Mutex<Fleet>>,
+        metrics: Arc<RouterMetrics>,
+    ) -> Self {
+        Self { table: Mutex::default(), node, catalog, fleet, metrics }
+    }
+
+    /// Forgets all engines and their token counts.
+    pub(crate) fn clear(&self) {
+        *self.table.lock() = EngineTable::default();
+    }
+
+    /// Records the report of an engine in this router's table of engines, counts its prompt tokens in the metrics, and
+    /// learns from its measured prefills.
+    pub(crate) fn record_report(
+        &self,
+        namespace: NamespaceId,
+        report: &ReportEngineRequest,
+    ) -> Result<ReportEngineResponse, ApiError> {
+        check_report(report)?;
+        let layout = report.layout.as_ref().map(registration_id);
+        let recorded = self.table.lock().record(namespace, report, layout, self.node.clock.now_ms())?;
+
+        let label = if namespace == NamespaceId::DEFAULT { &report.models[0] } else { TENANTS_LABEL };
+        self.metrics.count_prompt_tokens(label, &recorded.recent_tokens);
+        if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
+            let worker = match &recorded.engine.worker {
+                Some(worker) => worker.clone(),
+                None => WorkerKey::new(UNNAMED_INSTANCE, 0)?,
+            };
+            self.record_prefills(&worker, report);
+        }
+        Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })
+    }
+
+    /// Lets the fleet learn the speed of a worker from the prefills in its report. An engine is a separate worker for
+    /// each model name that it serves, so each of these workers receives the prefills.
+    fn record_prefills(&self, worker: &WorkerKey, report: &ReportEngineRequest) {
+        let prefills = report.prefills.iter().map(prefill_report).collect();
+        let measurements = WorkerReport { prefills, ..WorkerReport::default() };
+        for family in report.models.iter().filter_map(|model| default_family(model)) {
+            self.fleet.lock().apply_report(family.worker(worker), &measurements, unix_ms());
+        }
+    }
+
+    /// Forgets the engines that have not reported for a long time. The fleet also forgets their learned speeds, unless
+    /// the router still follows their KV events.
+    pub(crate) fn expire_engines(&self) {
+        let expired = self.table.lock().expire(self.node.clock.now_ms());
+        for engine in &expired {
+            let Some(worker) = &engine.worker else { continue };
+            // An engine is a separate worker for each of its served names.
+            for model in &engine.models {
+                let Some(family) = default_family(model) else { continue };
+                let is_followed = self.find_family(model, DEFAULT_TENANT, worker).is_some();
+                if !is_followed {
+                    self.fleet.lock().remove_worker(family.worker(worker).id);
+                }
+            }
+        }
+    }
+
+    /// Returns the served models of all namespaces. The numbers of engines and tokens are filled only on the router,
+    /// because only the router records the reports of engines.
+    pub(crate) fn served_models(&self) -> Vec<ServedModel> {
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
+        let mut namespaces = BTreeMap::from([(NamespaceId::DEFAULT, DEFAULT_TENANT.to_owned())]);
+        for spec in cluster.namespaces().into_iter().filter_map(|usage| usage.spec) {
+            namespaces.insert(NamespaceId(spec.namespace_id), spec.name);
+        }
+
+        let mut models = Vec::new();
+        for (id, namespace) in namespaces {
+            for (name, model) in self.models_of(cluster, id) {
+                models.push(ServedModel { name, namespace: namespace.clone(), ..model });
+            }
+        }
+        models
+    }
+
+    /// Returns the models of a namespace by their served names. The fields `name` and `namespace` are left empty.
+    fn models_of(&self, cluster: &Cluster, namespace: NamespaceId) -> BTreeMap<String, ServedModel> {
+        let mut models = BTreeMap::<String, ServedModel>::new();
+        // A name is an alias unless it is the first served name of some layout or engine.
+        let mut first_names = BTreeSet::new();
+        for layout in cluster.layouts(namespace).iter().filter_map(|record| decode_layout(record)) {
+            first_names.extend(layout.models.first().cloned());
+            for name in layout.models {
+                let tags = &mut models.entry(name).or_default().purge_tags;
+                if !tags.contains(&layout.purge_tag) {
+                    tags.push(layout.purge_tag.clone());
+                }
+            }
+        }
+
+        let table = self.table.lock();
+        for (name, tokens) in table.totals(namespace) {
+            first_names.insert(name.clone());
+            models.entry(name).or_default().tokens = Some(tokens);
+        }
+        for engine in table.engines(namespace).filter(|engine| engine.is_running(self.node.clock.now_ms())) {
+            models.entry(engine.models[0].clone()).or_default().engines += 1;
+        }
+
+        for (name, model) in &mut models {
+            model.is_alias = !first_names.contains(name);
+        }
+        models
+    }
+
+    /// Returns a message for each model whose running engines hash prompts in a way that the router cannot repeat. The
+    /// router cannot find the stored blocks of such a model. Each message names the model and the problem that the
+    /// engine has reported.
+    pub(crate) fn models_with_unknown_hashes(&self) -> Vec<String> {
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
+        let now_ms = self.node.clock.now_ms();
+        let mut layouts_in_use = BTreeSet::new();
+        for engine in self.table.lock().engines(NamespaceId::DEFAULT) {
+            if let Some(id) = engine.layout
+                && engine.is_running(now_ms)
+            {
+                layouts_in_use.insert(id);
+            }
+        }
+
+        let mut problems = BTreeSet::new();
+        for id in &layouts_in_use {
+            let Some(record) = cluster.layout(NamespaceId::DEFAULT, id) else { continue };
+            let Some(layout) = decode_layout(&record) else { continue };
+            if !layout.hashing_problem.is_empty() {
+                problems.insert(format!("model {}: {}", layout.models.join(", "), layout.hashing_problem));
+            }
+        }
+        problems.into_iter().collect()
+    }
+
+    /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
+    pub(crate) fn engines_serving(&self, model: &str) -> Vec<Arc<ReportingEngine>> {
+        let table = self.table.lock();
+        table.engines(NamespaceId::DEFAULT).filter(|engine| engine.serves(model)).cloned().collect()
+    }
+
+    /// Answers `ReportMeasurements`: passes the measured prefills and transfers of a worker, its load and its capacity
+    /// to the fleet, which uses them for placements. Values that are out of range are listed in the response, and do
+    /// not fail the call.
+    pub(crate) fn record_measurements(
+        &self,
+        request: &ReportMeasurementsRequest,
+    ) -> Result<ReportMeasurementsResponse, ApiError> {
+        if request.prefills.len().max(request.transfers.len()) > ROUTER_MEASURES_MAX {
+            return Err(ApiError::TooManyMeasurements);
+        }
+
+        let engine = self.find_reporting_engine(request);
+        let worker = if let Some(engine) = &engine {
+            let Some(worker) = &engine.worker else {
+                // The router places no requests on an engine without a name.
+                count_loads(&request.transfers);
+                return Ok(ReportMeasurementsResponse::default());
+            };
+            worker.clone()
+        } else {
+            WorkerKey::new(&request.instance, request.dp_rank)?
+        };
+
+        let model = model_with_salt(&request.model, &request.additional_salt);
+        let mut family = self.find_family(&model, tenant_or_default(&request.tenant), &worker);
+        // An engine that uses Hearth is a worker even if its events are not followed.
+        if family.is_none() && engine.is_some() {
+            family = default_family(&model);
+        }
+        let family = family.ok_or(ApiError::UnknownWorker)?;
+
+        let report = parse_report(request, engine.and_then(|engine| engine.node))?;
+        let outcome = self.fleet.lock().apply_report(family.worker(&worker), &report, unix_ms());
+        count_loads(&request.transfers);
+        Ok(ReportMeasurementsResponse {
+            accepted: outcome.accepted,
+            rejected: outcome.rejected.iter().map(ToString::to_string).collect(),
+        })
+    }
+
+    /// Returns the engine that has sent a report, if that engine uses Hearth. If the report has both an engine id and
+    /// an instance, the call also records the instance as that engine's name.
+    fn find_reporting_engine(&self, request: &ReportMeasurementsRequest) -> Option<Arc<ReportingEngine>> {
+        if tenant_or_default(&request.tenant) != DEFAULT_TENANT {
+            return None;
+        }
+        let now_ms = self.node.clock.now_ms();
+        let mut table = self.table.lock();
+        let Ok(worker) = WorkerKey::new(&request.instance, request.dp_rank) else {
+            // Without a valid instance, only the id identifies the engine.
+            return table.find_by_id(&request.engine_id, request.dp_rank, now_ms);
+        };
+        table.name_engine(&request.engine_id, &worker, now_ms);
+        let mut engines = table.engines(NamespaceId::DEFAULT);
+        engines
+            .find(|engine| engine.worker.as_ref() == Some(&worker) && engine.serves(&request.model))
+            .cloned()
+    }
+
+    /// Returns the family of a worker, which stands for its model and tenant, and records that the worker was active.
+    /// Returns `None` if the router does not follow the worker's events.
+    fn find_family(&self, model: &str, tenant: &str, worker: &WorkerKey) -> Option<FamilyId> {
+        let now_ms = self.node.clock.now_ms();
+        let mut family = None;
+        for partition in self.catalog.partitions() {
+            let key = partition.key();
+            if key.model() != model || key.tenant() != tenant {
+                continue;
+            }
+            // The call fails if the worker does not belong to this partition.
+            let marked = partition.mark_seen(worker, now_ms);
+            if marked.is_ok() {
+                family = Some(FamilyId::of(key));
+            }
+        }
+        family
+    }
+}
+
+/// Counts the bytes that a worker loaded.
+fn count_loads(transfers: &[router::TransferMeasure]) {
+    for transfer in transfers {
+        let transport = match transfer.transport() {
+            router::Transport::Unspecified => "unknown",
+            router::Transport::Shm => "shm",
+            router::Transport::Rdma => "rdma",
+            router::Transport::Tcp => "tcp",
+        };
+        counter!("hearth_router_loaded_bytes_total", "transport" => transport).increment(transfer.bytes);
+    }
+}
+
+/// Returns the id that the workers of a model share in the default tenant, or `None` if the model's name is invalid.
+fn default_family(model: &str) -> Option<FamilyId> {
+    // A family depends only on the model and the tenant, so any adapter and block size give the same one.
+    let key = PartitionKey::new(model, DEFAULT_TENANT, None, 1).ok()?;
+    Some(FamilyId::of(&key))
+}
+
+fn prefill_report(measure: &router::PrefillMeasure) -> PrefillReport {
+    PrefillReport {
+        new_tokens: measure.new_tokens,
+        cached_tokens: measure.cached_tokens,
+        seconds: measure.seconds,
+    }
+}
+
+/// Converts a report from the wire format. `node` is the storage node on the worker's host, if it is known. Fails if a
+/// transfer has no valid tier.
+fn parse_report(request: &ReportMeasurementsRequest, node: Option<NodeId>) -> Result<WorkerReport, ApiError> {
+    let mut transfers = Vec::new();
+    for measure in &request.transfers {
+        let router::TransferMeasure { bytes, ahead_bytes, seconds, .. } = *measure;
+        transfers.push((source_of(measure)?, TransferReport { bytes, ahead_bytes, seconds }));
+    }
+    Ok(WorkerReport {
+        prefills: request.prefills.iter().map(prefill_report).collect(),
+        node,
+        transfers,
+        load: request.load.as_ref().map(reported_load),
+        blocks_max: request.blocks_max,
+        block_bytes: request.block_bytes,
+        is_draining: request.is_draining,
+    })
+}
+
+/// Returns the place from which a worker has loaded blocks.
+fn source_of(measure: &router::TransferMeasure) -> Result<SourceTier, ApiError> {
+    let tier = match router::Tier::try_from(measure.tier) {
+        Ok(router::Tier::Host) => Tier::Host,
+        Ok(router::Tier::Nvme | router::Tier::Remote) => Tier::Nvme,
+        Ok(router::Tier::Gpu | router::Tier::Unspecified) | Err(_) => {
+            return Err(ApiError::UnknownKind("`tier` of a transfer (host, nvme or remote)"));
+        }
+    };
+    // A local load has a transport if it came from the node on the worker's host, and none if it came from the engine's
+    // own tiers.
+    let origin = if !measure.is_local {
+        Origin::Cluster
+    } else if measure.transport() == router::Transport::Unspecified {
+        Origin::Worker
+    } else {
+        Origin::OwnNode
+    };
+    Ok(SourceTier { origin, tier })
+}
+
+fn reported_load(load: &router::WorkerLoad) -> ReportedLoad {
+    let router::WorkerLoad { waiting_requests, waiting_tokens, running_sequences, blocks } = *load;
+    ReportedLoad { waiting_requests, waiting_tokens, running_sequences, blocks }
+}
