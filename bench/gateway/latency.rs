@@ -1,10 +1,12 @@
 //! Measures the time that the gateway adds to the requests of a long session, including HTTP and the call to the router.
 //!
 //! Usage: `latency GATEWAY FOLDER`, with the program `hearth-gateway`, and the tokenizer and the template of a model.
+//! `hearthd` must be in the same folder as the gateway.
 //!
 //! The session resembles one of Claude Code: 20 tools, and one call and its result in each turn. Each request is sent through
 //! the gateway and directly to the engine. The added time is the difference until the engine has received the whole request.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,14 +39,14 @@ const TOKENIZE_STAGE: usize = 2;
 /// Longest wait for the gateway to start. It only ends a run whose gateway never becomes ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The gateway with a node in its process, and an engine that answers at once.
+/// The gateway, a node, and an engine that answers at once.
 struct Setup {
     client: reqwest::Client,
     gateway: String,
     engine: String,
     /// When the engine has received its last request.
     received: watch::Receiver<Instant>,
-    _process: Child,
+    _processes: [Child; 2],
     _data: tempfile::TempDir,
 }
 
@@ -99,19 +101,19 @@ impl Setup {
         let listen = free_address();
         let node = free_address();
         let data = tempfile::tempdir()?;
-        let process = Command::new(program)
-            .args(["--with-node", "--listen", &listen, "--engine", &format!("one={engine}")])
-            .env("HEARTH_DATA_DIR", data.path())
-            .envs([
-                ("HEARTH_LISTEN", free_address()),
-                ("HEARTH_DATA_LISTEN", free_address()),
-                ("HEARTH_HTTP_LISTEN", node.clone()),
-            ])
-            .envs([
-                ("HEARTH_SOCKET_DIR", "off"),
-                ("HEARTH_HOST_CAPACITY", "128MiB"),
-                ("HEARTH_NVME_CAPACITY", "0"),
-            ])
+        let control = free_address();
+        let node_process = Command::new(Path::new(program).with_file_name("hearthd"))
+            .arg("--data-dir")
+            .arg(data.path())
+            .args(["--listen", &control, "--data-listen", &free_address(), "--http-listen", &node])
+            .args(["--socket-dir", "off", "--host-capacity", "128MiB", "--nvme-capacity", "0"])
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .with_context(|| format!("cannot start hearthd from the folder of {program}"))?;
+        let gateway_process = Command::new(program)
+            .args(["--listen", &listen, "--engine", &format!("one={engine}")])
+            .args(["--addr", &control, "--register-at", &format!("http://{node}")])
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()
@@ -127,7 +129,14 @@ impl Setup {
             workers.is_ok_and(|list| list.contains("\"one\""))
         })
         .await?;
-        Ok(Self { client, gateway, engine, received, _process: process, _data: data })
+        Ok(Self {
+            client,
+            gateway,
+            engine,
+            received,
+            _processes: [node_process, gateway_process],
+            _data: data,
+        })
     }
 
     /// Sends the requests of a session, and returns the times of those with a long prompt.

@@ -57,7 +57,7 @@ impl SettingSources {
     }
 
     /// Returns whether the command line or the environment sets the field with this name.
-    pub fn overrides_file(&self, field: &str) -> bool {
+    fn overrides_file(&self, field: &str) -> bool {
         is_given(&self.without_file, field)
     }
 
@@ -180,7 +180,7 @@ impl fmt::Debug for SettingSources {
 }
 
 /// Returns the message of a clap error in one line, without the usage.
-pub(super) fn summarize(error: &clap::Error) -> String {
+pub fn summarize(error: &clap::Error) -> String {
     let text = error.to_string();
     let first_paragraph = text.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
     first_paragraph.map(str::trim).collect::<Vec<_>>().join(" ")

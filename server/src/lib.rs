@@ -4,15 +4,16 @@
 //! |---|---|
 //! | `config` | flags, environment and settings file |
 //! | `node` | start, listeners, threads and stop of a node |
-//! | `callers` | connections, memory and permissions of callers |
+//! | `callers` | permissions of callers, and the admission of their calls |
 //! | `findings` | what is wrong with the node or its cluster, with the fix |
 //! | `grpc` | metadata services: lookups, claims, pins, administration |
 //! | `http` | health, the export of metrics, and the web console |
-//! | `telemetry` | metrics, logs and traces |
+//! | `telemetry` | metrics, and the log event and the span of each request |
 //! | `peers` | connections to the block services of other nodes |
 //! | `pool` | the connection of `hearth-pool` to Raft, gRPC and the fabric |
 //!
-//! The router of a node is the crate `hearth-router-service`.
+//! The router of a node is the crate `hearth-router-service`. The HTTP server, the log and the merging of settings are
+//! in `hearth-daemon`.
 //!
 //! # Example
 //!
@@ -42,7 +43,7 @@
 //! To stop a node, cancel the token that was given to [`Node::start`]. Dropping the future of
 //! [`Node::run_until_stopped`] aborts the requests in flight instead of waiting for them.
 
-pub mod callers;
+mod callers;
 pub mod config;
 pub mod findings;
 mod grpc;
@@ -50,6 +51,7 @@ mod http;
 mod node;
 mod peers;
 mod pool;
-pub mod telemetry;
+mod telemetry;
 
-pub use node::{Endpoints, MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory, process};
+pub use node::process::main;
+pub use node::{MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory};

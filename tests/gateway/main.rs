@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use futures::StreamExt;
+use hearth_daemon::http::OwnHosts;
+use hearth_daemon::settings::SettingSources;
 use hearth_gateway::gateway::Gateway;
 use hearth_gateway::server::{ServerState, routes};
 use hearth_gateway::startup;
 use hearth_gateway::startup::config::Settings;
-use hearth_server::callers::OwnHosts;
-use hearth_server::config::sources::SettingSources;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use scripted::{BREAK, GARBAGE, HANG, MODEL, ScriptedEngine};
 use serde_json::{Value, json};
@@ -131,6 +131,13 @@ impl Fixture {
     fn write_settings(&self, settings: &str) {
         let text = format!("engine = {:?}\n{settings}", self.addresses);
         std::fs::write(self.folder.path().join("gateway.toml"), text).expect("the folder is writable");
+    }
+
+    /// Replaces the settings, and waits until the gateway has applied or refused them. It replaces its policy in both cases.
+    async fn reload_settings(&self, settings: &str) {
+        let before = self.gateway().policy();
+        self.write_settings(settings);
+        until(async || !Arc::ptr_eq(&before, &self.gateway().policy())).await;
     }
 
     /// Writes a file with keys, and returns its path.
@@ -539,8 +546,7 @@ async fn tenants_have_keys_limits_and_blocks_of_their_own() {
         (String::new(), StatusCode::OK),
         (format!("[tenants.two]\nkeys = {two:?}"), StatusCode::UNAUTHORIZED),
     ] {
-        fixture.write_settings(&settings);
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        fixture.reload_settings(&settings).await;
         until(async || ask("key-1").await.status == status).await;
     }
 }
@@ -565,12 +571,17 @@ async fn engines_come_and_go_without_a_restart() {
 #[tokio::test]
 async fn a_wrong_address_does_not_limit_the_other_engines() {
     let mut fixture = Fixture::start(1, |_: &str| Ok(format!("A long answer. {HANG}"))).await;
-    let engines = fixture.addresses.clone();
-    for addresses in [[engines.clone(), vec!["wrong=http://127.0.0.1:9".into()]].concat(), engines] {
-        fixture.addresses = addresses;
-        fixture.write_settings("");
-        tokio::time::sleep(Duration::from_secs(6)).await;
+    let wrong = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    fixture.addresses.push(format!("wrong=http://{}", wrong.local_addr().expect("a bound socket")));
+    fixture.reload_settings("").await;
+    // Each closed connection is a failed health check. After these, the engine counts as down.
+    for _ in 0..4 {
+        let accepted = tokio::time::timeout(hearth_harness::TIMEOUT, wrong.accept()).await;
+        drop(accepted.expect("the gateway checks the address"));
     }
+    drop(wrong);
+    fixture.addresses.pop();
+    fixture.reload_settings("").await;
     let body =
         json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }], "stream": true });
     let ask =

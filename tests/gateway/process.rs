@@ -1,32 +1,30 @@
-//! The program itself: a node in its process, traces, metrics and the end.
+//! The program itself: its use of a node, traces, metrics and the end.
 
 use std::fs::File;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::scripted::{MODEL, ScriptedEngine};
 use axum::body::Bytes;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use hearth_harness::{CertificateAuthority, TestCluster, free_port};
-use hearth_server::Node;
-use hearth_server::config::Config;
+use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TestCluster, free_port};
 use hearth_tls::Tls;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio_util::sync::CancellationToken;
+
+use crate::scripted::{HANG, MODEL, PAUSE, ScriptedEngine, ScriptedRequest};
+use crate::until;
 
 const START_MAX: Duration = Duration::from_secs(60);
-/// The answer takes some seconds.
-const WORDS: usize = 60;
 
 #[tokio::test]
-async fn a_single_host_needs_one_process() {
+async fn hints_and_traces_are_passed_on_and_sigterm_ends_no_request() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let answer = |_: &str| Ok("word ".repeat(WORDS).replace("d w", &format!("d{}w", scripted::SLOW)));
+    let answer = |prompt: &str| {
+        Ok(if prompt.contains("Well?") { format!("A long answer. {PAUSE}") } else { "Yes.".into() })
+    };
     let (engine, engine_port) = ScriptedEngine::start(folder.path(), 0, answer).await;
     let traces: Arc<Mutex<Vec<Bytes>>> = Arc::default();
     let collector = {
@@ -38,20 +36,18 @@ async fn a_single_host_needs_one_process() {
         tokio::spawn(async move { axum::serve(listener, routes).await });
         format!("http://{address}")
     };
-    let ports = [free_port(), free_port(), free_port(), free_port()];
-    let address = |port: u16| format!("127.0.0.1:{port}");
-    let mut process = Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
-        .args(["--with-node", "--engine", &format!("one=http://127.0.0.1:{engine_port}")])
-        .args(["--listen", &address(ports[0])])
-        .env("HEARTH_DATA_DIR", folder.path().join("node"))
-        .env("HEARTH_SOCKET_DIR", "off")
-        .env("HEARTH_LISTEN", address(ports[1]))
-        .env("HEARTH_DATA_LISTEN", address(ports[2]))
-        .env("HEARTH_HTTP_LISTEN", address(ports[3]))
-        .env("HEARTH_HOST_CAPACITY", "128MiB")
-        .env("HEARTH_NVME_CAPACITY", "0")
+    let mut options = NodeOptions::minimal(&[]);
+    options.environment.push(("OTEL_EXPORTER_OTLP_ENDPOINT".into(), collector.clone()));
+    options.environment.push(("OTEL_BSP_SCHEDULE_DELAY".into(), "100".into()));
+    let mut node = NodeProcess::start(folder.path().join("node"), None, options).expect("the node starts");
+    node.wait_ready(START_MAX).await.expect("the node becomes ready");
+    let port = free_port();
+    let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
+        .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}")])
+        .args(["--listen", &format!("127.0.0.1:{port}"), "--addr", &node.control_address()])
+        .args(["--register-at", &format!("http://127.0.0.1:{}", node.http_port)])
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", collector)
-        .stderr(Stdio::inherit())
+        .kill_on_drop(true)
         .spawn()
         .expect("the program starts");
     let client = reqwest::Client::new();
@@ -62,15 +58,14 @@ async fn a_single_host_needs_one_process() {
             _ => None,
         }
     };
-    let end = Instant::now() + START_MAX;
-    while get(ports[0], "/ready").await.is_none() || get(ports[3], "/readyz").await.is_none() {
+    until(async || {
         assert!(process.try_wait().expect("a child").is_none(), "the process has ended");
-        assert!(Instant::now() < end, "the gateway and its node did not start in time");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        get(port, "/ready").await.is_some()
+    })
+    .await;
     let body =
         json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }], "stream": true });
-    let url = format!("http://127.0.0.1:{}/v1/chat/completions", ports[0]);
+    let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
     let trace =
         hearth_client::TraceParent { span_id: [7; 8], is_sampled: true, ..hearth_client::new_trace() };
     let response = client
@@ -81,7 +76,7 @@ async fn a_single_host_needs_one_process() {
         .await
         .expect("an answer");
     // The node is asked to evict first what the next prompt lacks.
-    let hints = |request: &scripted::ScriptedRequest| {
+    let hints = |request: &ScriptedRequest| {
         request.body["kv_transfer_params"]["kv_hints"]["actions"][0]["payload"].clone()
     };
     let next = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" },
@@ -91,32 +86,43 @@ async fn a_single_host_needs_one_process() {
     assert!(hints(&requests[0])["request"].is_string());
     assert_eq!(hints(&requests[0])["request"], hints(&requests[1])["previous"]);
     let of_gateway =
-        hearth_server::telemetry::trace_of(&requests[0].headers).expect("the engine gets the trace");
+        hearth_daemon::telemetry::trace_of(&requests[0].headers).expect("the engine gets the trace");
     assert!(of_gateway.trace_id == trace.trace_id && of_gateway.span_id != trace.span_id);
     assert!(requests[0].headers["x-request-id"].as_bytes().starts_with(of_gateway.to_string().as_bytes()));
     drop(next);
-    let metrics = get(ports[0], "/metrics").await.expect("metrics");
-    assert!(
-        metrics.contains("hearth_gateway_placements_total")
-            && metrics.contains("hearth_transferred_bytes_total"),
-        "{metrics}"
-    );
+    let metrics = get(port, "/metrics").await.expect("metrics");
+    assert!(metrics.contains("hearth_gateway_placements_total"), "{metrics}");
+    let metrics = get(node.http_port, "/metrics").await.expect("metrics");
+    assert!(metrics.contains("hearth_transferred_bytes_total"), "{metrics}");
+    // The node adds the span of the placement to a trace. On a busy machine, the gateway abandons some placements before
+    // they reach the node.
+    let short_trace = hearth_client::TraceParent { trace_id: hearth_client::new_trace().trace_id, ..trace };
+    let short = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Short?" }] });
+    until(async || {
+        let request = client.post(&url).header("traceparent", short_trace.to_string()).json(&short);
+        request.send().await.expect("an answer");
+        traces
+            .lock()
+            .iter()
+            .any(|batch| contains(batch, b"PlacePrompt") && contains(batch, &short_trace.trace_id.0))
+    })
+    .await;
     // Running requests are completed.
-    let id = Pid::from_raw(process.id().cast_signed()).expect("a process");
+    let id = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("a process");
     kill_process(id, Signal::TERM).expect("the process runs");
     // Load balancers see that it stops.
-    while get(ports[0], "/ready").await.is_some() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until(async || get(port, "/ready").await.is_none()).await;
+    engine.resumed.cancel();
     let text = response.text().await.expect("a complete answer");
     assert!(text.ends_with("data: [DONE]\n\n"), "{text}");
-    let status = tokio::task::spawn_blocking(move || process.wait()).await.expect("no panic");
-    assert!(status.expect("the process has ended").success());
-    let traces = traces.lock().concat();
-    let spans = traces.windows(16).filter(|bytes| *bytes == trace.trace_id.0).count();
-    assert!(spans >= 2, "the trace has the gateway's span and that of the placement");
-    let traces = String::from_utf8_lossy(&traces);
-    assert!(traces.contains("gen_ai.request.model") && traces.contains(MODEL));
+    assert!(process.wait().await.expect("the process has ended").success());
+    let of_span =
+        [&trace.trace_id.0[..], &of_gateway.span_id[..], "gen_ai.request.model".as_bytes(), MODEL.as_bytes()];
+    until(async || traces.lock().iter().any(|batch| of_span.iter().all(|part| contains(batch, part)))).await;
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
 }
 
 #[tokio::test]
@@ -125,15 +131,10 @@ async fn engines_are_registered_in_a_cluster_with_tls() {
     let authority = CertificateAuthority::new().expect("keys");
     let issue = |uri| authority.issue_role("hearth", uri).expect("a certificate is issued");
     let (of_node, operator) = (issue("hearth://node"), issue("hearth://operator"));
-    let dirs = [folder.path().join("node"), of_node.path().to_owned()].map(|dir| dir.display().to_string());
-    let flags = format!(
-        "hearthd --data-dir {} --tls-dir {} --socket-dir off --host-capacity 128MiB --nvme-capacity 0 \
-         --listen 127.0.0.1:0 --data-listen 127.0.0.1:0 --http-listen 127.0.0.1:0",
-        dirs[0], dirs[1]
-    );
-    let config = Config::from_arguments(flags.split(' ')).expect("valid settings");
-    let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
-    let (control, http) = (node.endpoints().control, node.endpoints().http);
+    let options = NodeOptions::minimal(&["--tls-dir", of_node.path().to_str().expect("a valid path")]);
+    let node = NodeProcess::start(folder.path().join("node"), None, options).expect("the node starts");
+    let http = format!("127.0.0.1:{}", node.http_port);
+    until(async || node.read_log().contains("hearthd is serving")).await;
 
     let events = || format!("tcp://*:{}", free_port());
     let sources = json!({ "0": { "endpoint": events(), "replay_endpoint": events() } });
@@ -147,7 +148,7 @@ async fn engines_are_registered_in_a_cluster_with_tls() {
 
     let mut gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--engine", &format!("one=http://{engine_address}"), "--listen", "127.0.0.1:0"])
-        .args(["--addr", &control.to_string(), "--register-at", &format!("https://{http}")])
+        .args(["--addr", &node.control_address(), "--register-at", &format!("https://{http}")])
         .env("HEARTH_TLS_DIR", operator.path())
         .kill_on_drop(true)
         .spawn()
@@ -155,7 +156,7 @@ async fn engines_are_registered_in_a_cluster_with_tls() {
     let tls = Tls::read(operator.path()).expect("valid files");
     TestCluster::wait_until("the router knows the engine", START_MAX, async || {
         assert!(gateway.try_wait().expect("a child").is_none(), "the process has ended");
-        let stream = tokio::net::TcpStream::connect(http).await.expect("the node listens");
+        let stream = tokio::net::TcpStream::connect(&http).await.expect("the node listens");
         let mut stream = tls.connect(stream).await.expect("the node has a valid certificate");
         stream.write_all(b"GET /workers HTTP/1.0\r\n\r\n").await.expect("the request is sent");
         let mut answer = String::new();
@@ -218,8 +219,7 @@ async fn logs_and_metrics_report_a_changed_prefix_but_no_key() {
 #[tokio::test]
 async fn logs_and_metrics_report_waits_and_clients_that_give_up() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (engine, engine_port) =
-        ScriptedEngine::start(folder.path(), 0, |_: &str| Ok(crate::scripted::HANG.into())).await;
+    let (engine, engine_port) = ScriptedEngine::start(folder.path(), 0, |_: &str| Ok(HANG.into())).await;
     let log = folder.path().join("log");
     let address = format!("127.0.0.1:{}", free_port());
     let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))

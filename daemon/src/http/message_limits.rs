@@ -9,8 +9,6 @@ use hearth_proto::limits::schema::MessageType;
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
 use tonic::Status;
 
-use super::access::is_node_call;
-
 /// Default size limit of a request. It allows the keys of a chain of maximum length.
 const KEYS_BYTES_MAX: usize = 64 * CHAIN_BLOCKS_MAX;
 /// Fields of a message, without those of nested messages. A packed list is one field.
@@ -68,8 +66,7 @@ struct NestedMessage {
 impl MessageLimits {
     /// Returns the limits for the request messages of the gRPC method `path`. Calls between nodes, and calls that carry
     /// prompts, may be larger than the others.
-    pub(super) fn of_call(path: &str) -> Self {
-        let is_of_node = is_node_call(path);
+    pub(super) fn of_call(path: &str, is_of_node: bool) -> Self {
         let (service, method) = path.rsplit_once('/').unwrap_or_default();
         let bytes_max = match (service, method) {
             ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "ExplainMiss") => {
@@ -213,7 +210,8 @@ mod tests {
 
     /// Returns the number of fields of a message that is within the limits.
     fn check(path: &str, message: &impl Message, part_bytes: usize) -> Option<usize> {
-        let (mut limits, bytes) = (MessageLimits::of_call(path), message.encode_to_vec());
+        let (mut limits, bytes) =
+            (MessageLimits::of_call(path, path.starts_with("/hearth.v1.Raft/")), message.encode_to_vec());
         limits.begin(bytes.len()).ok()?;
         bytes.chunks(part_bytes).map(|part| limits.read(part).ok()).sum()
     }
@@ -264,7 +262,7 @@ mod tests {
 
     #[test]
     fn calls_of_nodes_have_limits_too() {
-        let mut limits = MessageLimits::of_call("/hearth.router.nodes.v1.RouterNodes/ListEvictions");
+        let mut limits = MessageLimits::of_call("/hearth.router.nodes.v1.RouterNodes/ListEvictions", true);
         assert!(limits.begin(GRPC_MESSAGE_BYTES_MAX).is_err());
         assert!(limits.read(&b"\x1a\x00".repeat(1 << 16)).is_err());
     }

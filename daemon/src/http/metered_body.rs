@@ -395,7 +395,8 @@ mod tests {
             ("/hearth.router.v1.Router/LookupPrefix", tonic::Code::InvalidArgument),
             ("/hearth.router.v1.Router/ReportMeasurements", tonic::Code::OutOfRange),
         ] {
-            let (limits, memory) = (Some(MessageLimits::of_call(path)), RequestMemory::new(connection(20)));
+            let (limits, memory) =
+                (Some(MessageLimits::of_call(path, false)), RequestMemory::new(connection(20)));
             let body = MeteredBody::new(Body::from(elements.clone()), BodyKind::Message, limits, memory);
             let error = next_frame(&mut Body::new(body)).await.expect("a frame").expect_err("a refusal");
             assert_eq!(Status::from_error(error.into()).code(), code);

@@ -19,7 +19,7 @@ pub struct HttpPeer {
 impl HttpPeer {
     /// Whether the peer has connected over the cluster's TLS without a certificate that names a role. Such a peer may use
     /// only the public calls. Without TLS no peer is anonymous, because every caller has all permissions.
-    pub(super) fn is_anonymous(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.has_tls && self.role().is_none()
     }
 

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{StatusCode, Version};
-use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use hearth_fabric::{AcceptGuard, ConnectionOwner, ConnectionSlot, ConnectionSlots};
 use hearth_proto::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
@@ -32,11 +31,8 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use super::HttpPeer;
-use super::access::{client_call, is_node_call};
-use super::call_turns::CallTurns;
 use super::message_limits::MessageLimits;
 use super::metered_body::{BodyKind, HeldBody, MeteredBody, RequestMemory};
-use crate::telemetry::TracedCall;
 
 /// Longest time for a TLS handshake, for the first request of a connection, and for the headers of each one. A peer that
 /// stalls there would otherwise keep its connection's slot (INV-BOUND).
@@ -107,14 +103,26 @@ pub struct HttpServer {
     pub tls: Option<Tls>,
     /// TLS for clients outside the cluster, which have no certificates. Ignored if `tls` is set.
     pub public_tls: Option<Arc<ServerConfig>>,
-    /// Accepts only HTTP/2, which web pages cannot use without TLS.
-    pub is_grpc: bool,
+    /// The protocol of the requests.
+    pub protocol: ServedProtocol,
     /// Largest number of connections. Further ones replace idle ones.
     pub connections_max: usize,
     /// Memory for requests that are not answered yet.
     pub request_bytes_max: usize,
     /// Whether the application limits the memory of the bodies that it has read. They then count only while they arrive.
     pub limits_read_bodies: bool,
+}
+
+/// The protocol that an [`HttpServer`] serves.
+#[derive(Debug, Clone, Copy)]
+pub enum ServedProtocol {
+    /// HTTP/1 and HTTP/2, with any bodies.
+    Http,
+    /// gRPC. The server accepts only HTTP/2, which web pages cannot use without TLS, and limits each message.
+    Grpc {
+        /// Returns whether only nodes may call a path. The messages of such calls have higher limits.
+        is_node_call: fn(&str) -> bool,
+    },
 }
 
 /// Progress of the headers of a connection's next request.
@@ -157,11 +165,6 @@ impl HttpServer {
     ///
     /// *Cancel safety*: dropping the future closes the listener. Connections remain until their peers close them.
     pub async fn serve(self, listener: TcpListener, app: Router, stop: CancellationToken) {
-        let app = if self.is_grpc {
-            app.layer(from_fn_with_state(Arc::new(CallTurns::new()), take_turns))
-        } else {
-            app
-        };
         let server = Arc::new(self);
         let slots = ConnectionSlots::new(server.connections_max, server.request_bytes_max);
         let guard = AcceptGuard::essential(server.service);
@@ -183,7 +186,7 @@ impl HttpServer {
                 connections.spawn(connection);
             }
             // A busy node accepts connections more slowly. The others wait in the kernel, where they cost no time.
-            if server.is_grpc {
+            if server.is_grpc() {
                 tokio::task::yield_now().await;
             }
         }
@@ -317,10 +320,14 @@ impl HttpServer {
         }
     }
 
+    fn is_grpc(&self) -> bool {
+        matches!(self.protocol, ServedProtocol::Grpc { .. })
+    }
+
     /// Returns hyper's settings for the connection of a peer.
     fn builder(&self, peer: &HttpPeer) -> Builder<TokioExecutor> {
         let mut builder = Builder::new(TokioExecutor::new());
-        if self.is_grpc {
+        if self.is_grpc() {
             builder = builder.http2_only();
         }
         builder
@@ -354,7 +361,7 @@ impl HttpServer {
             NODE_LIMITS
         } else if peer.is_anonymous() {
             ANONYMOUS_LIMITS
-        } else if self.is_grpc {
+        } else if self.is_grpc() {
             CLIENT_LIMITS
         } else {
             Http2Limits { streams: HTTP_STREAMS_MAX, ..CLIENT_LIMITS }
@@ -364,20 +371,23 @@ impl HttpServer {
     /// Wraps the body of a request, so that its bytes count in `memory` and its gRPC messages are checked.
     fn meter_body(&self, request: Request<Incoming>, memory: Arc<RequestMemory>) -> Request {
         let path = request.uri().path();
-        let kind = if self.is_grpc {
+        let kind = if self.is_grpc() {
             BodyKind::of_call(path)
         } else if self.limits_read_bodies {
             BodyKind::HandedOver
         } else {
             BodyKind::Plain
         };
-        let limits = if self.is_grpc { Some(MessageLimits::of_call(path)) } else { None };
+        let limits = match self.protocol {
+            ServedProtocol::Grpc { is_node_call } => Some(MessageLimits::of_call(path, is_node_call(path))),
+            ServedProtocol::Http => None,
+        };
         request.map(|body| Body::new(MeteredBody::new(body, kind, limits, memory)))
     }
 
     /// Returns the future that passes a request to the application and yields the response. The memory of the request and
     /// of the response counts for the connection until the response is sent. Handlers find `peer` among the request's
-    /// extensions, and calls of clients are traced.
+    /// extensions.
     fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -408,12 +418,7 @@ impl HttpServer {
 
             // A router is always ready, but the contract of `Service` requires this poll before a call.
             let _ready = poll_fn(|context| Service::<Request>::poll_ready(&mut app, context)).await;
-            let traced_path = if is_anonymous { None } else { client_call(request.uri().path()) };
-            let traced_call = traced_path.and_then(|path| TracedCall::begin(path, &request));
-            let mut response = app.call(request).await?;
-            if let Some(traced_call) = traced_call {
-                traced_call.end(&mut response);
-            }
+            let response = app.call(request).await?;
             Ok(response.map(|body| Body::new(HeldBody::new(body, memory))))
         }
     }
@@ -435,15 +440,6 @@ async fn await_handshake<T>(
     }
 }
 
-/// Middleware that runs the calls of clients through [`CallTurns`], which limits how many of them are ready to run. Calls
-/// of other nodes bypass that limit, so that Raft's messages do not wait behind clients.
-async fn take_turns(State(turns): State<Arc<CallTurns>>, request: Request, next: Next) -> Response {
-    if is_node_call(request.uri().path()) {
-        return next.run(request).await;
-    }
-    turns.run(next.run(request)).await
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -456,7 +452,7 @@ mod tests {
             service: "test",
             tls: None,
             public_tls: None,
-            is_grpc: false,
+            protocol: ServedProtocol::Http,
             connections_max: 1,
             request_bytes_max: usize::MAX,
             limits_read_bodies: false,

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::time::{Instant, SystemTime};
 
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use hearth_proto::TraceParent;
 use hearth_proto::limits::WARNING_INTERVAL;
 use opentelemetry::trace::{
@@ -90,6 +90,12 @@ pub(super) fn is_failing() -> bool {
     HEALTH.lock().is_failing
 }
 
+/// Returns the trace that the headers of a request name. An invalid one counts as none, as W3C Trace Context requires.
+pub fn trace_of(headers: &HeaderMap) -> Option<TraceParent> {
+    let text = headers.get(TraceParent::HEADER)?.to_str().ok()?;
+    text.parse().ok()
+}
+
 /// Returns the context for children of the caller's span. It is empty if the caller has none.
 pub fn parent_context(trace: TraceParent) -> Context {
     if !trace.has_span() {
@@ -105,7 +111,7 @@ pub fn parent_context(trace: TraceParent) -> Context {
 
 /// Creates the span of a request that began at `started`, within the caller's `trace`. Returns `None` if spans are not
 /// exported or the request is not sampled. The span ends when it is dropped.
-pub(super) fn server_span(name: &'static str, trace: TraceParent, started: Instant) -> Option<Span> {
+pub fn server_span(name: &'static str, trace: TraceParent, started: Instant) -> Option<Span> {
     let tracer = tracer()?;
     let builder = SpanBuilder::from_name(name)
         .with_kind(SpanKind::Server)

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_client::{TraceId, TraceParent, new_trace, with_trace};
-use hearth_server::telemetry::parent_context;
+use hearth_daemon::telemetry::parent_context;
 use opentelemetry::trace::TraceContextExt;
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;

@@ -649,8 +649,7 @@ impl Drop for Reservation {
 #[cfg(test)]
 mod tests {
     use hearth_client::ClientConfig;
-    use hearth_server::Node;
-    use hearth_server::config::Config;
+    use hearth_daemon::http::{HttpServer, ServedProtocol};
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -683,8 +682,9 @@ mod tests {
     }
 
     /// Asks a router that gives no plan, and returns whether later turns still expect its plans.
-    async fn stays_routed(hearth: &Client) -> bool {
+    async fn stays_routed(hearth: &Client, timeout: Duration) -> bool {
         let placement = Placement::new("m".into(), None, Some(hearth.clone()));
+        placement.set_router_timeout(timeout);
         placement.is_routed.store(true, Ordering::Relaxed);
         let (tokens, hints) = ((0..40).collect(), RequestHints::default());
         assert!(placement.ask_router(&request(&tokens, &hints), &[]).await.is_none());
@@ -695,20 +695,29 @@ mod tests {
     async fn plans_are_expected_after_a_timeout_but_not_from_a_router_without_engines() {
         let connect =
             |address: String| Client::new(ClientConfig::new([address].as_slice())).expect("an address");
-        assert!(stays_routed(&connect("127.0.0.1:9".into())).await);
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let flags = format!(
-            "hearthd --data-dir {} --socket-dir off --host-capacity 128MiB --nvme-capacity 0 \
-             --listen 127.0.0.1:0 --data-listen 127.0.0.1:0 --http-listen 127.0.0.1:0",
-            folder.path().display()
-        );
-        let config = Config::from_arguments(flags.split(' ')).expect("valid settings");
-        let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
-        let hearth = connect(node.endpoints().control.to_string());
-        let end = Instant::now() + Duration::from_secs(60);
-        while stays_routed(&hearth).await {
-            assert!(Instant::now() < end, "the router has no engine");
-            tokio::task::yield_now().await;
-        }
+        assert!(stays_routed(&connect("127.0.0.1:9".into()), PLACE_TIMEOUT).await);
+        let hearth = connect(start_router_without_engines().await);
+        assert!(!stays_routed(&hearth, Duration::from_secs(60)).await);
+    }
+
+    /// Starts a fake router that answers `NOT_FOUND`, as a node does for a model without engines. Returns its address.
+    async fn start_router_without_engines() -> String {
+        let not_found =
+            async |_: axum::body::Bytes| [("content-type", "application/grpc"), ("grpc-status", "5")];
+        let routes =
+            axum::Router::new().route("/hearth.router.v1.Router/PlacePrompt", axum::routing::post(not_found));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("a bound socket");
+        let server = HttpServer {
+            service: "router",
+            tls: None,
+            public_tls: None,
+            protocol: ServedProtocol::Grpc { is_node_call: |_| false },
+            connections_max: 16,
+            request_bytes_max: usize::MAX,
+            limits_read_bodies: false,
+        };
+        tokio::spawn(server.serve(listener, routes, CancellationToken::new()));
+        address.to_string()
     }
 }

@@ -10,9 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use axum::http::HeaderValue;
 use clap::{Args, Command};
-use hearth_server::Endpoints;
-use hearth_server::config::sources::{FIXED, RELOADED, SettingSources, SettingsFileError};
-use hearth_server::telemetry::{LogFormat, LogLevel};
+use hearth_daemon::settings::{FIXED, RELOADED, SettingSources, SettingsFileError};
+use hearth_daemon::telemetry::{LogFormat, LogLevel};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -43,9 +42,6 @@ pub struct Settings {
     /// and the limits of tenants.
     #[arg(long, value_name = "FILE", env = "HEARTH_GATEWAY_CONFIG", help_heading = None)]
     pub config: Option<PathBuf>,
-    /// Starts a node of Hearth in this process, for a single host. Its settings are the HEARTH_* variables of hearthd.
-    #[arg(long, help_heading = None)]
-    pub with_node: bool,
     /// An engine: its name for Hearth's router (`--instance` of the engine) and its address. Can be repeated. With
     /// NAME=dns+http://HOST:PORT, each address of the host is an engine with the name NAME-ADDRESS.
     #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_delimiter = ',')]
@@ -127,9 +123,6 @@ pub struct Settings {
     /// Where the settings come from, to read them again.
     #[arg(skip)]
     pub(super) sources: SettingSources,
-    /// The addresses of the node in this process, once that node runs.
-    #[arg(skip)]
-    local_node: Option<Endpoints>,
 }
 
 impl Settings {
@@ -154,26 +147,6 @@ impl Settings {
         }
         settings.sources = sources;
         Ok(settings)
-    }
-
-    /// Reads the settings file again, and returns the resulting settings. The command line, the environment and the
-    /// addresses of a node in this process still apply.
-    pub(super) fn read_again(&self) -> Result<Self, SettingsFileError> {
-        let mut settings = Self::read(&self.sources)?;
-        if let Some(endpoints) = self.local_node {
-            settings.use_local_node(endpoints);
-        }
-        Ok(settings)
-    }
-
-    /// Makes the gateway use the node in this process: its addresses replace `addr`, and also `register_at` unless a flag
-    /// or a variable sets that. The addresses are remembered for later reads of the settings.
-    pub(super) fn use_local_node(&mut self, endpoints: Endpoints) {
-        self.addr = vec![endpoints.control.to_string()];
-        if !self.sources.overrides_file("register_at") {
-            self.register_at = Some(format!("http://{}", endpoints.http));
-        }
-        self.local_node = Some(endpoints);
     }
 
     /// Builds the settings for the engines, and reads the files with their API key and their certificate authorities.
@@ -361,7 +334,7 @@ mod tests {
     fn errors_in_the_file_name_the_problem_but_no_secret() {
         for (file, expected) in [
             ("made_up = 's3cret'", "`made_up` is not a setting; use one of engine, "),
-            ("with_node = true", "`with_node` is not a setting"),
+            ("config = 'other.toml'", "`config` is not a setting"),
             ("[tenant.one]", ", tenants"),
             ("[tenants.one]\nkeys = 'k'\nmade_up = 's3cret'", "one.made_up: unknown field"),
             ("api_keys = ['s3cret']", "`api_keys` must be a string"),

@@ -1,7 +1,6 @@
 //! Starts and stops the gateway.
 
 pub mod config;
-mod node;
 mod reload;
 
 use std::sync::Arc;
@@ -10,9 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use hearth_client::{Client, ClientConfig};
-use hearth_server::callers::{HttpServer, OwnHosts};
-use hearth_server::process;
-use hearth_server::telemetry::Telemetry;
+use hearth_daemon::http::{HttpServer, OwnHosts, ServedProtocol};
+use hearth_daemon::open_files::raise_open_file_limit;
+use hearth_daemon::settings::SettingSources;
+use hearth_daemon::telemetry::{self, Telemetry};
 use hearth_tls::Tls;
 use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
@@ -30,7 +30,6 @@ use crate::fleet::Fleet;
 use crate::gateway::{Gateway, Policy};
 use crate::server::{ServerState, routes};
 use config::Settings;
-use node::LocalNode;
 
 /// Largest number of client connections. With HTTP/1, each streamed answer needs a connection of its own.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -49,18 +48,18 @@ const DRAIN_MAX: Duration = Duration::from_secs(900);
 /// Longest time for which the exporter stores the single samples of histograms, which bounds their memory.
 const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Starts the gateway, with `--with-node` also a node, and serves clients until a signal has stopped the gateway and its
-/// running requests have ended.
+/// Runs `hearth-gateway` with the arguments of this process, until a signal has stopped the gateway and its running
+/// requests have ended.
 ///
 /// # Errors
 /// The settings are invalid, or the address is in use.
-pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
+#[tokio::main]
+pub async fn main() -> anyhow::Result<()> {
+    let sources =
+        SettingSources::parse(Settings::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let settings = Settings::read(&sources)?;
     let _telemetry = Telemetry::start("hearth-gateway", settings.log_format, &settings.log_level);
-    if settings.with_node {
-        process::prepare();
-    } else {
-        process::raise_open_file_limit();
-    }
+    raise_open_file_limit();
     let signals = Signals::new()?;
     ensure!(
         !settings.engine.is_empty() || settings.config.is_some(),
@@ -69,15 +68,6 @@ pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
 
     let prometheus = metrics_builder()?.install_recorder()?;
     tokio::spawn(aggregate_samples(prometheus.clone()));
-
-    let mut node = None;
-    if settings.with_node {
-        let started = LocalNode::start(prometheus.clone())
-            .await
-            .context("the node cannot start; its settings are the HEARTH_* variables of hearthd")?;
-        settings.use_local_node(started.endpoints);
-        node = Some(started);
-    }
 
     let listen = settings.listen;
     let own_hosts = OwnHosts::new(settings.http_hosts.clone());
@@ -97,19 +87,9 @@ pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
     ));
     tracing::info!(address = %listener.local_addr()?, "ready for clients");
 
-    let serving = async {
-        tokio::select! {
-            () = http_server(public_tls).serve(listener, routes(state), refuse_connections) => Ok(()),
-            () = end_requests.cancelled() => anyhow::bail!("the process ends before all requests were complete"),
-        }
-    };
-    let Some(mut node) = node else { return serving.await };
     tokio::select! {
-        result = serving => {
-            result?;
-            node.stop().await
-        }
-        result = node.ended() => result.context("the node has ended"),
+        () = http_server(public_tls).serve(listener, routes(state), refuse_connections) => Ok(()),
+        () = end_requests.cancelled() => anyhow::bail!("the process ends before all requests were complete"),
     }
 }
 
@@ -119,7 +99,7 @@ fn http_server(public_tls: Option<Arc<ServerConfig>>) -> HttpServer {
         service: "gateway",
         tls: None,
         public_tls,
-        is_grpc: false,
+        protocol: ServedProtocol::Http,
         connections_max: CONNECTIONS_MAX,
         request_bytes_max: REQUEST_BYTES_MAX,
         limits_read_bodies: true,
@@ -163,7 +143,7 @@ async fn aggregate_samples(prometheus: PrometheusHandle) {
 /// # Errors
 /// Never, because the buckets are constant.
 fn metrics_builder() -> anyhow::Result<PrometheusBuilder> {
-    Ok(process::metrics_builder()
+    Ok(telemetry::metrics_builder()
         .set_buckets_for_metric(Matcher::Prefix("gen_ai_".into()), &BUCKETS_S)?
         .set_buckets_for_metric(Matcher::Full("hearth_gateway_wait_seconds".into()), &BUCKETS_S)?
         .set_buckets_for_metric(Matcher::Full("hearth_gateway_stage_seconds".into()), &STAGE_BUCKETS_S)?)

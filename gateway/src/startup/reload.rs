@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_daemon::settings::FIXED;
 use hearth_proto::limits::FILE_CHECK_INTERVAL;
-use hearth_server::config::sources::FIXED;
 use tokio::sync::watch;
 
 use super::config::Settings;
@@ -34,7 +34,7 @@ pub(super) async fn follow_files(
     let mut current = started_with.clone();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let reread = current.read_again();
+        let reread = Settings::read(&current.sources);
         let digest = digest_of_files(&current, reread.as_ref().ok());
         // A change is applied only after two checks have seen the same content, so that a file that is still being
         // written is not read.

@@ -5,11 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use hearth_cluster::Cluster;
+use hearth_daemon::http::HttpPeer;
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{ClusterLabel, NamespaceId};
 use hearth_tls::CertificateRole;
-
-use super::HttpPeer;
 
 /// Calls with the same rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,22 +124,9 @@ pub(crate) const CALLS: [(&str, CallGroup); 89] = [
     ("/workers", Router),
 ];
 
-/// Labels of metrics with names that tenants choose.
-const NAME_LABELS: [&str; 4] = ["model=\"", "tenant=\"", "namespace=\"", "engine=\""];
-
-/// Returns the text of `/metrics` without the series whose labels name a model, tenant, namespace or engine. Callers that
-/// may not read these names receive this text.
-pub fn without_names(metrics: &str) -> String {
-    metrics.split_inclusive('\n').filter(|line| !has_name_label(line)).collect()
-}
-
-fn has_name_label(metric_line: &str) -> bool {
-    NAME_LABELS.iter().any(|label| metric_line.contains(label))
-}
-
 /// Returns the entry of [`CALLS`] that equals `path`, if it is a client's call about blocks or placements. Only these
 /// calls are traced, and the name of their span has to be a static string.
-pub(super) fn client_call(path: &str) -> Option<&'static str> {
+pub(crate) fn client_call(path: &str) -> Option<&'static str> {
     let (call, _) = CALLS.iter().find(|(call, group)| matches!(group, Blocks | Router) && *call == path)?;
     Some(call)
 }
@@ -152,7 +138,7 @@ fn group_of(path: &str) -> Option<CallGroup> {
 }
 
 /// Returns whether only nodes may use a call.
-pub(super) fn is_node_call(path: &str) -> bool {
+pub(crate) fn is_node_call(path: &str) -> bool {
     CALLS.contains(&(path, Membership))
 }
 

@@ -4,19 +4,25 @@
 //! their clients reconnect, and the node would lose its leadership. These calls wait in a queue of their own instead.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
 use tokio::sync::Semaphore;
+
+use super::is_node_call;
 
 /// Limits how many calls are ready to run. A call that waits for something else does not count.
 #[derive(Debug)]
-pub(super) struct CallTurns {
+pub(crate) struct CallTurns {
     turns: Semaphore,
 }
 
 impl CallTurns {
     /// Allows two calls for each thread of the current runtime, which keeps all threads busy.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let thread_count = tokio::runtime::Handle::current().metrics().num_workers();
         Self { turns: Semaphore::new(2 * thread_count) }
     }
@@ -24,7 +30,7 @@ impl CallTurns {
     /// Runs a client's call to its end, without letting many such calls delay Raft's tasks on the same threads. Before
     /// each poll, the call waits for one of the few permits, and then lets all other ready tasks run first. A call that
     /// is pending holds no permit.
-    pub(super) async fn run<T>(&self, call: impl Future<Output = T>) -> T {
+    async fn run<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         loop {
             // The semaphore is never closed, so the result is a permit.
@@ -40,9 +46,21 @@ impl CallTurns {
     }
 }
 
+/// Middleware that runs the calls of clients through [`CallTurns`], which limits how many of them are ready to run. Calls
+/// of other nodes bypass that limit, so that Raft's messages do not wait behind clients.
+pub(crate) async fn take_turns(
+    State(turns): State<Arc<CallTurns>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if is_node_call(request.uri().path()) {
+        return next.run(request).await;
+    }
+    turns.run(next.run(request)).await
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;

@@ -1,24 +1,23 @@
 //! Settings of `hearthd`.
 //!
-//! `settings.rs` declares each setting, and [`sources`] merges the flags, the environment, the TOML file and the defaults.
-//! This module checks how the settings combine. It opens no file except the TOML file.
+//! `settings.rs` declares each setting, and [`SettingSources`] merges the flags, the environment, the TOML file and the
+//! defaults. This module checks how the settings combine. It opens no file except the TOML file.
 
 mod disk;
 mod parse;
 mod reload;
 mod settings;
-pub mod sources;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
 
 use clap::{Args, Command};
+use hearth_daemon::settings::{SettingSources, SettingsFileError, summarize};
 use hearth_proto::limits::EXTENT_BYTES;
 
 pub use self::disk::DiskConfig;
 pub(crate) use self::reload::SettingsFile;
 pub use self::settings::Config;
-use self::sources::{SettingSources, SettingsFileError};
 
 /// Size of the smallest arena that a store can use.
 pub(crate) const ARENA_BYTES_MIN: u64 = EXTENT_BYTES as u64;
@@ -27,7 +26,7 @@ pub(crate) const ARENA_BYTES_MIN: u64 = EXTENT_BYTES as u64;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A flag is unknown, or a flag or an environment variable has an invalid value.
-    #[error("{}", sources::summarize(.0))]
+    #[error("{}", summarize(.0))]
     Arguments(clap::Error),
     /// The settings file cannot be read, or is invalid.
     #[error(transparent)]

@@ -1,7 +1,8 @@
 //! Changes of the settings file while a node runs. This module detects and logs them, and the node applies them.
 
+use hearth_daemon::settings::{FIXED, RELOADED, SettingSources};
+
 use super::Config;
-use super::sources::{FIXED, RELOADED, SettingSources};
 
 /// The settings file of a running node.
 pub(crate) struct SettingsFile {

@@ -9,14 +9,14 @@ use std::sync::LazyLock;
 
 use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser};
 use clap::{ArgAction, value_parser};
+use hearth_daemon::settings::{FIXED, RELOADED, SettingSources};
+use hearth_daemon::telemetry::{LogFormat, LogLevel};
 use hearth_fabric::{RdmaDevices, SOCKET_DIR_VARIABLE, default_socket_dir};
 use hearth_proto::limits::{NODES_MAX, RAFT_ELECTION_MS_MAX, REPAIR_GRACE_MS, VOTER_LOST_AFTER_MS};
 use hearth_proto::{ClusterId, ClusterName, DirectoryGroups, size};
 use hearth_tls::TLS_DIR_VARIABLE;
 
-use super::sources::{FIXED, RELOADED, SettingSources};
 use super::{DiskConfig, parse};
-use crate::telemetry::{LogFormat, LogLevel};
 
 /// Default for `--data-dir`. It is empty if the user has no home folder.
 static DEFAULT_DATA_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_data_dir().unwrap_or_default());

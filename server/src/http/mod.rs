@@ -15,6 +15,8 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use hearth_daemon::http::{HttpPeer, OwnHosts, refuse_web_pages};
+use hearth_daemon::telemetry::{LogLevel, without_names};
 use hearth_router_service::Routing;
 use hearth_service_common::metrics::latency::render_histograms;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -24,8 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::console::{ClusterView, Console};
 pub(crate) use self::health::NodeHealth;
-use crate::callers::{AccessControl, HttpPeer, OwnHosts, refuse_web_pages, without_names};
-use crate::telemetry::LogLevel;
+use crate::callers::AccessControl;
 
 /// Shortest time between two renderings of the metrics. Each takes milliseconds, and `/metrics` needs no certificate.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);

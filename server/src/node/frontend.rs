@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use hearth_daemon::http::OwnHosts;
+use hearth_daemon::telemetry::{GAUGE_IDLE_TIMEOUT, metrics_builder};
 use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use hearth_router_service::Routing;
 use hearth_tls::Tls;
@@ -13,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::services::{serve_http, serve_probes};
 use super::threads::ThreadPool;
-use super::{NodeError, listener_failed, process};
-use crate::callers::{AccessControl, OwnHosts};
+use super::{NodeError, listener_failed};
+use crate::callers::AccessControl;
 use crate::config::{Config, SettingsFile};
 use crate::findings::CERTIFICATE_WARNING;
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
@@ -23,7 +25,7 @@ use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 const _: () = assert!(
-    FILE_CHECK_INTERVAL.as_millis() < process::GAUGE_IDLE_TIMEOUT.as_millis(),
+    FILE_CHECK_INTERVAL.as_millis() < GAUGE_IDLE_TIMEOUT.as_millis(),
     "each check sets the gauge of the certificate, which must not expire in between"
 );
 
@@ -69,7 +71,7 @@ impl Frontend {
     ) -> Result<Self, NodeError> {
         let state = HttpState {
             health: Arc::default(),
-            prometheus: process::metrics()?,
+            prometheus: metrics_builder().install_recorder()?,
             metrics: RenderedMetrics::default(),
             console: Console::default(),
             routing: Routing::new(config.router_memory_bytes, threads.router.handle().clone(), stop.clone()),

@@ -10,7 +10,7 @@ mod frontend;
 mod listeners;
 mod membership;
 mod memory;
-pub mod process;
+pub(crate) mod process;
 #[cfg(test)]
 mod reference_tests;
 mod services;
@@ -147,18 +147,17 @@ pub enum NodeError {
 
 /// Addresses on which a running node listens.
 #[derive(Debug, Clone, Copy)]
-pub struct Endpoints {
+pub(crate) struct Endpoints {
     /// The gRPC services.
-    pub control: SocketAddr,
+    control: SocketAddr,
     /// The block service.
-    pub data: SocketAddr,
+    data: SocketAddr,
     /// HTTP: health, metrics and the router API.
-    pub http: SocketAddr,
+    http: SocketAddr,
 }
 
 /// A running node.
 pub struct Node {
-    endpoints: Endpoints,
     store: Store,
     admission: PutAdmission,
     purger: Arc<Purger>,
@@ -229,7 +228,6 @@ impl Node {
         frontend.access.set_cluster(&cluster);
 
         let mut node = Self {
-            endpoints,
             store,
             admission: PutAdmission::new(cluster.clone()),
             purger,
@@ -259,11 +257,6 @@ impl Node {
             "hearthd is serving"
         );
         Ok(node)
-    }
-
-    /// The addresses on which this node listens.
-    pub fn endpoints(&self) -> Endpoints {
-        self.endpoints
     }
 
     /// Serves until the stop token is cancelled or a part fails, then drains and closes everything. If the node's

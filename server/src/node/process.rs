@@ -1,45 +1,60 @@
-//! The process around a node: resource limits, the async runtime and signals.
+//! The process around a node: its command line, resource limits, the async runtime and signals.
 
 use std::os::unix::process::CommandExt;
-use std::process::Command;
-use std::sync::OnceLock;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::Context;
-use hearth_proto::limits::CONNECTIONS_MAX;
-use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
-use metrics_util::MetricKindMask;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use hearth_daemon::open_files::raise_open_file_limit;
+use hearth_daemon::settings::SettingSources;
+use hearth_daemon::telemetry::{LogFormat, Telemetry};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::{Node, NodeError, memory};
 use crate::config::Config;
-use crate::telemetry::Telemetry;
 
-/// Number of open files that a fully loaded node needs: up to four for each TCP, shared memory and RDMA
-/// connection, and more for the control plane and the databases.
-pub const OPEN_FILES_MIN: u64 = 10 * CONNECTIONS_MAX as u64;
 /// The signal for a write beyond the limit of the file size, on Linux.
 const SIGXFSZ: i32 = 25;
-/// Time after which the gauges of a removed object, such as a partition without workers, are no longer exported.
-pub(super) const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The metrics that another part of this process records.
-static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
 /// Longest wait at exit for blocking calls, such as a name lookup or the writing of a snapshot.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs `hearthd` with the arguments of this process.
+pub fn main() -> ExitCode {
+    let sources =
+        SettingSources::parse(Config::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let config = match Config::read(&sources) {
+        Ok(config) => config,
+        Err(error) => {
+            print_error(&error.into());
+            return ExitCode::FAILURE;
+        }
+    };
+    if config.print_config {
+        print_config(&config);
+        return ExitCode::SUCCESS;
+    }
+
+    let log_format = config.log_format;
+    let Err(error) = run(config) else { return ExitCode::SUCCESS };
+    // The log shares stderr, where a plain line would not be valid JSON.
+    if log_format == LogFormat::Json && tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{}", format_with_causes(&error));
+    } else {
+        print_error(&error);
+    }
+    ExitCode::FAILURE
+}
 
 /// Runs a node until it stops, or until SIGTERM or SIGINT arrives. If the node has left its cluster because its metadata
 /// is unusable, the process replaces itself by a new one, which joins as a new node.
 ///
-/// The function is not async. Otherwise the compiler would generate code for the futures of the whole node a
-/// second time, in the binary.
-///
 /// # Errors
 /// Fails if the node cannot start, or if it stops without a request.
-pub fn run(config: Config) -> anyhow::Result<()> {
+fn run(config: Config) -> anyhow::Result<()> {
     let _telemetry = Telemetry::start("hearthd", config.log_format, &config.log_level);
-    prepare();
+    raise_open_file_limit();
+    memory::prefer_for_oom_kill();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("hearthd")
@@ -68,50 +83,6 @@ fn restart() -> anyhow::Error {
     anyhow::Error::new(error).context("cannot start hearthd again")
 }
 
-/// Prepares a process for a node: raises its limit of open files, and makes the kernel end it first if memory is short.
-pub fn prepare() {
-    raise_open_file_limit();
-    memory::prefer_for_oom_kill();
-}
-
-/// Makes the nodes of this process use `exporter` instead of installing one, for programs that have installed their own
-/// metrics recorder. Call it before [`Node::start`].
-pub fn share_metrics(exporter: PrometheusHandle) {
-    let _already_shared = METRICS.set(exporter);
-}
-
-/// Returns the exporter that was passed to [`share_metrics`]. Without one, installs a recorder for the whole process,
-/// which fails if one is installed already.
-pub(super) fn metrics() -> Result<PrometheusHandle, BuildError> {
-    if let Some(exporter) = METRICS.get() {
-        return Ok(exporter.clone());
-    }
-    metrics_builder().install_recorder()
-}
-
-/// Returns a builder for the metrics of a node. Gauges that are no longer updated expire.
-pub fn metrics_builder() -> PrometheusBuilder {
-    PrometheusBuilder::new().idle_timeout(MetricKindMask::GAUGE, Some(GAUGE_IDLE_TIMEOUT))
-}
-
-/// Raises the limit of open files to the maximum that the system allows. Each connection is an open file, and
-/// the default limit is too low for a server.
-pub fn raise_open_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
-    }
-    if let Some(open_files_max) = getrlimit(Resource::Nofile).current
-        && open_files_max < OPEN_FILES_MIN
-    {
-        tracing::warn!(
-            open_files_max,
-            "the limit of open files is low, so few clients can connect; raise it to {OPEN_FILES_MIN} (ulimit -n, \
-             LimitNOFILE)"
-        );
-    }
-}
-
 /// Starts a node, and runs it until it stops by itself or a signal stops it.
 async fn serve(config: Config) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
@@ -136,4 +107,24 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     };
     node.run_until_stopped().await?;
     Ok(())
+}
+
+fn print_error(error: &anyhow::Error) {
+    eprintln!("hearthd: {}", format_with_causes(error));
+}
+
+/// Formats an error with its causes. Causes that the message already contains are omitted.
+fn format_with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+#[allow(clippy::print_stdout)]
+fn print_config(config: &Config) {
+    print!("{}", config.to_toml());
 }

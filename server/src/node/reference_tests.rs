@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use hearth_cluster::{CommandError, ProposeError, UnreachableVoters};
+use hearth_daemon::settings::RELOADED;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{Classified, ErrorKind, GroupId};
@@ -17,7 +18,6 @@ use serde_json::Value;
 
 use crate::callers::{CALLS, has_access};
 use crate::config::Config;
-use crate::config::sources::RELOADED;
 
 /// The kinds of errors, with their names in the page and what the caller does.
 const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
@@ -111,7 +111,7 @@ fn every_call_has_a_rule() {
     for source in [
         include_str!("../http/mod.rs"),
         include_str!("../http/console/mod.rs"),
-        include_str!("../../router-service/src/http.rs"),
+        include_str!("../../router-service/src/http/mod.rs"),
     ] {
         let routes = source.split(".route(").skip(1);
         calls.extend(routes.map(|route| route.split('"').nth(1).expect("a path").to_owned()));

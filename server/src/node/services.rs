@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::middleware;
 use hearth_cluster::{Cluster, Member};
+use hearth_daemon::http::{HttpServer, ServedProtocol};
 use hearth_fabric::{AcceptGuard, RdmaListener, TransportKind};
 use hearth_proto::limits::{CONNECTIONS_MAX, SEED_CALL_VALID};
 use hearth_proto::v1::admin_server::AdminServer;
@@ -24,12 +25,13 @@ use super::block_service::{StoreService, durable_budget};
 use super::listeners::BlockListeners;
 use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
-use crate::callers::{AccessControl, HttpServer};
+use crate::callers::{AccessControl, CallTurns, is_node_call, take_turns};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::pool::PoolService;
 use crate::pool::drain::{HandoffCheck, ProgressTracker};
 use crate::telemetry::metrics::transfers::TransferMetrics;
+use crate::telemetry::trace_calls;
 
 /// Memory for gRPC requests and answers in progress, except for those of nodes with a certificate.
 const GRPC_REQUEST_BYTES_MAX: usize = 256 << 20;
@@ -268,14 +270,17 @@ pub(super) fn serve_grpc(
         service: "gRPC",
         tls,
         public_tls: None,
-        is_grpc: true,
+        protocol: ServedProtocol::Grpc { is_node_call },
         connections_max: CONNECTIONS_MAX,
         request_bytes_max: GRPC_REQUEST_BYTES_MAX,
         limits_read_bodies: false,
     };
     let authorize = middleware::from_fn_with_state(access.clone(), auth::authorize);
     let explain = middleware::from_fn(unknown_method::explain);
-    server.serve(listener, routes.into_axum_router().layer(explain).layer(authorize), stop)
+    let admit = middleware::from_fn_with_state(Arc::new(CallTurns::new()), take_turns);
+    let trace = middleware::from_fn(trace_calls);
+    // A request passes these layers from left to right.
+    server.serve(listener, routes.into_axum_router().layer((trace, admit, authorize, explain)), stop)
 }
 
 /// Returns the future that serves the HTTP routes until `stop` is cancelled and all requests are answered.
@@ -289,12 +294,12 @@ pub(super) fn serve_http(
         service: "HTTP",
         tls,
         public_tls: None,
-        is_grpc: false,
+        protocol: ServedProtocol::Http,
         connections_max: HTTP_CONNECTIONS_MAX,
         request_bytes_max: HTTP_REQUEST_BYTES_MAX,
         limits_read_bodies: false,
     };
-    let served = server.serve(listener, http::routes(state), stop);
+    let served = server.serve(listener, http::routes(state).layer(middleware::from_fn(trace_calls)), stop);
     async move {
         served.await;
         Ok(())
@@ -312,7 +317,7 @@ pub(super) async fn serve_probes(
         service: "probes",
         tls: None,
         public_tls: None,
-        is_grpc: false,
+        protocol: ServedProtocol::Http,
         connections_max: PROBE_CONNECTIONS_MAX,
         request_bytes_max: PROBE_REQUEST_BYTES_MAX,
         limits_read_bodies: false,

@@ -4,8 +4,10 @@
 use std::time::Instant;
 
 use axum::extract::Request;
-use axum::http::HeaderMap;
+use axum::middleware::Next;
 use axum::response::Response;
+use hearth_daemon::http::HttpPeer;
+use hearth_daemon::telemetry::{is_exporting, server_span, trace_of};
 use hearth_fabric::{RequestSummary, TransportKind};
 use hearth_proto::frame::TracedOperation;
 use hearth_proto::{NamespaceId, TraceId, TraceParent};
@@ -14,7 +16,7 @@ use opentelemetry::KeyValue;
 use opentelemetry::trace::{Span as _, Status};
 use opentelemetry_sdk::trace::Span;
 
-use super::export::{is_exporting, server_span};
+use crate::callers::client_call;
 
 /// Calls that are recorded although their caller names no trace.
 const PLACEMENTS: [&str; 2] = ["/hearth.router.v1.Router/PlacePrompt", "/v1/place"];
@@ -62,14 +64,20 @@ pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, su
     }
 }
 
-/// Returns the trace that the headers of a request name. An invalid one counts as none, as W3C Trace Context requires.
-pub fn trace_of(headers: &HeaderMap) -> Option<TraceParent> {
-    let text = headers.get(TraceParent::HEADER)?.to_str().ok()?;
-    text.parse().ok()
+/// Middleware that records the calls of clients about blocks and placements. Calls of anonymous peers are not recorded.
+pub(crate) async fn trace_calls(request: Request, next: Next) -> Response {
+    let is_anonymous = request.extensions().get().is_none_or(HttpPeer::is_anonymous);
+    let path = if is_anonymous { None } else { client_call(request.uri().path()) };
+    let call = path.and_then(|path| TracedCall::begin(path, &request));
+    let mut response = next.run(request).await;
+    if let Some(call) = call {
+        call.end(&mut response);
+    }
+    response
 }
 
 /// A gRPC or HTTP call of a client. It is recorded when it is dropped.
-pub(crate) struct TracedCall {
+struct TracedCall {
     call: &'static str,
     trace: TraceParent,
     started: Instant,
@@ -80,7 +88,7 @@ pub(crate) struct TracedCall {
 impl TracedCall {
     /// Starts to record a client's call to `path`. Returns `None` if the request names no trace, unless it is a placement
     /// and successful calls are logged or exported: such a placement gets a new trace id.
-    pub(crate) fn begin(path: &'static str, request: &Request) -> Option<Self> {
+    fn begin(path: &'static str, request: &Request) -> Option<Self> {
         let trace = match trace_of(request.headers()) {
             Some(trace) => trace,
             None if PLACEMENTS.contains(&path) && is_success_recorded() => {
@@ -95,7 +103,7 @@ impl TracedCall {
 
     /// Records from the response's status whether the call has failed, and takes the worker that a placement has chosen
     /// out of the response's extensions. The call is then dropped, which writes its log event and its span.
-    pub(crate) fn end(mut self, response: &mut Response) {
+    fn end(mut self, response: &mut Response) {
         // A call that fails before its first message has its status among the headers.
         let grpc_status = response.headers().get("grpc-status");
         let grpc_code = grpc_status.map(|status| tonic::Code::from_bytes(status.as_bytes()));

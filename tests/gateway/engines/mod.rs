@@ -10,12 +10,10 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use hearth_server::Node;
-use hearth_server::config::Config;
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use zeromq::{PubSocket, Socket};
 
 use super::*;
@@ -378,37 +376,33 @@ async fn sglang_serves_adapters_and_reports_stop_sequences() {
     }
 }
 
-/// One test, because a process can start only one node.
-#[tokio::test]
-async fn a_router_knows_all_ranks_and_keeps_subagents_near_their_parents() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let flags = format!(
-        "hearthd --data-dir {} --socket-dir off --host-capacity 128MiB --nvme-capacity 0 \
-         --listen 127.0.0.1:0 --data-listen 127.0.0.1:0 --http-listen 127.0.0.1:0",
-        folder.path().display()
-    );
-    let config = Config::from_arguments(flags.split(' ')).expect("valid settings");
-    let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
-    let (control, http) = (node.endpoints().control, node.endpoints().http);
-    let settings = format!("addr = [\"{control}\"]\nregister_at = \"http://{http}\"");
-    check_registration_of_ranks(&node, &settings).await;
-    check_placement_of_subagents(&node, &settings).await;
+/// Starts a node, and returns it with the settings of a gateway that uses it.
+async fn start_node(folder: &TempDir) -> (NodeProcess, String) {
+    let mut node = NodeProcess::start(folder.path().join("node"), None, NodeOptions::minimal(&[]))
+        .expect("the node starts");
+    node.wait_ready(TIMEOUT).await.expect("the node becomes ready");
+    let settings =
+        format!("addr = ['{}']\nregister_at = 'http://127.0.0.1:{}'", node.control_address(), node.http_port);
+    (node, settings)
 }
 
-async fn workers(node: &Node) -> Vec<Value> {
-    let answer = reqwest::get(format!("http://{}/workers", node.endpoints().http)).await;
+async fn workers(node: &NodeProcess) -> Vec<Value> {
+    let answer = reqwest::get(format!("http://127.0.0.1:{}/workers", node.http_port)).await;
     answer.expect("the node answers").json().await.unwrap_or_default()
 }
 
 /// Returns the answer of the router for a prompt of this length.
-async fn place(node: &Node, prompt_tokens: u32) -> String {
+async fn place(node: &NodeProcess, prompt_tokens: u32) -> String {
     let chain = json!({ "model": MODEL, "token_ids": [1] });
     let body = json!({ "chain": chain, "prompt_tokens": prompt_tokens, "output_tokens": 0, "dry_run": true });
-    let request = reqwest::Client::new().post(format!("http://{}/v1/place", node.endpoints().http));
+    let request = reqwest::Client::new().post(format!("http://127.0.0.1:{}/v1/place", node.http_port));
     request.json(&body).send().await.expect("the node answers").text().await.expect("text")
 }
 
-async fn check_placement_of_subagents(node: &Node, settings: &str) {
+#[tokio::test]
+async fn a_router_keeps_subagents_near_their_parents() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (node, settings) = &start_node(&folder).await;
     let mut publisher = PubSocket::new();
     let endpoint = publisher.bind("tcp://127.0.0.1:0").await.expect("a free port").to_string();
     let describe = |folder: &Path| {
@@ -493,7 +487,10 @@ async fn is_subagent_near(engines: &RawEngines, session: u32) -> bool {
     places.len() == 1
 }
 
-async fn check_registration_of_ranks(node: &Node, settings: &str) {
+#[tokio::test]
+async fn a_router_knows_all_ranks() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (node, settings) = &start_node(&folder).await;
     // Both have the same name, so the second one replaces the registrations of the first.
     for (describe, block_size, endpoints) in [
         (sglang as fn(&Path) -> Router, 64, json!({ "0": "tcp://127.0.0.1:2", "1": "tcp://127.0.0.1:3" })),

@@ -19,6 +19,7 @@ use futures::StreamExt;
 use hearth_gateway::model::{ChatInput, Model};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
+use tokio_util::sync::CancellationToken;
 
 /// The name of the model.
 pub(crate) const MODEL: &str = "scripted";
@@ -44,8 +45,8 @@ const TEMPLATE: &str = include_str!("chat_template.jinja");
 pub(crate) const BREAK: char = '\u{1}';
 /// In an answer: the engine sends something that is not an event.
 pub(crate) const GARBAGE: char = '\u{2}';
-/// In an answer: the engine waits a moment.
-pub(crate) const SLOW: char = '\u{4}';
+/// In an answer: the engine waits until [`ScriptedEngine::resumed`] is cancelled.
+pub(crate) const PAUSE: char = '\u{4}';
 /// In an answer: the engine sends nothing more.
 pub(crate) const HANG: char = '\u{3}';
 
@@ -61,6 +62,8 @@ pub(crate) struct ScriptedEngine {
     prompts: Arc<Mutex<Vec<ScriptedRequest>>>,
     /// The number of events so far, of all answers.
     pub(crate) sent: Arc<AtomicUsize>,
+    /// Ends each [`PAUSE`].
+    pub(crate) resumed: CancellationToken,
 }
 
 /// What the engine received.
@@ -93,6 +96,7 @@ impl ScriptedEngine {
             answer: Arc::new(answer),
             prompts: Arc::default(),
             sent: Arc::default(),
+            resumed: CancellationToken::new(),
         };
         let routes = Router::new()
             .route("/v1/models", get(models))
@@ -292,13 +296,15 @@ async fn complete(
     events.last_mut().expect("it was just added")["usage"] = usage;
     let events = events.into_iter().map(|event| event.to_string()).chain(["[DONE]".to_owned()]);
     let sent = Arc::clone(&engine.sent);
+    let resumed = engine.resumed.clone();
     let events = tokio_stream::iter(events).then(move |data| {
         let sent = Arc::clone(&sent);
+        let resumed = resumed.clone();
         async move {
             // JSON contains these characters only in this form.
             let has = |character: char| data.contains(&format!("\\u{:04x}", character as u32));
-            if has(SLOW) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
+            if has(PAUSE) {
+                resumed.cancelled().await;
             }
             if has(HANG) {
                 std::future::pending::<()>().await;

@@ -4,8 +4,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use hearth_daemon::open_files::OPEN_FILES_MIN;
 use hearth_server::config::Config;
-use hearth_server::process::OPEN_FILES_MIN;
 use hearth_store::DiskDriver;
 use rustix::io::Errno;
 

@@ -18,6 +18,7 @@ use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
+use hearth_daemon::http::refuse_web_pages;
 use hearth_proto::router::MissReason;
 use hearth_router_service::EXPLAIN_TIMEOUT;
 use hearth_service_common::run_blocking;
@@ -29,7 +30,6 @@ pub(crate) use self::cluster_view::ClusterView;
 use self::history::{CounterHistory, SAMPLE_INTERVAL};
 use self::router_status::RouterStatus;
 use super::{HttpState, offload};
-use crate::callers::refuse_web_pages;
 use crate::findings::{self, NOT_READY, ROUTER_SILENT};
 
 /// Time for which all viewers receive the same status, so that the cost does not grow with their number.
