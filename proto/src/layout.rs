@@ -75,6 +75,21 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// Returns the layout of an engine with one worker, whose weights have no revision and whose pages have the order
+    /// `page_first`.
+    pub fn new(model: &str, dtype: &str, block_tokens: u32, shape: &[u64]) -> Self {
+        Self {
+            model: model.to_owned(),
+            revision: String::new(),
+            dtype: dtype.to_owned(),
+            block_tokens,
+            tensor_parallel: (0, 1),
+            pipeline_parallel: (0, 1),
+            shape: shape.to_vec(),
+            page_order: "page_first".to_owned(),
+        }
+    }
+
     /// Returns the id of the layout: the tag of its model, followed by the rest of a digest of all fields.
     pub fn id(&self) -> LayoutId {
         let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 layout");
