@@ -23,7 +23,7 @@ pub(crate) async fn connect(config: ClientConfig) -> Result<Client, DiscoveryErr
     loop {
         // Each attempt has a new client, because a client pauses the nodes that have failed.
         let client = Client::new(config.clone())?;
-        let listed = client.nodes().await;
+        let listed = client.admin().nodes().await;
         let is_starting = match &listed {
             // The first node of a cluster answers before it has registered.
             Ok(listed) => listed.nodes.iter().all(|node| node.incarnation == 0),

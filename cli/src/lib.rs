@@ -93,7 +93,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     let status = run_with_client(&client, output, command, tls_dir).await?;
     if status == ExitStatus::Missed {
         // The result of a block names only the kind of its failure, such as `unreachable`.
-        for failure in client.failures() {
+        for failure in client.diagnostics().failures() {
             eprintln!("hearth: cannot use {failure}");
         }
     }

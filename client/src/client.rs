@@ -1,21 +1,26 @@
-//! The public client of a cluster. Each method delegates to the module of its subject.
+//! The public client of a cluster. Each method delegates to the type that owns its subject.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_fabric::{BlockBuf, GpuPath, TransportKind};
-use hearth_proto::{BlockKey, Retention, router, v1};
+use hearth_fabric::{BlockBuf, RdmaDevices};
+use hearth_proto::Retention;
+use hearth_tls::Tls;
 
 use crate::blocks::{
-    ChangeResult, Freshness, GetOptions, GetResult, GpuProbe, LookupResult, PrefetchResult, PrefetchTarget,
-    ProbeError, ProbeOptions, PutBlock, PutOptions, PutResult, TransportProbe,
+    BlockChanger, BlockLocator, BlockReader, BlockWriter, ChangeResult, Diagnostics, GetOptions, GetResult,
+    LookupResult, PrefetchResult, PrefetchTarget, Prefetcher, PutBlock, PutOptions, PutResult,
+    RetentionSetter, StoreProbe,
 };
 use crate::chain::Chain;
 use crate::config::ClientConfig;
-use crate::error::{DiscoveryError, LookupError, RequestError, StatusError};
-use crate::health::NodeFailure;
+use crate::error::{DiscoveryError, RequestError};
+use crate::nodes::{ControlPeer, Topology, TransferLog};
 use crate::routing::Routing;
-use crate::rpc::{CallError, ClaimGrant, ClaimResult, ClientState, PrefillDecision, WatchResult};
+use crate::rpc::{
+    Admin, CallError, Claims, ClusterCaller, ClusterChoice, Discovery, EngineRegistry, PeerCaller, PinGrant,
+    Pins,
+};
 
 /// A client of one cluster.
 ///
@@ -26,96 +31,66 @@ use crate::rpc::{CallError, ClaimGrant, ClaimResult, ClientState, PrefillDecisio
 /// them are idempotent.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) state: Arc<ClientState>,
+    parts: Arc<ClientParts>,
+}
+
+/// The parts that all clones of a client share.
+struct ClientParts {
+    config: Arc<ClientConfig>,
+    locator: Arc<BlockLocator>,
+    changer: Arc<BlockChanger>,
+    reader: BlockReader,
+    writer: BlockWriter,
+    prefetcher: Prefetcher,
+    retention: RetentionSetter,
+    pins: Pins,
+    admin: Admin,
+    diagnostics: Diagnostics,
+    claims: Claims,
+    engines: EngineRegistry,
+    routing: Routing,
+    store_probe: StoreProbe,
 }
 
 impl Client {
-    // The cluster.
-
     /// Creates a client that connects on first use, so that an engine starts without waiting for the store.
     ///
     /// # Errors
     /// [`DiscoveryError::NoSeed`] and [`DiscoveryError::BadSeed`]: fix the configuration.
-    pub fn new(config: ClientConfig) -> Result<Self, DiscoveryError> {
-        Ok(Self { state: Arc::new(ClientState::new(config)?) })
+    pub fn new(mut config: ClientConfig) -> Result<Self, DiscoveryError> {
+        if config.seeds.is_empty() {
+            return Err(DiscoveryError::NoSeed);
+        }
+        if config.tenant().is_some() {
+            // Shared memory and RDMA have no client certificates, so nodes would assign the tenant to the default
+            // namespace.
+            config.socket_dir = None;
+            config.rdma = RdmaDevices::Off;
+        }
+
+        let mut seeds = Vec::new();
+        for address in &config.seeds {
+            let Some(seed) = parse_seed(address, config.tls.as_ref()) else {
+                return Err(DiscoveryError::BadSeed { seed: address.clone() });
+            };
+            seeds.push(Arc::new(seed));
+        }
+        Ok(Self { parts: Arc::new(ClientParts::new(config, seeds)) })
     }
 
     /// Creates a client and fetches the list of nodes.
     ///
     /// # Errors
-    /// As [`Client::new`] and [`Client::nodes`].
+    /// As [`Client::new`] and [`Admin::nodes`].
     pub async fn connect(config: ClientConfig) -> Result<Self, DiscoveryError> {
         let client = Self::new(config)?;
-        client.nodes().await?;
+        client.admin().nodes().await?;
         Ok(client)
     }
 
     /// The configuration of the client.
     pub fn config(&self) -> &ClientConfig {
-        &self.state.config
-    }
-
-    /// Lists the nodes of the cluster. Any node can answer, within the default deadline.
-    ///
-    /// # Errors
-    /// [`DiscoveryError::Unreachable`] names each node that was tried, and the cause;
-    /// [`DiscoveryError::OtherCluster`] and [`DiscoveryError::TwoClusters`] name both clusters.
-    pub async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
-        self.state.nodes().await
-    }
-
-    /// Returns why the client has paused its calls to nodes: the latest failure of each service of a node that has not
-    /// answered since that failure.
-    pub fn failures(&self) -> Vec<NodeFailure> {
-        self.state.topology.current_failures()
-    }
-
-    /// Returns the status of a node from [`Client::nodes`].
-    ///
-    /// # Errors
-    /// [`StatusError`] if the node does not answer within the default deadline, or another node has its address.
-    pub async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
-        self.state.node_status(node).await
-    }
-
-    /// Returns the status of whichever node has this address.
-    ///
-    /// # Errors
-    /// [`StatusError`] if the node does not answer within the default deadline.
-    pub async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
-        self.state.status(address).await
-    }
-
-    /// Measures the latency and throughput of every transport to each node that is up.
-    ///
-    /// The nodes are measured one after the other, so that they do not compete for this client's bandwidth.
-    /// The blocks that the probe stores are removed afterwards.
-    ///
-    /// # Errors
-    /// As [`Client::nodes`]. The error of a single transport is in its [`TransportProbe::speed`].
-    pub async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
-        self.state.probe(options).await
-    }
-
-    /// Sends a block from a GPU to a node and back, and returns the path that loads over this transport take. RDMA and TCP
-    /// are tested with a node on another host, if the cluster has one. The result is `None` if no such node has the transport.
-    ///
-    /// The rates of the paths are afterwards in [`crate::Gpu::paths`]. GPUDirect is disabled if it fails while host memory
-    /// works, or if it is much slower.
-    ///
-    /// # Errors
-    /// As [`Client::nodes`]. The error of the transport is inside the result.
-    pub async fn probe_gpu(
-        &self,
-        probe: &GpuProbe,
-    ) -> Result<Option<Result<GpuPath, ProbeError>>, DiscoveryError> {
-        self.state.probe_gpu(probe).await
-    }
-
-    /// Connects to a node over each transport that both ends support, within the default deadline, and transfers no
-    /// blocks. The results are in the order of preference: calls use the first transport that works.
-    pub async fn check_transports(&self, node: &v1::Node) -> Vec<(TransportKind, Result<(), ProbeError>)> {
-        self.state.check_transports(node).await
+        &self.parts.config
     }
 
     // Reading blocks.
@@ -126,26 +101,12 @@ impl Client {
     /// The lookup counts as a use of the stored blocks, which delays their eviction. A caller that only wants to know
     /// where blocks are calls [`Self::locate`].
     pub async fn lookup(&self, chain: &Chain, timeout: Option<Duration>) -> LookupResult {
-        self.state.lookup(chain, self.state.deadline(timeout)).await
+        self.parts.locator.lookup(chain, self.parts.config.deadline_after(timeout)).await
     }
 
     /// As [`Self::lookup`], but does not count as a use of the blocks. It is meant for routers, operators and polls.
     pub async fn locate(&self, chain: &Chain, timeout: Option<Duration>) -> LookupResult {
-        self.state.locate(chain, self.state.deadline(timeout)).await
-    }
-
-    /// As [`Self::locate`], with a minimum freshness.
-    ///
-    /// # Errors
-    /// [`LookupError`], by the deadline: retry, or use [`Self::lookup`]. An engine should use
-    /// [`Self::lookup`], because an answer in time is worth more to it than a fresh one.
-    pub async fn lookup_fresh(
-        &self,
-        chain: &Chain,
-        freshness: &Freshness,
-        timeout: Option<Duration>,
-    ) -> Result<LookupResult, LookupError> {
-        self.state.lookup_fresh(chain, freshness, self.state.deadline(timeout)).await
+        self.parts.locator.locate(chain, self.parts.config.deadline_after(timeout)).await
     }
 
     /// Reads blocks of a chain that was looked up.
@@ -166,7 +127,7 @@ impl Client {
         options: GetOptions,
         done: impl FnMut(usize, GetResult),
     ) -> Result<(), RequestError> {
-        self.state.get(lookup, blocks, options, done).await
+        self.parts.reader.get(lookup, blocks, options, done).await
     }
 
     /// Looks a chain up and reads its stored prefix, in chain order.
@@ -175,44 +136,7 @@ impl Client {
     /// lookup and the get together take at most the timeout of the options. An engine that has its own
     /// buffers calls [`Client::lookup`] and [`Client::get`] instead.
     pub async fn get_chain(&self, chain: &Chain, block_bytes: usize, options: GetOptions) -> Vec<GetResult> {
-        self.state.get_chain(chain, block_bytes, options).await
-    }
-
-    /// Returns the client of the cluster's KV-aware request router.
-    pub fn routing(&self) -> Routing {
-        Routing::new(Arc::clone(&self.state))
-    }
-
-    // Engines and their models.
-
-    /// Registers the layout of an engine, and reports its prompt tokens and speeds. The client overwrites `node_id` in
-    /// the report with the id of its own node. The engine repeats the call at the interval in the response.
-    ///
-    /// # Errors
-    /// [`CallError`]; the next report replaces this one.
-    pub async fn report_engine(
-        &self,
-        report: router::ReportEngineRequest,
-        timeout: Option<Duration>,
-    ) -> Result<router::ReportEngineResponse, CallError> {
-        self.state.report_engine(report, timeout).await
-    }
-
-    /// Lists the layouts that engines have registered under a served name in the client's namespace, the most recently
-    /// used one first.
-    ///
-    /// # Errors
-    /// [`CallError`].
-    pub async fn layouts(&self, model: &str) -> Result<Vec<router::EngineLayout>, CallError> {
-        self.state.layouts(model).await
-    }
-
-    /// Lists the served models of all namespaces, with their prompt tokens. Tenants may not call this.
-    ///
-    /// # Errors
-    /// [`CallError`], also if the router does not answer.
-    pub async fn served_models(&self) -> Result<Vec<router::ServedModel>, CallError> {
-        self.state.served_models().await
+        self.parts.reader.get_chain(chain, block_bytes, options).await
     }
 
     // Storing blocks.
@@ -235,7 +159,7 @@ impl Client {
         blocks: &[PutBlock],
         options: PutOptions,
     ) -> Result<Vec<PutResult>, RequestError> {
-        self.state.put(chain, blocks, options).await
+        self.parts.writer.put(chain, blocks, options).await
     }
 
     /// Stores blocks of a chain and calls `done` once per block, with its position in `blocks`: as soon as a
@@ -256,7 +180,7 @@ impl Client {
         options: PutOptions,
         done: impl FnMut(usize, PutResult),
     ) -> Result<(), RequestError> {
-        self.state.put_each(chain, blocks, options, done).await
+        self.parts.writer.put_each(chain, blocks, options, done).await
     }
 
     /// Marks the blocks of a chain from `first_block` on as no longer needed, within `timeout` (default: the configured
@@ -279,7 +203,7 @@ impl Client {
             // The chain ends before `first_block`.
             return Vec::new();
         };
-        self.state.demote(&unneeded, timeout).await
+        self.parts.changer.demote(&unneeded, timeout).await
     }
 
     /// Brings the blocks of a chain to a tier of a node before they are requested, within `timeout` (default: the
@@ -297,7 +221,7 @@ impl Client {
         target: PrefetchTarget,
         timeout: Option<Duration>,
     ) -> Result<Vec<PrefetchResult>, RequestError> {
-        self.state.prefetch(chain, target, timeout).await
+        self.parts.prefetcher.prefetch(chain, target, timeout).await
     }
 
     /// Removes the blocks of a chain from all nodes, for all users of the namespace, within `timeout`
@@ -309,80 +233,7 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future does not stop removals that were sent.
     pub async fn remove(&self, chain: &Chain, timeout: Option<Duration>) -> Vec<ChangeResult> {
-        self.state.remove(chain, timeout).await
-    }
-
-    // Single-flight prefill: of all workers that miss a block, one computes it.
-
-    /// Decides what the caller should do with a chain: claims its first missing block, or waits for the
-    /// worker that computes it.
-    ///
-    /// Returns within `timeout` and never fails: if the cluster cannot decide in time, the answer is
-    /// [`PrefillDecision::ComputeUnclaimed`].
-    pub async fn single_flight(
-        &self,
-        chain: &Chain,
-        claimant: &[u8],
-        ttl: Duration,
-        timeout: Option<Duration>,
-    ) -> PrefillDecision {
-        self.state.single_flight(chain, claimant, ttl, timeout).await
-    }
-
-    /// Requests the exclusive right to compute the first block of a chain that no node stores. The result states whether
-    /// the caller has received this claim, another worker holds it, or the whole chain is stored.
-    ///
-    /// `claimant` has 1 to 128 bytes and is unique among workers; the same claimant gets the same claim
-    /// again. The claim ends after `ttl` unless it is renewed, and when the block is put.
-    ///
-    /// # Errors
-    /// [`CallError`]: compute the block without a claim.
-    pub async fn claim(
-        &self,
-        chain: &Chain,
-        claimant: &[u8],
-        ttl: Duration,
-        timeout: Option<Duration>,
-    ) -> Result<ClaimResult, CallError> {
-        self.state.claim(chain, claimant, ttl, timeout).await
-    }
-
-    /// Extends a claim, and returns the grant with its new expiry. Returns `None` if the claim has already ended.
-    ///
-    /// # Errors
-    /// [`CallError`]: continue the computation, because the result can be put without a claim.
-    pub async fn renew_claim(
-        &self,
-        grant: &ClaimGrant,
-        ttl: Duration,
-        timeout: Option<Duration>,
-    ) -> Result<Option<ClaimGrant>, CallError> {
-        self.state.renew_claim(grant, ttl, timeout).await
-    }
-
-    /// Releases a claim, for example after a failed computation. Returns false if the claim had ended.
-    ///
-    /// # Errors
-    /// [`CallError`]: the claim expires by itself.
-    pub async fn release_claim(
-        &self,
-        grant: &ClaimGrant,
-        timeout: Option<Duration>,
-    ) -> Result<bool, CallError> {
-        self.state.release_claim(grant, timeout).await
-    }
-
-    /// Waits until a claimed block is stored, its claim has ended, or `timeout` has passed. The result states which of
-    /// these has happened.
-    ///
-    /// # Errors
-    /// [`CallError`]: compute the block instead.
-    pub async fn watch_block(
-        &self,
-        key: BlockKey,
-        timeout: Option<Duration>,
-    ) -> Result<WatchResult, CallError> {
-        self.state.watch_block(key, timeout).await
+        self.parts.changer.remove(chain, timeout).await
     }
 
     // Retention.
@@ -400,8 +251,8 @@ impl Client {
         chain: &Chain,
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinBlocksResponse, CallError> {
-        self.state.pin(pin_id, chain, ttl, timeout).await
+    ) -> Result<PinGrant, CallError> {
+        self.parts.pins.pin(pin_id, chain, ttl, timeout).await
     }
 
     /// Renews a pin without changing its blocks.
@@ -413,8 +264,8 @@ impl Client {
         pin_id: [u8; 16],
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinBlocksResponse, CallError> {
-        self.state.renew_pin(pin_id, ttl, timeout).await
+    ) -> Result<PinGrant, CallError> {
+        self.parts.pins.renew_pin(pin_id, ttl, timeout).await
     }
 
     /// Removes a pin. Returns false if it does not exist or has ended.
@@ -422,15 +273,7 @@ impl Client {
     /// # Errors
     /// [`CallError`]; the call is idempotent.
     pub async fn unpin(&self, pin_id: [u8; 16], timeout: Option<Duration>) -> Result<bool, CallError> {
-        self.state.unpin(pin_id, timeout).await
-    }
-
-    /// Lists the pins of the caller's namespace, as known to the node that answers.
-    ///
-    /// # Errors
-    /// [`CallError`] if no node answers.
-    pub async fn pins(&self, timeout: Option<Duration>) -> Result<v1::ListPinsResponse, CallError> {
-        self.state.pins(timeout).await
+        self.parts.pins.unpin(pin_id, timeout).await
     }
 
     /// Changes the retention of the blocks of a chain on all nodes that store them. A node that is down may miss the change.
@@ -448,123 +291,78 @@ impl Client {
         retention: Retention,
         timeout: Option<Duration>,
     ) -> Result<(), CallError> {
-        self.state.set_retention(chain, retention, timeout).await
+        self.parts.retention.set_retention(chain, retention, timeout).await
     }
 
-    // Administration.
+    // Calls for operators, routers and the adapters of engines.
 
-    /// Creates or updates a namespace. Returns false if nothing changed.
-    ///
-    /// # Errors
-    /// [`CallError`]; the call is idempotent.
-    pub async fn put_namespace(&self, spec: v1::NamespaceSpec) -> Result<bool, CallError> {
-        self.state.put_namespace(spec).await
+    /// Returns the operator's calls: nodes, namespaces, purges, the policy and upgrades.
+    pub fn admin(&self) -> &Admin {
+        &self.parts.admin
     }
 
-    /// Deletes a namespace that has no pins, and starts the purge of its blocks. Returns false if it does not exist.
-    ///
-    /// # Errors
-    /// [`CallError`]; the call is idempotent.
-    pub async fn delete_namespace(&self, name: &str) -> Result<bool, CallError> {
-        self.state.delete_namespace(name).await
+    /// Returns the self-tests and measurements of this client.
+    pub fn diagnostics(&self) -> &Diagnostics {
+        &self.parts.diagnostics
     }
 
-    /// Orders all nodes to erase the blocks of a model or a layout. [`Client::purges`] shows when they have done so.
-    ///
-    /// # Errors
-    /// [`CallError`]. A repeated call also erases the blocks that were put in between.
-    pub async fn start_purge(&self, request: v1::StartPurgeRequest) -> Result<(), CallError> {
-        self.state.start_purge(request).await
+    /// Returns the calls with which workers agree on which of them computes a missing block.
+    pub fn claims(&self) -> &Claims {
+        &self.parts.claims
     }
 
-    /// Lists the purges, and the nodes that have not finished them.
-    ///
-    /// # Errors
-    /// [`CallError`], also if the cluster has no leader.
-    pub async fn purges(&self) -> Result<v1::ListPurgesResponse, CallError> {
-        self.state.purges().await
+    /// Returns the calls that register engines and list their models.
+    pub fn engines(&self) -> &EngineRegistry {
+        &self.parts.engines
     }
 
-    /// Lists all namespaces and their pinned bytes, as known to the node that answers.
-    ///
-    /// # Errors
-    /// [`CallError`] if no node answers.
-    pub async fn namespaces(&self) -> Result<Vec<v1::NamespaceUse>, CallError> {
-        self.state.namespaces().await
+    /// Returns the client of the cluster's KV-aware request router.
+    pub fn routing(&self) -> Routing {
+        self.parts.routing.clone()
     }
 
-    /// Replaces the cluster policy. Returns false if nothing changed.
-    ///
-    /// # Errors
-    /// [`CallError`]; the call is idempotent.
-    pub async fn put_policy(&self, policy: v1::ClusterPolicy) -> Result<bool, CallError> {
-        self.state.put_policy(policy).await
+    /// Returns the probe with which a circuit breaker checks the store.
+    pub(crate) fn store_probe(&self) -> &StoreProbe {
+        &self.parts.store_probe
     }
+}
 
-    /// Returns the cluster policy, as known to the node that answers.
-    ///
-    /// # Errors
-    /// [`CallError`] if no node answers.
-    pub async fn policy(&self) -> Result<v1::ReadPolicyResponse, CallError> {
-        self.state.policy().await
+impl ClientParts {
+    /// Creates the parts from the lowest layer upwards. Each part receives only the parts that it uses.
+    fn new(config: ClientConfig, seeds: Vec<Arc<ControlPeer>>) -> Self {
+        let config = Arc::new(config);
+        let topology = Arc::new(Topology::new(seeds, config.cluster, config.tls.clone()));
+        let transfer_log = Arc::new(TransferLog::default());
+        let cluster_choice = Arc::new(ClusterChoice::new(&topology, &config));
+        let peers = Arc::new(PeerCaller::new(&topology, &cluster_choice));
+        let discovery = Arc::new(Discovery::new(&config, &topology, &cluster_choice, &peers));
+        let cluster = Arc::new(ClusterCaller::new(&config, &peers, &discovery));
+        let locator = Arc::new(BlockLocator::new(&topology, &peers, &discovery));
+        let changer = Arc::new(BlockChanger::new(&config, &topology, &locator));
+        Self {
+            reader: BlockReader::new(&config, &topology, &locator, &transfer_log),
+            writer: BlockWriter::new(&config, &topology, &discovery, &locator),
+            prefetcher: Prefetcher::new(&config, &topology, &peers, &locator),
+            retention: RetentionSetter::new(&config, &topology, &discovery, &locator, &changer),
+            pins: Pins::new(&cluster),
+            admin: Admin::new(&config, &topology, &discovery, &cluster),
+            diagnostics: Diagnostics::new(&config, &topology, &discovery, &locator),
+            claims: Claims::new(&config, &cluster),
+            engines: EngineRegistry::new(&topology, &cluster),
+            routing: Routing::new(&config, &cluster, &transfer_log),
+            store_probe: StoreProbe::new(&config, &topology, &discovery),
+            config,
+            locator,
+            changer,
+        }
     }
+}
 
-    /// Starts to drain a node: its blocks are copied to other nodes. False if the node is being drained
-    /// already.
-    ///
-    /// # Errors
-    /// [`CallError`]; the call is idempotent.
-    pub async fn drain_node(&self, node_id: u64) -> Result<bool, CallError> {
-        self.state.drain_node(node_id).await
+/// Returns the gRPC services at an address; `None` unless it has the form `HOST:PORT`.
+fn parse_seed(address: &str, tls: Option<&Tls>) -> Option<ControlPeer> {
+    let (host, port) = address.rsplit_once(':')?;
+    if host.is_empty() || host.contains('/') || port.parse::<u16>().is_err() {
+        return None;
     }
-
-    /// Cancels a drain. Returns false if the node is not being drained.
-    ///
-    /// # Errors
-    /// [`CallError`]; the call is idempotent.
-    pub async fn undrain_node(&self, node_id: u64) -> Result<bool, CallError> {
-        self.state.undrain_node(node_id).await
-    }
-
-    /// Returns the progress of drains and repairs, as known to the node that answers.
-    ///
-    /// # Errors
-    /// [`CallError`] if no node answers.
-    pub async fn progress(&self) -> Result<v1::ReadProgressResponse, CallError> {
-        self.state.progress().await
-    }
-
-    /// Removes a node from the cluster permanently, and returns whether the call has changed anything. `force` also
-    /// removes a node that is not drained.
-    ///
-    /// # Errors
-    /// [`CallError`]; the call is idempotent.
-    pub async fn remove_node(&self, node_id: u64, force: bool) -> Result<bool, CallError> {
-        self.state.remove_node(node_id, force).await
-    }
-
-    /// Changes the wanted number of directory nodes, and returns whether it differs from the previous one.
-    ///
-    /// # Errors
-    /// [`CallError`]; a refusal names the fix.
-    pub async fn resize_directory(&self, nodes: u32) -> Result<bool, CallError> {
-        self.state.resize_directory(v1::ResizeDirectoryRequest { nodes }).await
-    }
-
-    /// Returns the directory nodes and the number of directory groups.
-    ///
-    /// # Errors
-    /// [`CallError`].
-    pub async fn directory(&self) -> Result<v1::ReadDirectoryResponse, CallError> {
-        self.state.directory().await
-    }
-
-    /// Allows the nodes to write commands up to `version` to the Raft logs, which completes an upgrade. Zero stands for
-    /// the newest version that the answering node knows.
-    ///
-    /// # Errors
-    /// [`CallError`]; a refusal names the nodes that do not support the version.
-    pub async fn finalize_version(&self, version: u32) -> Result<v1::FinalizeVersionResponse, CallError> {
-        self.state.finalize_version(version).await
-    }
+    ControlPeer::new(address, tls)
 }

@@ -1,10 +1,10 @@
 //! Client configuration: addresses, deadlines, transports and certificates.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_fabric::{RdmaDevices, TransferMemory, default_socket_dir};
-use hearth_proto::limits::CALL_DEADLINE_MS_DEFAULT;
+use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX};
 use hearth_proto::{ClusterId, NamespaceId};
 use hearth_tls::Tls;
 
@@ -63,5 +63,12 @@ impl ClientConfig {
         let role = self.tls.as_ref()?.role();
         let tenant = role.tenant()?;
         Some(tenant.to_owned())
+    }
+
+    /// Returns the deadline of a call that starts now. `None` stands for the configured timeout, and every timeout is
+    /// limited to [`CALL_DEADLINE_MS_MAX`].
+    pub(crate) fn deadline_after(&self, timeout: Option<Duration>) -> Instant {
+        let timeout = timeout.unwrap_or(self.deadline);
+        Instant::now() + timeout.min(Duration::from_millis(CALL_DEADLINE_MS_MAX))
     }
 }

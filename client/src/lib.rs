@@ -1,8 +1,7 @@
 //! The Rust client of Hearth: looks up, reads, writes and removes blocks of a cluster's KV cache.
 //!
 //! ```no_run
-//! use hearth_client::{Chain, Client, ClientConfig, GetOptions, PutBlock, PutOptions};
-//! use hearth_proto::BlockKey;
+//! use hearth_client::{BlockKey, Chain, Client, ClientConfig, GetOptions, PutBlock, PutOptions};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::connect(ClientConfig::new(["127.0.0.1:7400"])).await?;
@@ -13,8 +12,8 @@
 //! # }
 //! ```
 //!
-//! The types to know first are [`Client`], with all operations, [`Chain`], the block keys of a prompt, and
-//! [`GetResult`], a hit with its buffer or the reason of a miss.
+//! The types to know first are [`Client`], with the operations on blocks, [`Chain`], the block keys of a prompt, and
+//! [`GetResult`], a hit with its buffer or the reason of a miss. Operators use [`Client::admin`].
 //!
 //! A call returns by its deadline, and a slow, full or unavailable store looks like a miss (INV-HARMLESS).
 //! Lookups, gets and puts only return errors for invalid requests. Calls that change the state of the cluster
@@ -26,8 +25,8 @@
 //!
 //! | Where | What |
 //! |---|---|
-//! | `client.rs` | the public API |
-//! | `blocks/` | lookup, get, put, remove, retention, and the transport probe |
+//! | `client.rs` | the operations on blocks, and the parts of a client |
+//! | `blocks/` | lookup, get, put, remove, retention, and diagnostics |
 //! | `nodes/` | known nodes and the connections to them |
 //! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store, and causes of failures |
 //! | `rpc/` | gRPC calls with failover: discovery, claims, pins, administration |
@@ -47,9 +46,9 @@ mod store_breaker;
 mod trace;
 
 pub use blocks::{
-    ChangeResult, Freshness, GetOptions, GetResult, GpuProbe, Hit, LookupResult, LookupSource, MissReason,
-    NotStoredReason, PrefetchResult, PrefetchTarget, ProbeError, ProbeOptions, PutBlock, PutOptions,
-    PutResult, Replica, TransportProbe, TransportSpeed,
+    ChangeResult, Diagnostics, Freshness, GetOptions, GetResult, GpuProbe, Hit, LookupResult, LookupSource,
+    MissReason, NotStoredReason, PrefetchResult, PrefetchTarget, ProbeError, ProbeOptions, PutBlock,
+    PutOptions, PutResult, Replica, TransportProbe, TransportSpeed,
 };
 pub use chain::Chain;
 pub use client::Client;
@@ -65,10 +64,17 @@ pub use hearth_fabric::{
     RING_BYTES_DEFAULT, RdmaDevices, ScatterList, Snapshot, StagingBuf, TransferMemory, TransportKind,
     default_socket_dir,
 };
-pub use hearth_proto::{TraceId, TraceParent, Urgency};
+pub use hearth_proto::v1::RefusalReason;
+pub use hearth_proto::{
+    AckLevel, BlockKey, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, TraceId,
+    TraceParent, Urgency,
+};
 pub use hearth_tls::{CertificateRefusal, TENANT_URI_PREFIX, TLS_DIR_VARIABLE, Tls, TlsError};
 pub use nodes::NODE_HEALTH_TARGET;
 pub use routing::{RouteError, Routing};
-pub use rpc::{CallError, ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
+pub use rpc::{
+    Admin, CallError, ClaimGrant, ClaimResult, ClaimStatus, Claims, EngineRegistry, NodeRemoval, PinGrant,
+    PrefillDecision, WatchResult,
+};
 pub use store_breaker::StoreBreaker;
 pub use trace::{current_trace, new_trace, with_trace};

@@ -6,33 +6,31 @@
 //! cargo run --example put_and_get -- 127.0.0.1:7400
 //! ```
 
+use std::error::Error;
+use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
-use hearth_client::{Chain, Client, ClientConfig, GetOptions, GetResult, PutBlock, PutOptions, PutResult};
-use hearth_proto::{Layout, PrefixHash};
+use hearth_client::{
+    Chain, Client, ClientConfig, GetOptions, GetResult, Layout, PrefixHash, PutBlock, PutOptions, PutResult,
+};
 
 const BLOCK_BYTES: usize = 1 << 20;
+const BLOCK_TOKENS: u32 = 64;
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".to_owned());
+    run(&address, &mut std::io::stdout()).await
+}
+
+pub(crate) async fn run(address: &str, output: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let mut config = ClientConfig::new([address]);
     // An engine sets the time after which it computes a block instead of waiting for it.
     config.deadline = Duration::from_secs(30);
     let client = Client::connect(config).await?;
 
     // Engines share blocks only if all properties of their KV caches are equal.
-    let layout = Layout {
-        model: "example".to_owned(),
-        revision: String::new(),
-        dtype: "bf16".to_owned(),
-        block_tokens: 64,
-        tensor_parallel: (0, 1),
-        pipeline_parallel: (0, 1),
-        shape: vec![BLOCK_BYTES as u64 / 2],
-        page_order: "page_first".to_owned(),
-    };
+    let layout = Layout::new("example", "bf16", BLOCK_TOKENS, &[BLOCK_BYTES as u64 / 2]);
     // An engine has a hash of all tokens up to the end of each block.
     let prefix_hashes = [PrefixHash::new(&[1; 32])?, PrefixHash::new(&[2; 32])?];
     let chain = Chain::new(layout.id(), &prefix_hashes)?;
@@ -42,8 +40,10 @@ async fn main() -> anyhow::Result<()> {
     let results = client.put(&chain, &puts, PutOptions::default()).await?;
     for (index, result) in results.iter().enumerate() {
         match result {
-            PutResult::Stored { node, .. } => println!("block {index} is stored on node {node}"),
-            PutResult::NotStored(reason) => bail!("block {index} is not stored: {reason:?}"),
+            PutResult::Stored { node, .. } => writeln!(output, "block {index} is stored on node {node}")?,
+            PutResult::NotStored(reason) => {
+                return Err(format!("block {index} is not stored: {reason:?}").into());
+            }
         }
     }
 
@@ -51,10 +51,12 @@ async fn main() -> anyhow::Result<()> {
     for (index, result) in results.iter().enumerate() {
         match result {
             GetResult::Hit(hit) => {
-                ensure!(hit.buffer.as_slice() == blocks[index], "block {index} has other bytes");
-                println!("block {index} was read over {}", hit.transport.as_str());
+                assert!(hit.buffer.as_slice() == blocks[index], "block {index} has other bytes");
+                writeln!(output, "block {index} was read over {}", hit.transport.as_str())?;
             }
-            GetResult::Miss { reason, .. } => bail!("block {index} was not read: {}", reason.as_str()),
+            GetResult::Miss { reason, .. } => {
+                return Err(format!("block {index} was not read: {}", reason.as_str()).into());
+            }
         }
     }
     Ok(())

@@ -156,7 +156,8 @@ fn several_expected_nodes_need_seeds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_wrong_cluster_is_refused_with_both_ids() {
     let cluster = start_nodes(1).await;
-    let own = cluster.client(0).await.expect("the node answers").nodes().await.expect("the node answers");
+    let own =
+        cluster.client(0).await.expect("the node answers").admin().nodes().await.expect("the node answers");
     let own = hearth_proto::hex::encode(&own.cluster_id);
     let other = "0123456789abcdef0123456789abcdef";
     let folder = tempfile::tempdir().expect("a temporary folder");

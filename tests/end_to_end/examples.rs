@@ -1,5 +1,10 @@
 //! The programs in `examples/` work with a running node.
 
+// Cargo gives tests no path to the program of an example, so this test compiles the source.
+#[allow(dead_code, reason = "the test calls `run` in place of `main`")]
+#[path = "../../examples/rust/put_and_get.rs"]
+mod put_and_get;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -30,8 +35,9 @@ fn stdout_of(command: &mut Command) -> String {
 async fn rust_example_reads_the_blocks_that_it_stored() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let node = start_node(folder.path()).await;
-    let example = program_path("hearth-example").expect("hearth-example is built");
-    let text = stdout_of(Command::new(example).arg(node.control_address()));
+    let mut output = Vec::new();
+    put_and_get::run(&node.control_address(), &mut output).await.expect("the example succeeds");
+    let text = String::from_utf8(output).expect("text");
     assert_eq!(text.matches("was read over").count(), 2, "{text}");
 }
 

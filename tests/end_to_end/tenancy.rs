@@ -21,7 +21,7 @@ fn sub_chain(chain: &Chain, positions: std::ops::Range<usize>) -> Chain {
 }
 
 async fn claim_granted(client: &Client, chain: &Chain, claimant: &[u8], ttl: Duration) -> ClaimGrant {
-    let answer = client.claim(chain, claimant, ttl, None).await.expect("the cluster has a leader");
+    let answer = client.claims().claim(chain, claimant, ttl, None).await.expect("the cluster has a leader");
     match answer.status {
         ClaimStatus::Granted(grant) => grant,
         other => panic!("not granted: {other:?}"),
@@ -46,7 +46,7 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
     // The owner renews its claim and reports each renewal until it is aborted.
     let (renewed, mut renewals) = tokio::sync::mpsc::channel(1);
     let claimant = tokio::spawn(async move {
-        while let Ok(Some(_)) = owner.renew_claim(&grant, ttl, Some(TIMEOUT)).await {
+        while let Ok(Some(_)) = owner.claims().renew(&grant, ttl, Some(TIMEOUT)).await {
             if renewed.send(()).await.is_err() {
                 return;
             }
@@ -58,7 +58,8 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
             (cluster.client(number % 3).await.expect("the node answers"), missing.clone());
         waiters.spawn(async move {
             let name = format!("waiter {number}");
-            let decision = client.single_flight(&missing, name.as_bytes(), TIMEOUT, Some(TIMEOUT)).await;
+            let decision =
+                client.claims().single_flight(&missing, name.as_bytes(), TIMEOUT, Some(TIMEOUT)).await;
             (number, decision)
         });
     }
@@ -81,7 +82,11 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
     };
     assert!(new_grant.token > grant.token, "each grant has a new token");
     let client = cluster.client(winner % 3).await.expect("the node answers");
-    assert_eq!(client.renew_claim(&grant, ttl, None).await, Ok(None), "the expired claim cannot be renewed");
+    assert_eq!(
+        client.claims().renew(&grant, ttl, None).await,
+        Ok(None),
+        "the expired claim cannot be renewed"
+    );
     // Put the claimed block last, so that the waiters find the whole chain when the claim ends.
     put_all(&client, &sub_chain(&missing, 1..4), BLOCK, AckLevel::Durable).await.expect("stored");
     assert!(waiters.try_join_next().is_none(), "exactly one waiter got the claim");
@@ -97,7 +102,7 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
     let got = get_until_found(&reader, &missing, BLOCK).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), missing.len(), "{:?}", got.misses);
     assert_eq!(
-        client.release_claim(&new_grant, None).await,
+        client.claims().release(&new_grant, None).await,
         Ok(false),
         "storing the block has ended the claim"
     );
@@ -111,7 +116,7 @@ async fn a_block_lost_with_its_only_replica_can_be_claimed() {
     cluster.wait_committed_blocks(3).await.expect("the directory is replicated");
     let [first, second] = [0, 1].map(|home| cluster.client(home));
     let (first, second) = (first.await.expect("the node answers"), second.await.expect("the node answers"));
-    let present = first.claim(&lost, b"a", TIMEOUT, None).await.expect("the cluster has a leader");
+    let present = first.claims().claim(&lost, b"a", TIMEOUT, None).await.expect("the cluster has a leader");
     assert_eq!((present.present_blocks, present.status), (3, ClaimStatus::Present));
 
     cluster.nodes[2].kill().expect("node 2 was running");
@@ -121,12 +126,12 @@ async fn a_block_lost_with_its_only_replica_can_be_claimed() {
     })
     .await;
     let grant = claim_granted(&first, &lost, b"a", TIMEOUT).await;
-    let other = second.claim(&lost, b"b", TIMEOUT, None).await.expect("the cluster has a leader");
+    let other = second.claims().claim(&lost, b"b", TIMEOUT, None).await.expect("the cluster has a leader");
     assert!(matches!(&other.status, ClaimStatus::Held { claimant, .. } if claimant == "a"), "{other:?}");
     // After its release, another client can claim the block.
     let key = lost.keys()[0];
     let (watched, released) =
-        tokio::join!(second.watch_block(key, Some(TIMEOUT)), first.release_claim(&grant, None));
+        tokio::join!(second.claims().watch_block(key, Some(TIMEOUT)), first.claims().release(&grant, None));
     assert_eq!((watched, released), (Ok(WatchResult::Free), Ok(true)));
     claim_granted(&second, &lost, b"b", TIMEOUT).await;
 }
@@ -157,7 +162,7 @@ async fn pins_and_retentions_survive_crashes() {
     operator.set_retention(&retained, high, None).await.expect("the cluster has a leader");
 
     cluster.nodes[leader].kill().expect("the leader was running");
-    let listed = operator.pins(Some(READ_TIMEOUT)).await.expect("the node answers");
+    let listed = operator.admin().pins(Some(READ_TIMEOUT)).await.expect("the node answers");
     assert_eq!(listed.pins.len(), 1, "INV-PIN: acknowledged pins can be read without a leader");
     let renewed = operator.renew_pin([7; 16], ttl, Some(TIMEOUT)).await.expect("another leader takes over");
     assert_eq!((renewed.pinned_bytes, renewed.expires_at_ms > answer.expires_at_ms), (32 << 20, true));
@@ -200,9 +205,9 @@ async fn blocks_that_are_put_after_their_pin_count_with_their_real_size() {
     let client = cluster.client(0).await.expect("the node answers");
     let (len, blocks) = (1 << 20, chain(30, 33));
     let mut spec =
-        client.namespaces().await.expect("the node answers").remove(0).spec.expect("one is listed");
+        client.admin().namespaces().await.expect("the node answers").remove(0).spec.expect("one is listed");
     spec.pin_quota_bytes = (4 * len + SECTOR_BYTES) as u64;
-    assert_eq!(client.put_namespace(spec).await, Ok(true));
+    assert_eq!(client.admin().put_namespace(spec).await, Ok(true));
     put_all(&client, &sub_chain(&blocks, 0..1), 1, AckLevel::Durable).await.expect("stored");
     let pinned =
         client.pin([1; 16], &blocks, Duration::from_secs(3_600), None).await.expect("within the quota");
@@ -226,13 +231,13 @@ async fn a_put_without_retention_uses_the_namespace_default() {
     let client = cluster.client(0).await.expect("the node answers");
     let len = 1 << 20;
     let (valued, plain) = (chain(20, 32), chain(21, 32));
-    let namespaces = client.namespaces().await.expect("the node answers");
+    let namespaces = client.admin().namespaces().await.expect("the node answers");
     let mut spec = namespaces[0].spec.clone().expect("the default namespace is always there");
     spec.default_priority = 90;
-    assert_eq!(client.put_namespace(spec.clone()).await, Ok(true));
+    assert_eq!(client.admin().put_namespace(spec.clone()).await, Ok(true));
     put_all(&client, &valued, len, AckLevel::Durable).await.expect("stored");
     spec.default_priority = u32::from(Priority::DEFAULT.value());
-    assert_eq!(client.put_namespace(spec).await, Ok(true));
+    assert_eq!(client.admin().put_namespace(spec).await, Ok(true));
     put_all(&client, &plain, len, AckLevel::Durable).await.expect("stored");
     fill_store(&client, 300, len).await;
     assert_eq!(
@@ -273,12 +278,13 @@ async fn invalid_claims_pins_and_retentions_are_refused() {
     let client = cluster.client(0).await.expect("the node answers");
     let some = chain(3, 2);
     for ttl in [Duration::ZERO, Duration::from_millis(99), Duration::from_secs(601), Duration::MAX] {
-        let refused = client.claim(&some, b"a", ttl, None).await.expect_err("the duration is out of range");
+        let refused =
+            client.claims().claim(&some, b"a", ttl, None).await.expect_err("the duration is out of range");
         assert_eq!(refusal_reason(refused), RefusalReason::Malformed, "{ttl:?}");
     }
     for claimant in [&b""[..], &[7; 129]] {
         let refused =
-            client.claim(&some, claimant, TIMEOUT, None).await.expect_err("the claimant is invalid");
+            client.claims().claim(&some, claimant, TIMEOUT, None).await.expect_err("the claimant is invalid");
         assert_eq!(refusal_reason(refused), RefusalReason::Malformed);
     }
     let ttl = Duration::from_secs(60);
@@ -294,13 +300,13 @@ async fn invalid_claims_pins_and_retentions_are_refused() {
     let pinned = client.pin([1; 16], &some, ttl, None).await.expect("a node knows its own blocks");
     assert_eq!(pinned.pinned_bytes, 2 * BLOCK as u64);
     let mut default =
-        client.namespaces().await.expect("the node answers").remove(0).spec.expect("one is listed");
+        client.admin().namespaces().await.expect("the node answers").remove(0).spec.expect("one is listed");
     default.pin_quota_bytes = 3 * BLOCK as u64;
-    assert_eq!(client.put_namespace(default).await, Ok(true));
+    assert_eq!(client.admin().put_namespace(default).await, Ok(true));
     let refused = client.pin([2; 16], &some, ttl, None).await.expect_err("over the quota");
     assert!(refused.to_string().contains("raise its pin quota"), "{refused}");
     assert_eq!(refusal_reason(refused), RefusalReason::Quota);
-    let listed = client.pins(None).await.expect("the node answers");
+    let listed = client.admin().pins(None).await.expect("the node answers");
     assert_eq!((listed.pins.len(), listed.pinned_bytes), (1, 2 * BLOCK as u64));
     let absurd = Retention { priority: Priority::MAX, duration_ms: Some(u64::MAX) };
     let refused = client.set_retention(&some, absurd, None).await.expect_err("the duration is out of range");
@@ -316,18 +322,18 @@ async fn without_a_majority_calls_fail_in_time_and_engines_compute() {
     }
     let some = chain(4, 2);
     let timeout = Duration::from_millis(900);
-    let claim = client.claim(&some, b"a", TIMEOUT, Some(timeout));
+    let claim = client.claims().claim(&some, b"a", TIMEOUT, Some(timeout));
     let (overrun, claim) = measure_overrun(timeout, claim).await;
     let error = claim.expect_err("there is no majority");
     assert!(matches!(error, CallError::Unavailable { .. } | CallError::Unknown { .. }), "{error:?}");
     assert!(overrun <= OVERRUN_MAX, "INV-DEADLINE: {overrun:?}");
-    let decision = client.single_flight(&some, b"a", TIMEOUT, Some(timeout));
+    let decision = client.claims().single_flight(&some, b"a", TIMEOUT, Some(timeout));
     let (overrun, decision) = measure_overrun(timeout, decision).await;
     assert_eq!(decision, PrefillDecision::ComputeUnclaimed, "INV-HARMLESS");
     assert!(overrun <= OVERRUN_MAX, "INV-DEADLINE: {overrun:?}");
     // The client pauses a node that does not answer. Any later answer must end the pause, also an error.
     cluster.nodes[0].pause().expect("the node is running");
-    client.pins(Some(timeout)).await.expect_err("the node is suspended");
+    client.admin().pins(Some(timeout)).await.expect_err("the node is suspended");
     cluster.nodes[0].resume().expect("the node is running");
     // After the node knows that the group has no leader, the outcome is certain and the error contains the reason.
     wait_until("the error reports the missing leader", async || {
@@ -335,7 +341,10 @@ async fn without_a_majority_calls_fail_in_time_and_engines_compute() {
         matches!(&error, CallError::Unavailable { .. }) && error.to_string().contains("no leader of group 0")
     })
     .await;
-    assert_eq!(client.pins(Some(READ_TIMEOUT)).await.expect("the node returns its own state").pins.len(), 0);
+    assert_eq!(
+        client.admin().pins(Some(READ_TIMEOUT)).await.expect("the node returns its own state").pins.len(),
+        0
+    );
 }
 
 fn json(address: &str, arguments: &[&str]) -> Value {

@@ -229,7 +229,7 @@ lab! {
         let probe =
             GpuProbe { transport: TransportKind::Rdma, gpu: ours.gpu.clone(), source, target, timeout: CALL_TIMEOUT };
         for path in [GpuPath::GpuDirect, GpuPath::RdmaHost] {
-            let found = ours.client.probe_gpu(&probe).await.expect("the node answers");
+            let found = ours.client.diagnostics().probe_gpu(&probe).await.expect("the node answers");
             assert_eq!(found.expect("the node has RDMA").expect("the block returns"), path);
             ours.gpu.paths().disable_gpudirect("a test");
         }

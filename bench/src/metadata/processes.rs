@@ -193,7 +193,7 @@ async fn wait_nodes_up(cluster: &TestCluster, count: usize) -> anyhow::Result<()
 
 /// Returns the number of nodes that are up, or 0 if the call fails.
 async fn count_nodes_up(client: &Client) -> usize {
-    let Ok(answer) = client.nodes().await else { return 0 };
+    let Ok(answer) = client.admin().nodes().await else { return 0 };
     answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()
 }
 
@@ -253,7 +253,7 @@ async fn measure_simultaneous_clients(
 /// Returns the sum of the incarnations of all nodes. It grows whenever a node registers again.
 async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {
     let client = cluster.client(0).await?;
-    let answer = client.nodes().await?;
+    let answer = client.admin().nodes().await?;
     Ok(answer.nodes.iter().map(|node| node.incarnation).sum())
 }
 

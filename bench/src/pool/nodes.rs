@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use hearth_client::{
-    BlockBuf, Chain, Client, ClientConfig, GetOptions, GetResult, Hit, LookupResult, PutBlock, PutOptions,
-    PutResult,
+    BlockBuf, Chain, Client, ClientConfig, GetOptions, GetResult, Hit, LookupResult, NodeRemoval, PutBlock,
+    PutOptions, PutResult,
 };
 use hearth_harness::blocks::chain;
 use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
@@ -264,7 +264,7 @@ async fn drain_and_remove(cluster: &mut TestCluster, index: usize) -> anyhow::Re
     let operator = cluster.client(0).await?;
     let until = Instant::now() + TIMEOUT;
     // The cluster refuses the removal until the drain has ended.
-    while let Err(refusal) = operator.remove_node(node_id, false).await {
+    while let Err(refusal) = operator.admin().remove_node(NodeId(node_id), NodeRemoval::IfDrained).await {
         ensure!(Instant::now() < until, "the drain has not ended within {TIMEOUT:?}: {refusal}");
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }

@@ -320,7 +320,7 @@ async fn run_client(seeds: Vec<String>, id: ClusterId, commands: Arc<AtomicU64>)
         client.lookup(&chain, None).await;
 
         // The client sends its blocks to the nodes of this list.
-        if let Ok(listed) = client.nodes().await
+        if let Ok(listed) = client.admin().nodes().await
             && listed.cluster_id != id.0[..]
         {
             world()

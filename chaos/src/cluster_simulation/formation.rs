@@ -169,7 +169,7 @@ impl SimulatedClient {
         let client = Client::new(ClientConfig::new([self.seed.seed_address()]))?;
         let first_cluster = self.seed.cluster_id();
         loop {
-            if let Ok(answer) = client.nodes().await {
+            if let Ok(answer) = client.admin().nodes().await {
                 let answering_cluster: Option<ClusterId> = answer.cluster_id[..].try_into().ok();
                 let is_current = answering_cluster == self.seed.cluster_id();
                 self.is_current.store(is_current, Ordering::Relaxed);

@@ -351,7 +351,7 @@ impl<'a> Injector<'a> {
     async fn meet_second_cluster(&mut self) -> anyhow::Result<()> {
         let folder = tempfile::tempdir_in(self.cluster.processes.folder())?;
         // A cluster with another name would keep serving.
-        let name = self.cluster.processes.client(0).await?.nodes().await?.cluster_name;
+        let name = self.cluster.processes.client(0).await?.admin().nodes().await?.cluster_name;
         let options = NodeOptions {
             network: self.cluster.unused_namespace(),
             ..NodeOptions::minimal(&["--cluster-name", &name])
@@ -387,7 +387,7 @@ impl<'a> Injector<'a> {
         // `hearth purge` would wait for the nodes without a process that some checks register.
         let request =
             StartPurgeRequest { tag: layout.tag().to_vec().into(), subject: format!("layout {layout}") };
-        let is_started = async || client.start_purge(request.clone()).await.is_ok();
+        let is_started = async || client.admin().start_purge(request.clone()).await.is_ok();
         TestCluster::wait_until("the purge starts", READY_TIMEOUT, is_started).await?;
         self.hold(fault).await?;
         self.launch_stopped().await?;

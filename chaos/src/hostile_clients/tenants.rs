@@ -139,7 +139,8 @@ async fn create_namespaces(node: &TargetNode, operator: &Client) -> anyhow::Resu
             pin_quota_bytes: QUOTA_BYTES,
             ..Default::default()
         };
-        let is_put = eventually(async || Ok(operator.put_namespace(spec.clone()).await.is_ok())).await?;
+        let is_put =
+            eventually(async || Ok(operator.admin().put_namespace(spec.clone()).await.is_ok())).await?;
         ensure!(is_put, "cannot create a namespace: {}", node.process.log_tail());
     }
     Ok(())
@@ -203,7 +204,7 @@ impl ModestTenant {
         self.hits += hits;
 
         let next_block = chain(u64::MAX - self.operations, 1);
-        let claimed = client.claim(&next_block, b"modest", GRANT_TTL, None).await;
+        let claimed = client.claims().claim(&next_block, b"modest", GRANT_TTL, None).await;
         let is_granted = claimed.is_ok_and(|claim| matches!(claim.status, ClaimStatus::Granted(_)));
         if hits != CHAIN_BLOCKS || !is_granted {
             return Ok(false);
@@ -283,7 +284,9 @@ impl GreedyTenant {
                 let block_count = CHAIN_BLOCKS_MAX >> (seed % 13);
                 client.pin(pin_id, &chain(seed, block_count), GRANT_TTL, None).await.is_ok()
             }
-            GreedyCall::Claim => client.claim(&chain(seed, 1), b"greedy", GRANT_TTL, None).await.is_ok(),
+            GreedyCall::Claim => {
+                client.claims().claim(&chain(seed, 1), b"greedy", GRANT_TTL, None).await.is_ok()
+            }
         };
         if is_accepted {
             self.accepted[kind as usize].fetch_add(1, Ordering::Relaxed);

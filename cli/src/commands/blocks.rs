@@ -33,7 +33,7 @@ pub(crate) async fn select_served_model(
     hashes: &mut Vec<PrefixHash>,
 ) -> anyhow::Result<()> {
     let Some(model) = layout.model() else { return Ok(()) };
-    let served_layouts = client.layouts(model).await?;
+    let served_layouts = client.engines().layouts(model).await?;
     let Some(newest_layout) = served_layouts.into_iter().next() else { return Ok(()) };
     if let Some(segments) = newest_layout.series.into_iter().next() {
         layout.select_segments(segments, hashes)?;
@@ -96,7 +96,7 @@ fn read_blocks(args: &PutArgs, block_bytes: usize) -> anyhow::Result<Vec<PutBloc
 /// as their KV cache.
 async fn refuse_served_model(client: &Client, layout: &LayoutArgs) -> anyhow::Result<()> {
     let Some(model) = layout.model() else { return Ok(()) };
-    let served_layouts = client.layouts(model).await?;
+    let served_layouts = client.engines().layouts(model).await?;
     if !served_layouts.is_empty() {
         let problem = format!("engines serve {model:?}, and would load these blocks; use another --model");
         return Err(BadRequest(problem).into());
@@ -127,7 +127,7 @@ async fn print_put_advice(client: &Client, ack: AckLevel, results: &[PutResult])
 
 /// Whether the cluster is known to have no node that stores blocks on disk.
 async fn is_without_disks(client: &Client) -> bool {
-    match client.nodes().await {
+    match client.admin().nodes().await {
         Ok(listed) => listed.nodes.iter().all(|node| node.nvme_capacity_bytes == 0),
         Err(_) => false,
     }
@@ -316,10 +316,10 @@ pub(crate) async fn locate(
 ) -> anyhow::Result<ExitStatus> {
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
     let freshness = if args.linearizable { Freshness::Linearizable } else { Freshness::Any };
-    let lookup = client.lookup_fresh(&chain, &freshness, None).await?;
+    let lookup = client.diagnostics().lookup_fresh(&chain, &freshness, None).await?;
     let source = lookup.source().expect("a lookup without an error has a source");
 
-    let nodes = client.nodes().await?.nodes;
+    let nodes = client.admin().nodes().await?.nodes;
     let node_names = nodes.into_iter().map(|node| (NodeId(node.node_id), node.name)).collect();
     let report = LocateReport { hashes: &args.hashes, lookup: &lookup, source, node_names };
     match format {

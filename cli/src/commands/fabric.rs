@@ -23,7 +23,7 @@ pub(crate) async fn probe(
         blocks: args.blocks,
         timeout: client.config().deadline.max(MEASUREMENT_TIMEOUT_MIN),
     };
-    let probes = client.probe(options).await?;
+    let probes = client.diagnostics().probe(options).await?;
 
     if format == OutputFormat::Json {
         let transports: Vec<_> = probes.iter().map(probe_json).collect();

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use hearth_client::Client;
-use hearth_proto::v1;
+use hearth_client::{Client, NodeRemoval};
+use hearth_proto::{NodeId, v1};
 use serde_json::json;
 
 use crate::args::{NodeCommand, OutputFormat, UpgradeCommand};
@@ -28,7 +28,7 @@ pub(crate) async fn node(
     match command {
         NodeCommand::Drain { node, wait } => {
             let node_id = find_node_id(client, &node).await?;
-            let changed = client.drain_node(node_id).await?;
+            let changed = client.admin().drain_node(NodeId(node_id)).await?;
             // The JSON output is one document, so with `--wait` it is printed only at the end.
             if format == OutputFormat::Table || !wait {
                 let text = if changed { "is being drained" } else { "was being drained already" };
@@ -41,18 +41,19 @@ pub(crate) async fn node(
         }
         NodeCommand::Undrain { node } => {
             let node_id = find_node_id(client, &node).await?;
-            let changed = client.undrain_node(node_id).await?;
+            let changed = client.admin().undrain_node(NodeId(node_id)).await?;
             let text = if changed { "is no longer being drained" } else { "was not being drained" };
             print_change(format, node_id, changed, text)?;
         }
         NodeCommand::Remove { node, force } => {
             let node_id = find_node_id(client, &node).await?;
-            let changed = client.remove_node(node_id, force).await?;
+            let removal = if force { NodeRemoval::Forced } else { NodeRemoval::IfDrained };
+            let changed = client.admin().remove_node(NodeId(node_id), removal).await?;
             let text = if changed { "is removed" } else { "was removed already" };
             print_change(format, node_id, changed, text)?;
         }
         NodeCommand::Progress => {
-            let progress = client.progress().await?;
+            let progress = client.admin().progress().await?;
             match format {
                 OutputFormat::Json => output::print_json(&progress_json(&progress))?,
                 OutputFormat::Table => print_progress(&progress),
@@ -101,7 +102,7 @@ async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64)
 async fn read_progress_with_retries(client: &Client) -> anyhow::Result<v1::ReadProgressResponse> {
     let mut first_failure_at = None;
     loop {
-        let error = match client.progress().await {
+        let error = match client.admin().progress().await {
             Ok(progress) => return Ok(progress),
             Err(error) => error,
         };
@@ -181,7 +182,7 @@ pub(crate) async fn upgrade(
     command: UpgradeCommand,
 ) -> anyhow::Result<ExitStatus> {
     let UpgradeCommand::Finalize { version } = command;
-    let v1::FinalizeVersionResponse { version, changed } = client.finalize_version(version).await?;
+    let v1::FinalizeVersionResponse { version, changed } = client.admin().finalize_version(version).await?;
     if format == OutputFormat::Json {
         output::print_json(&json!({ "version": version, "changed": changed }))?;
     } else if changed {
@@ -199,7 +200,7 @@ async fn find_node_id(client: &Client, name: &str) -> anyhow::Result<u64> {
         return Ok(id);
     }
 
-    let mut nodes = client.nodes().await?.nodes;
+    let mut nodes = client.admin().nodes().await?.nodes;
     // The name of a removed node may be used again.
     nodes.retain(|node| node.name == name && node.state() != v1::NodeState::Removed);
     // The name means a replaced node only if no current node has that name.

@@ -36,7 +36,7 @@ async fn put_namespace(
     format: OutputFormat,
     args: NamespacePutArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let namespaces = client.namespaces().await?;
+    let namespaces = client.admin().namespaces().await?;
     let existing =
         namespaces.into_iter().filter_map(|namespace| namespace.spec).find(|spec| spec.name == args.name);
     let mut spec = match existing {
@@ -49,7 +49,7 @@ async fn put_namespace(
     };
     apply_namespace_flags(&mut spec, &args);
 
-    let changed = client.put_namespace(spec).await?;
+    let changed = client.admin().put_namespace(spec).await?;
     print_change(
         format,
         changed,
@@ -88,7 +88,7 @@ async fn delete_namespace(
     name: &str,
     wait: &PurgeWaitArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let has_existed = client.delete_namespace(name).await?;
+    let has_existed = client.admin().delete_namespace(name).await?;
     if !has_existed {
         let problem = format!("there is no namespace {name:?}; `hearth namespace list` shows all");
         return Err(BadRequest(problem).into());
@@ -102,7 +102,7 @@ async fn delete_namespace(
 }
 
 async fn list_namespaces(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let namespaces = client.namespaces().await?;
+    let namespaces = client.admin().namespaces().await?;
     if format == OutputFormat::Json {
         let entries: Vec<_> = namespaces.iter().filter_map(namespace_json).collect();
         output::print_json(&json!({ "namespaces": entries }))?;
@@ -188,7 +188,7 @@ pub(crate) async fn unpin(
 
 /// Lists the pins.
 pub(crate) async fn pins(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let listed = client.pins(None).await?;
+    let listed = client.admin().pins(None).await?;
     match format {
         OutputFormat::Json => output::print_json(&pins_json(&listed))?,
         OutputFormat::Table => print_pins(&listed),
@@ -324,7 +324,7 @@ pub(crate) async fn retain(
     client.set_retention(&chain, retention, None).await?;
 
     // The priority is also set for blocks that are not stored, so only a lookup reveals a wrong hash.
-    let lookup = client.lookup_fresh(&chain, &Freshness::Any, None).await;
+    let lookup = client.diagnostics().lookup_fresh(&chain, &Freshness::Any, None).await;
     let lookup = lookup.context("the priority was set, but it is unknown whether the blocks are stored")?;
     let missing = lookup.replicas().iter().filter(|replicas| replicas.is_empty()).count();
 
@@ -348,12 +348,12 @@ pub(crate) async fn policy(
     format: OutputFormat,
     command: PolicyCommand,
 ) -> anyhow::Result<ExitStatus> {
-    let current = client.policy().await?;
+    let current = client.admin().policy().await?;
     match command {
         PolicyCommand::Set(args) => {
             let mut policy = current.policy.unwrap_or_default();
             apply_policy_flags(&mut policy, &args);
-            let changed = client.put_policy(policy).await?;
+            let changed = client.admin().put_policy(policy).await?;
             print_change(format, changed, "the policy was changed", "the policy has these settings already")
         }
         PolicyCommand::Show => {

@@ -9,11 +9,12 @@ use hearth_fabric::{Transport, TransportKind};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{BlockKey, NodeId, Retention};
 
-use super::lookup::{Freshness, LookupResult};
+use super::lookup::{BlockLocator, Freshness, LookupResult};
 use crate::chain::Chain;
+use crate::config::ClientConfig;
 use crate::health::CallOutcome;
-use crate::nodes::{DataPeer, TransferSpec};
-use crate::rpc::{ClientState, attempt_deadline, halfway_to};
+use crate::nodes::{DataPeer, Topology, TransferSpec};
+use crate::rpc::{attempt_deadline, halfway_to};
 
 /// The result of a removal or a demotion for one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,33 +36,40 @@ pub(super) enum BlockChange {
     Retain(Retention),
 }
 
-impl ClientState {
+/// Sends a change of blocks to the nodes that store them.
+pub(crate) struct BlockChanger {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    locator: Arc<BlockLocator>,
+}
+
+impl BlockChanger {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        locator: &Arc<BlockLocator>,
+    ) -> Self {
+        Self { config: Arc::clone(config), topology: Arc::clone(topology), locator: Arc::clone(locator) }
+    }
+
     /// Removes the blocks of a chain from all nodes, and returns one result for each block. The lookup is linearizable,
     /// so that it also finds the replicas that were stored a moment ago.
-    pub(crate) async fn remove(
-        self: &Arc<Self>,
-        chain: &Chain,
-        timeout: Option<Duration>,
-    ) -> Vec<ChangeResult> {
-        let deadline = self.deadline(timeout);
-        let fresh = self.lookup_fresh(chain, &Freshness::Linearizable, halfway_to(deadline)).await;
+    pub(crate) async fn remove(&self, chain: &Chain, timeout: Option<Duration>) -> Vec<ChangeResult> {
+        let deadline = self.config.deadline_after(timeout);
+        let fresh = self.locator.lookup_fresh(chain, &Freshness::Linearizable, halfway_to(deadline)).await;
         // If the linearizable lookup fails, the client removes the replicas that it knows of. Other replicas may exist,
         // so the default result is `Unknown`.
         let (lookup, default_result) = match fresh {
             Ok(lookup) => (lookup, ChangeResult::NotStored),
-            Err(_) => (self.locate(chain, deadline).await, ChangeResult::Unknown),
+            Err(_) => (self.locator.locate(chain, deadline).await, ChangeResult::Unknown),
         };
         self.change(&lookup, BlockChange::Remove, default_result, deadline).await
     }
 
     /// Makes all nodes that store the blocks of a chain evict them early, and returns one result for each block.
-    pub(crate) async fn demote(
-        self: &Arc<Self>,
-        chain: &Chain,
-        timeout: Option<Duration>,
-    ) -> Vec<ChangeResult> {
-        let deadline = self.deadline(timeout);
-        let lookup = self.locate(chain, halfway_to(deadline)).await;
+    pub(crate) async fn demote(&self, chain: &Chain, timeout: Option<Duration>) -> Vec<ChangeResult> {
+        let deadline = self.config.deadline_after(timeout);
+        let lookup = self.locator.locate(chain, halfway_to(deadline)).await;
         // If no node has answered the lookup, a block without known replicas may still be stored.
         let default_result =
             if lookup.source().is_some() { ChangeResult::NotStored } else { ChangeResult::Unknown };

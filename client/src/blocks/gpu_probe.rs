@@ -12,10 +12,9 @@ use hearth_proto::frame::BlockStatus;
 use hearth_proto::{BlockKey, Incarnation, Urgency, v1};
 
 use super::get::PORTIONS_IN_FLIGHT;
-use super::probe::{ProbeError, random_key};
-use crate::error::DiscoveryError;
-use crate::nodes::{DataPeer, TransferSpec};
-use crate::rpc::ClientState;
+use super::probe::{ProbeError, TransportProber, random_key};
+use crate::config::ClientConfig;
+use crate::nodes::{DataPeer, Topology, TransferSpec};
 
 /// Nodes with which a transport must fail before the probe does. A single failure may be that of the node.
 const FAILED_NODES_MAX: usize = 2;
@@ -58,15 +57,30 @@ enum DirectUse {
     Avoided,
 }
 
-impl ClientState {
+/// Chooses the nodes and connections for a [`GpuProbe`], and runs it.
+pub(super) struct GpuProber {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    transports: TransportProber,
+}
+
+impl GpuProber {
+    pub(super) fn new(config: &Arc<ClientConfig>, topology: &Arc<Topology>) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            transports: TransportProber::new(config),
+        }
+    }
+
     /// Tests a transport between a GPU and one node after the other, and returns the path of the first test that
     /// succeeds. Returns the last failure if [`FAILED_NODES_MAX`] nodes or all nodes have failed, and `None` if no node
     /// has the transport.
-    pub(crate) async fn probe_gpu(
+    pub(super) async fn probe(
         &self,
+        nodes: &[v1::Node],
         probe: &GpuProbe,
-    ) -> Result<Option<Result<GpuPath, ProbeError>>, DiscoveryError> {
-        let nodes = self.nodes().await?.nodes;
+    ) -> Option<Result<GpuPath, ProbeError>> {
         let mut failures = Vec::new();
         for peer in self.peers_to_probe(probe.transport) {
             let Some(node) = nodes.iter().find(|node| node.node_id == peer.node.0) else { continue };
@@ -77,7 +91,7 @@ impl ClientState {
                     // not have to.
                     let deadline = Instant::now() + probe.timeout;
                     let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
-                    return Ok(Some(Ok(path)));
+                    return Some(Ok(path));
                 }
                 Some(Err(error)) => failures.push(error),
             }
@@ -85,10 +99,7 @@ impl ClientState {
                 break;
             }
         }
-        match failures.pop() {
-            Some(last_failure) => Ok(Some(Err(last_failure))),
-            None => Ok(None),
-        }
+        failures.pop().map(Err)
     }
 
     /// Returns the nodes with which to test a transport, in the order of the attempts.
@@ -153,7 +164,7 @@ impl ClientState {
     ) -> Option<Result<GpuPath, ProbeError>> {
         let mut connections = Vec::new();
         let mut result = None;
-        for connected in self.connect_as_for_loads(node, probe.transport, probe.timeout).await {
+        for connected in self.transports.connect_as_for_loads(node, probe.transport, probe.timeout).await {
             match connected {
                 Ok(connection) => connections.push(connection),
                 // This host need not reach every device of the node.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{BlockKey, GroupId, Incarnation, LogIndex, NodeId, Tier, TraceParent, v1};
+use parking_lot::Mutex;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -16,8 +17,8 @@ use tonic::{Code, Request, Response, Status};
 use crate::chain::Chain;
 use crate::error::LookupError;
 use crate::health::FailureCause;
-use crate::nodes::ControlPeer;
-use crate::rpc::{CallFailure, ClientState, RetryPolicy, record_read_failure};
+use crate::nodes::{ControlPeer, RecentMisses, Topology};
+use crate::rpc::{CallFailure, Discovery, PeerCaller, RetryPolicy, record_read_failure};
 use crate::trace::{self, current_trace, with_trace};
 
 /// Request header of a lookup that precedes a put. Nodes leave such a lookup out of their hit rate.
@@ -136,10 +137,27 @@ impl LookupResult {
     }
 }
 
-impl ClientState {
+/// Looks chains up, and remembers their misses for the puts that follow.
+pub(crate) struct BlockLocator {
+    topology: Arc<Topology>,
+    peers: Arc<PeerCaller>,
+    discovery: Arc<Discovery>,
+    recent_misses: Mutex<RecentMisses>,
+}
+
+impl BlockLocator {
+    pub(crate) fn new(topology: &Arc<Topology>, peers: &Arc<PeerCaller>, discovery: &Arc<Discovery>) -> Self {
+        Self {
+            topology: Arc::clone(topology),
+            peers: Arc::clone(peers),
+            discovery: Arc::clone(discovery),
+            recent_misses: Mutex::default(),
+        }
+    }
+
     /// Looks up a chain that an engine needs, which counts as a use and delays the eviction of its blocks. Remembers the
     /// misses, so that their put needs no second lookup. If no node answers, every block is a miss.
-    pub(crate) async fn lookup(self: &Arc<Self>, chain: &Chain, deadline: Instant) -> LookupResult {
+    pub(crate) async fn lookup(&self, chain: &Chain, deadline: Instant) -> LookupResult {
         let request = v1::LookupBlocksRequest { is_use: true, ..self.lookup_request(chain) };
         let lookup = self.lookup_or_miss(chain, request, deadline).await;
         self.remember_misses(&lookup);
@@ -147,14 +165,14 @@ impl ClientState {
     }
 
     /// Looks a chain up without counting that as a use of its blocks. If no node answers, every block is a miss.
-    pub(crate) async fn locate(self: &Arc<Self>, chain: &Chain, deadline: Instant) -> LookupResult {
+    pub(crate) async fn locate(&self, chain: &Chain, deadline: Instant) -> LookupResult {
         self.lookup_or_miss(chain, self.lookup_request(chain), deadline).await
     }
 
     /// Looks a chain up with the given freshness, without counting that as a use of its blocks. Fails if no node gives
     /// such an answer by `deadline`.
     pub(crate) async fn lookup_fresh(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         freshness: &Freshness,
         deadline: Instant,
@@ -173,7 +191,7 @@ impl ClientState {
 
     /// Sends the lookup of `chain`. Without an answer, every block is a miss.
     async fn lookup_or_miss(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         request: v1::LookupBlocksRequest,
         deadline: Instant,
@@ -188,15 +206,15 @@ impl ClientState {
     /// Sends the lookup of `chain` to one node after the other, and returns the first valid answer. Also starts a
     /// background refresh of the list of nodes if that list is old.
     async fn send_lookup(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         request: v1::LookupBlocksRequest,
         deadline: Instant,
     ) -> Result<LookupResult, LookupError> {
-        self.refresh_nodes_if_old();
+        self.discovery.refresh_nodes_if_old();
         let mut answered_error = None;
         let attempts =
-            self.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, |peer, result| {
+            self.peers.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, |peer, result| {
                 match result {
                     Ok(answer) => self.accept_lookup(chain, peer, answer),
                     Err(failure) => {
@@ -209,6 +227,12 @@ impl ClientState {
             // The error of a node that works is more useful than the failures of other nodes.
             Err(failures) => Err(answered_error.unwrap_or(LookupError::Unanswered(failures))),
         }
+    }
+
+    /// Records the start of a put of `put_bytes` to `node`. Returns true if the put needs no lookup, because all its
+    /// blocks were just missed and fit on that node.
+    pub(super) fn begin_put(&self, keys: &[BlockKey], put_bytes: u64, node: NodeId) -> bool {
+        self.recent_misses.lock().begin_put(keys, put_bytes, node, Instant::now())
     }
 
     /// Looks up the blocks of a put of `put_bytes`, to learn which are stored already and which other nodes should take
@@ -227,13 +251,16 @@ impl ClientState {
             is_use: true,
             ..Default::default()
         };
-        let attempts =
-            self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, |peer, result| {
-                match result {
-                    Ok(answer) => self.accept_lookup(&chain, peer, answer),
-                    Err(failure) => ControlFlow::Continue(record_read_failure(peer, failure)),
-                }
-            });
+        let attempts = self.peers.try_peers(
+            request,
+            deadline,
+            RetryPolicy::FewNodes,
+            request_put_lookup,
+            |peer, result| match result {
+                Ok(answer) => self.accept_lookup(&chain, peer, answer),
+                Err(failure) => ControlFlow::Continue(record_read_failure(peer, failure)),
+            },
+        );
         let lookup = attempts.await.ok()?;
 
         // The next put can use only the space that this one leaves.
@@ -267,7 +294,7 @@ impl ClientState {
         control_peer: &ControlPeer,
         answer: v1::LookupBlocksResponse,
     ) -> ControlFlow<LookupResult, FailureCause> {
-        if let Err(cause) = self.check_cluster(&answer.cluster_id, &answer.cluster_name) {
+        if let Err(cause) = self.topology.check_cluster(&answer.cluster_id, &answer.cluster_name) {
             control_peer.health.record_failure(cause.clone());
             return ControlFlow::Continue(cause);
         }
@@ -286,7 +313,7 @@ impl ClientState {
     /// Looks some positions of a chain up, and returns their replicas in the order of `positions`; `None` if
     /// no node answered.
     pub(super) async fn lookup_positions(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         positions: &[usize],
         deadline: Instant,

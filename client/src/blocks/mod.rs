@@ -1,6 +1,7 @@
-//! Operations on the blocks of a chain: lookup, get, put, remove, demote, retain, prefetch, and a probe that measures transports.
+//! Operations on the blocks of a chain: lookup, get, put, remove, demote, retain, prefetch, and probes.
 
 mod change;
+mod diagnostics;
 mod get;
 mod gpu_probe;
 mod lookup;
@@ -8,11 +9,20 @@ mod prefetch;
 mod probe;
 mod put;
 mod retain;
+mod store_probe;
 
+pub(crate) use change::BlockChanger;
 pub use change::ChangeResult;
+pub use diagnostics::Diagnostics;
+pub(crate) use get::BlockReader;
 pub use get::{GetOptions, GetResult, Hit, MissReason};
 pub use gpu_probe::GpuProbe;
+pub(crate) use lookup::BlockLocator;
 pub use lookup::{Freshness, LookupResult, LookupSource, Replica};
+pub(crate) use prefetch::Prefetcher;
 pub use prefetch::{PrefetchResult, PrefetchTarget};
 pub use probe::{ProbeError, ProbeOptions, TransportProbe, TransportSpeed};
+pub(crate) use put::BlockWriter;
 pub use put::{NotStoredReason, PutBlock, PutOptions, PutResult};
+pub(crate) use retain::RetentionSetter;
+pub(crate) use store_probe::StoreProbe;

@@ -9,10 +9,12 @@ use hearth_proto::v1::retention_client::RetentionClient;
 use hearth_proto::v1::{self, PrefetchOutcome};
 use hearth_proto::{NodeId, Tier};
 
-use super::lookup::{LookupResult, Replica};
+use super::lookup::{BlockLocator, LookupResult, Replica};
 use crate::chain::Chain;
+use crate::config::ClientConfig;
 use crate::error::RequestError;
-use crate::rpc::{ClientState, halfway_to};
+use crate::nodes::Topology;
+use crate::rpc::{PeerCaller, halfway_to};
 
 /// Where blocks will be needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,11 +44,33 @@ pub enum PrefetchResult {
     Unknown,
 }
 
-impl ClientState {
+/// Asks the nodes that store blocks to move them.
+pub(crate) struct Prefetcher {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    peers: Arc<PeerCaller>,
+    locator: Arc<BlockLocator>,
+}
+
+impl Prefetcher {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        peers: &Arc<PeerCaller>,
+        locator: &Arc<BlockLocator>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            peers: Arc::clone(peers),
+            locator: Arc::clone(locator),
+        }
+    }
+
     /// Looks a chain up, and asks one node with a replica of each block to bring that block to `target`. The nodes are
     /// called concurrently. Returns one result for each block, in chain order.
     pub(crate) async fn prefetch(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         target: PrefetchTarget,
         timeout: Option<Duration>,
@@ -56,8 +80,8 @@ impl ClientState {
             Tier::Nvme => v1::Tier::Nvme,
             tier @ (Tier::Gpu | Tier::Remote) => return Err(RequestError::PrefetchTier { tier }),
         };
-        let deadline = self.deadline(timeout);
-        let lookup = self.locate(chain, halfway_to(deadline)).await;
+        let deadline = self.config.deadline_after(timeout);
+        let lookup = self.locator.locate(chain, halfway_to(deadline)).await;
         let was_answered = lookup.source().is_some();
         // Without an answer to the lookup, the client may not know any nodes yet, so an unknown target is no error then.
         if let Some(node) = target.node
@@ -101,11 +125,12 @@ impl ClientState {
     ) -> Vec<i32> {
         let Some(control_peer) = self.topology.control_peer(node) else { return Vec::new() };
         let call = async |channel, request| RetentionClient::new(channel).prefetch_blocks(request).await;
-        self.call_peer(&control_peer, request, deadline, &call, |_, answer| match answer {
-            Ok(answer) => answer.outcomes,
-            Err(_) => Vec::new(),
-        })
-        .await
+        self.peers
+            .call_peer(&control_peer, request, deadline, &call, |_, answer| match answer {
+                Ok(answer) => answer.outcomes,
+                Err(_) => Vec::new(),
+            })
+            .await
     }
 }
 

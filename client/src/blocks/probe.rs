@@ -1,5 +1,6 @@
 //! Measurement of every transport to every node, with blocks that are put, read back, verified and removed.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,9 +13,8 @@ use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
-use crate::error::DiscoveryError;
+use crate::config::ClientConfig;
 use crate::nodes::{connection_options, is_up, rdma_routes};
-use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
 const ROUND_TRIPS: usize = 32;
@@ -84,11 +84,19 @@ pub enum ProbeError {
     Gpu(#[from] GpuError),
 }
 
-impl ClientState {
+/// Tests the transports to nodes, over connections outside the connection pool.
+pub(super) struct TransportProber {
+    config: Arc<ClientConfig>,
+}
+
+impl TransportProber {
+    pub(super) fn new(config: &Arc<ClientConfig>) -> Self {
+        Self { config: Arc::clone(config) }
+    }
+
     /// Measures every transport to each node that is up, one after the other. A transport that either end lacks has no
     /// entry in the result.
-    pub(crate) async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
-        let nodes = self.nodes().await?.nodes;
+    pub(super) async fn probe(&self, nodes: Vec<v1::Node>, options: ProbeOptions) -> Vec<TransportProbe> {
         let mut probes = Vec::new();
         for node in nodes.into_iter().filter(is_up) {
             for (transport, address) in transports_of(&node) {
@@ -107,12 +115,12 @@ impl ClientState {
                 probes.push(TransportProbe { node, address: address.to_owned(), device, transport, speed });
             }
         }
-        Ok(probes)
+        probes
     }
 
     /// Connects to a node over all transports concurrently, and returns the result for each, the preferred transport
     /// first.
-    pub(crate) async fn check_transports(
+    pub(super) async fn check_transports(
         &self,
         node: &v1::Node,
     ) -> Vec<(TransportKind, Result<(), ProbeError>)> {

@@ -11,19 +11,45 @@ use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::RETENTION_MS_MAX;
 use hearth_proto::{BlockKey, Retention, v1};
 
-use super::change::BlockChange;
-use super::lookup::LookupResult;
+use super::change::{BlockChange, BlockChanger};
+use super::lookup::{BlockLocator, LookupResult};
 use crate::chain::Chain;
+use crate::config::ClientConfig;
 use crate::error::{LookupError, RequestError};
 use crate::health::{FailureCause, NodeFailure, NodeFailures};
-use crate::nodes::DataPeer;
-use crate::rpc::{CALL_ATTEMPTS_MAX, CallError, ClientState, attempt_deadline, halfway_to};
+use crate::nodes::{DataPeer, Topology};
+use crate::rpc::{CALL_ATTEMPTS_MAX, CallError, Discovery, attempt_deadline, halfway_to};
 
-impl ClientState {
+/// Sets the retention of blocks, whether they are stored or not.
+pub(crate) struct RetentionSetter {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    discovery: Arc<Discovery>,
+    locator: Arc<BlockLocator>,
+    changer: Arc<BlockChanger>,
+}
+
+impl RetentionSetter {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        discovery: &Arc<Discovery>,
+        locator: &Arc<BlockLocator>,
+        changer: &Arc<BlockChanger>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            discovery: Arc::clone(discovery),
+            locator: Arc::clone(locator),
+            changer: Arc::clone(changer),
+        }
+    }
+
     /// Sets the retention of a chain's blocks on the nodes that store them. For the blocks that are not stored or whose
     /// node has failed, the retention goes to one further node, usually the caller's own, which passes it on later.
     pub(crate) async fn set_retention(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         retention: Retention,
         timeout: Option<Duration>,
@@ -34,9 +60,9 @@ impl ClientState {
             return Err(RequestError::RetentionTooLong { duration_ms }.into());
         }
 
-        let deadline = self.deadline(timeout);
+        let deadline = self.config.deadline_after(timeout);
         // The lookup, the nodes with replicas and the own node share the time.
-        let lookup = self.locate(chain, attempt_deadline(deadline, 3)).await;
+        let lookup = self.locator.locate(chain, attempt_deadline(deadline, 3)).await;
         if let Some(LookupError::Refused { detail, .. }) = lookup.error() {
             return Err(CallError::Refused { reason: v1::RefusalReason::NotAllowed, detail: detail.clone() });
         }
@@ -46,7 +72,7 @@ impl ClientState {
             return Ok(());
         }
 
-        let targets = self.write_targets(chain, deadline).await;
+        let targets = self.discovery.write_targets(chain, deadline).await;
         if targets.is_empty() {
             return Err(CallError::Unavailable(self.no_node_failures(&lookup)));
         }
@@ -62,7 +88,9 @@ impl ClientState {
         deadline: Instant,
     ) -> Vec<BlockKey> {
         let mut failed_indexes = BTreeSet::new();
-        for (index, status) in self.change_replicas(lookup, BlockChange::Retain(retention), deadline).await {
+        for (index, status) in
+            self.changer.change_replicas(lookup, BlockChange::Retain(retention), deadline).await
+        {
             if !is_accepted(status) {
                 failed_indexes.insert(index);
             }
@@ -102,7 +130,7 @@ impl ClientState {
             let time_shares = attempts_left.min(targets.len() - position);
             let until = attempt_deadline(deadline, time_shares);
             attempts_left -= 1;
-            match self.send_change(peer, keys, BlockChange::Retain(retention), until).await {
+            match self.changer.send_change(peer, keys, BlockChange::Retain(retention), until).await {
                 Ok(statuses) => return check_statuses(peer, &statuses),
                 Err(status) => failures.push(failure_of(peer, FailureCause::Failed(status.to_string()))),
             }

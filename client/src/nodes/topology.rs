@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{NODES_MAX, SLOW_NODES_MAX};
-use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, is_only_voter, v1};
+use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, WrongCluster, is_only_voter, v1};
 use hearth_tls::Tls;
 use parking_lot::RwLock;
 
 use super::node::{ControlPeer, DataPeer, UsedTransports};
 use super::speed::{Distance, NodeSpeed};
-use crate::health::{NodeFailure, NodeLabel};
+use crate::health::{FailureCause, NodeFailure, NodeLabel};
 
 /// A node is very small if the largest one has more than this many times its capacity.
 const SMALL_NODE_DIVISOR: u64 = 16;
@@ -112,6 +112,21 @@ impl Topology {
         let mut known = self.known.write();
         let cluster = known.cluster.get_or_insert_with(|| found.clone());
         cluster.clone()
+    }
+
+    /// Checks the cluster `id` and `name` of a response, and fails if the id is not that of the client's cluster. A
+    /// client that has no cluster yet adopts the cluster of this response.
+    pub(crate) fn check_cluster(&self, id: &[u8], name: &str) -> Result<(), FailureCause> {
+        let found = match ClusterLabel::from_wire(id, name) {
+            Some(label) => label,
+            // A missing or malformed id cannot match.
+            None => ClusterLabel { id: ClusterId([0; 16]), name: Default::default() },
+        };
+        let wanted = self.adopt_cluster(&found);
+        if found.id == wanted.id {
+            return Ok(());
+        }
+        Err(FailureCause::OtherCluster(Box::new(WrongCluster { found, wanted })))
     }
 
     /// Changes from the cluster `old` to its `successor`, a new cluster of the same name, unless another call has done

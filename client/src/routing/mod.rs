@@ -16,8 +16,10 @@ use router::router_client::RouterClient;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use crate::config::ClientConfig;
 use crate::health::RESPONSE_MS_MIN;
-use crate::rpc::{CALL_ATTEMPTS_MAX, CallFailure, ClientState, RetryPolicy};
+use crate::nodes::TransferLog;
+use crate::rpc::{CALL_ATTEMPTS_MAX, CallFailure, ClusterCaller, RetryPolicy};
 use crate::trace::{self, with_trace};
 pub use error::RouteError;
 use error::refusal;
@@ -31,12 +33,22 @@ const SHARED_TIMEOUT_MIN: Duration = Duration::from_millis(RESPONSE_MS_MIN * CAL
 /// After a [`RouteError`] the caller chooses a worker itself, so that no request depends on a router.
 #[derive(Clone)]
 pub struct Routing {
-    state: Arc<ClientState>,
+    config: Arc<ClientConfig>,
+    cluster: Arc<ClusterCaller>,
+    transfer_log: Arc<TransferLog>,
 }
 
 impl Routing {
-    pub(crate) fn new(state: Arc<ClientState>) -> Self {
-        Self { state }
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        cluster: &Arc<ClusterCaller>,
+        transfer_log: &Arc<TransferLog>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            cluster: Arc::clone(cluster),
+            transfer_log: Arc::clone(transfer_log),
+        }
     }
 
     /// Returns how many blocks of a chain each worker and each node has.
@@ -50,7 +62,7 @@ impl Routing {
     ) -> Result<router::LookupPrefixResponse, RouteError> {
         let request = router::LookupPrefixRequest { chain: Some(chain) };
         let call = async |channel, request| service(channel).lookup_prefix(request).await;
-        self.call_any(request, self.state.deadline(timeout), call).await
+        self.call_any(request, self.config.deadline_after(timeout), call).await
     }
 
     /// Chooses a worker for a request.
@@ -66,7 +78,7 @@ impl Routing {
         mut request: router::PlacePromptRequest,
         timeout: Option<Duration>,
     ) -> Result<router::PlacePromptResponse, RouteError> {
-        let deadline = self.state.deadline(timeout);
+        let deadline = self.config.deadline_after(timeout);
         if request.request_id.is_empty() {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
@@ -76,7 +88,7 @@ impl Routing {
         let is_too_short_to_share = deadline < Instant::now() + SHARED_TIMEOUT_MIN;
         let policy = if is_too_short_to_share { RetryPolicy::LongPoll } else { RetryPolicy::FewNodes };
         let call = async |channel, request| service(channel).place_prompt(request).await;
-        let attempts = self.state.call_peers(request, deadline, policy, call, stop_at_refusal);
+        let attempts = self.cluster.call_peers(request, deadline, policy, call, stop_at_refusal);
         match with_trace(trace::current_or_new(), attempts).await {
             Ok(answer_or_refusal) => answer_or_refusal,
             Err(failures) => Err(RouteError::Unanswered(failures)),
@@ -97,7 +109,7 @@ impl Routing {
         let request =
             router::ReportCompletionRequest { request_id: request_id.to_owned(), stage: stage.into() };
         let call = async |channel, request| service(channel).report_completion(request).await;
-        let answer = self.call_any(request, self.state.deadline(timeout), call).await?;
+        let answer = self.call_any(request, self.config.deadline_after(timeout), call).await?;
         Ok(answer.changed)
     }
 
@@ -112,10 +124,10 @@ impl Routing {
         timeout: Option<Duration>,
     ) -> Result<router::ReportMeasurementsResponse, RouteError> {
         if report.transfers.is_empty() {
-            report.transfers = self.state.transfer_log.take();
+            report.transfers = self.transfer_log.take();
         }
         let call = async |channel, request| service(channel).report_measurements(request).await;
-        self.call_any(report, self.state.deadline(timeout), call).await
+        self.call_any(report, self.config.deadline_after(timeout), call).await
     }
 
     /// Reports the block transfers to this client since the last report, if there were any. `worker`
@@ -128,7 +140,7 @@ impl Routing {
         worker: router::ReportMeasurementsRequest,
         timeout: Option<Duration>,
     ) -> Result<(), RouteError> {
-        let transfers = self.state.transfer_log.take();
+        let transfers = self.transfer_log.take();
         if !transfers.is_empty() {
             self.report(router::ReportMeasurementsRequest { transfers, ..worker }, timeout).await?;
         }
@@ -146,7 +158,7 @@ impl Routing {
     ) -> Result<router::ExplainMissResponse, RouteError> {
         let request = router::ExplainMissRequest { chain: Some(chain) };
         let call = async |channel, request| service(channel).explain_miss(request).await;
-        self.call_any(request, self.state.deadline(timeout), call).await
+        self.call_any(request, self.config.deadline_after(timeout), call).await
     }
 
     /// Sends a request to the router through one node after the other, until one returns the router's answer or its
@@ -157,7 +169,7 @@ impl Routing {
         deadline: Instant,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RouteError> {
-        match self.state.call_peers(request, deadline, RetryPolicy::FewNodes, call, stop_at_refusal).await {
+        match self.cluster.call_peers(request, deadline, RetryPolicy::FewNodes, call, stop_at_refusal).await {
             Ok(answer_or_refusal) => answer_or_refusal,
             Err(failures) => Err(RouteError::Unanswered(failures)),
         }

@@ -13,8 +13,9 @@ use v1::claim_block_response::Result as Claimed;
 use v1::renew_claim_response::Result as Renewed;
 use v1::watch_claim_response::Result as Watched;
 
-use super::{CallError, ClientState, RetryPolicy, millis, time_until};
+use super::{CallError, ClusterCaller, RetryPolicy, millis, time_until};
 use crate::chain::Chain;
+use crate::config::ClientConfig;
 
 /// The exclusive right to compute a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,11 +88,29 @@ pub enum PrefillDecision {
     ComputeUnclaimed,
 }
 
-impl ClientState {
-    /// Requests the claim on the first block of a chain that no node stores. Returns the number of stored blocks before
-    /// that block, and who holds its claim.
-    pub(crate) async fn claim(
-        self: &Arc<Self>,
+/// Claims on missing blocks, from [`Client::claims`](crate::Client::claims).
+///
+/// Of all workers that miss a block, the worker with the claim computes it, and the others load it.
+pub struct Claims {
+    config: Arc<ClientConfig>,
+    cluster: Arc<ClusterCaller>,
+}
+
+impl Claims {
+    pub(crate) fn new(config: &Arc<ClientConfig>, cluster: &Arc<ClusterCaller>) -> Self {
+        Self { config: Arc::clone(config), cluster: Arc::clone(cluster) }
+    }
+
+    /// Requests the exclusive right to compute the first block of a chain that no node stores. The result states whether
+    /// the caller has received this claim, another worker holds it, or the whole chain is stored.
+    ///
+    /// `claimant` has 1 to 128 bytes and is unique among workers; the same claimant gets the same claim
+    /// again. The claim ends after `ttl` unless it is renewed, and when the block is put.
+    ///
+    /// # Errors
+    /// [`CallError`]: compute the block without a claim.
+    pub async fn claim(
+        &self,
         chain: &Chain,
         claimant: &[u8],
         ttl: Duration,
@@ -102,8 +121,7 @@ impl ClientState {
             claimant: Bytes::copy_from_slice(claimant),
             ttl_ms: millis(ttl),
         };
-        let answer =
-            self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, request_claim).await?;
+        let answer = self.cluster.call_any(request, timeout, RetryPolicy::FewNodes, request_claim).await?;
 
         // `request_claim` has checked that the answer has a claim only if a block of the chain is missing.
         let present_blocks = (answer.present_blocks as usize).min(chain.len());
@@ -122,8 +140,11 @@ impl ClientState {
     }
 
     /// Extends a claim, and returns the grant with its new expiry. Returns `None` if the claim has already ended.
-    pub(crate) async fn renew_claim(
-        self: &Arc<Self>,
+    ///
+    /// # Errors
+    /// [`CallError`]: continue the computation, because the result can be put without a claim.
+    pub async fn renew(
+        &self,
         grant: &ClaimGrant,
         ttl: Duration,
         timeout: Option<Duration>,
@@ -131,35 +152,38 @@ impl ClientState {
         let ClaimGrant { key, token, .. } = *grant;
         let request = v1::RenewClaimRequest { key: key.0.to_vec().into(), token, ttl_ms: millis(ttl) };
         let call = async |channel, request| ClaimsClient::new(channel).renew_claim(request).await;
-        let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
+        let answer = self.cluster.call_any(request, timeout, RetryPolicy::FewNodes, call).await?;
         match answer.result {
             Some(Renewed::Granted(granted)) => Ok(Some(to_claim_grant(key, &granted))),
             Some(Renewed::Ended(_)) | None => Ok(None),
         }
     }
 
-    pub(crate) async fn release_claim(
-        self: &Arc<Self>,
-        grant: &ClaimGrant,
-        timeout: Option<Duration>,
-    ) -> Result<bool, CallError> {
+    /// Releases a claim, for example after a failed computation. Returns false if the claim had ended.
+    ///
+    /// # Errors
+    /// [`CallError`]: the claim expires by itself.
+    pub async fn release(&self, grant: &ClaimGrant, timeout: Option<Duration>) -> Result<bool, CallError> {
         let request = v1::ReleaseClaimRequest { key: grant.key.0.to_vec().into(), token: grant.token };
         let call = async |channel, request| ClaimsClient::new(channel).release_claim(request).await;
-        let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
+        let answer = self.cluster.call_any(request, timeout, RetryPolicy::FewNodes, call).await?;
         Ok(answer.released)
     }
 
-    /// Waits until a claimed block is stored, its claim has ended, or the timeout has passed.
-    pub(crate) async fn watch_block(
-        self: &Arc<Self>,
+    /// Waits until a claimed block is stored, its claim has ended, or `timeout` has passed. The result states which of
+    /// these has happened.
+    ///
+    /// # Errors
+    /// [`CallError`]: compute the block instead.
+    pub async fn watch_block(
+        &self,
         key: BlockKey,
         timeout: Option<Duration>,
     ) -> Result<WatchResult, CallError> {
-        let deadline = self.deadline(timeout);
         // A wait of zero makes the node wait until the deadline of the call.
         let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms: 0 };
         let call = async |channel, request| ClaimsClient::new(channel).watch_claim(request).await;
-        let answer = self.call_any(request, deadline, RetryPolicy::LongPoll, call).await?;
+        let answer = self.cluster.call_any(request, timeout, RetryPolicy::LongPoll, call).await?;
         match answer.result {
             Some(Watched::Present(_)) => Ok(WatchResult::Present),
             Some(Watched::Free(_)) => Ok(WatchResult::Free),
@@ -167,18 +191,20 @@ impl ClientState {
         }
     }
 
-    /// Decides whether a worker should load or compute a chain, so that only one worker computes each missing block.
+    /// Decides what the caller should do with a chain: claims its first missing block, or waits for the
+    /// worker that computes it.
     ///
-    /// Each round tries to claim the first missing block, and waits while another worker holds that claim. After an
-    /// error, the worker computes without a claim.
-    pub(crate) async fn single_flight(
-        self: &Arc<Self>,
+    /// Returns within `timeout` and never fails: if the cluster cannot decide in time, the answer is
+    /// [`PrefillDecision::ComputeUnclaimed`].
+    pub async fn single_flight(
+        &self,
         chain: &Chain,
         claimant: &[u8],
         ttl: Duration,
         timeout: Option<Duration>,
     ) -> PrefillDecision {
-        let deadline = self.deadline(timeout);
+        let deadline = self.config.deadline_after(timeout);
+        // Each round tries to claim the first missing block, and waits while another worker holds that claim.
         // Another worker may store the blocks one by one, and each of them takes a round.
         let rounds_max = chain.len() + CLAIM_ROUNDS_MAX;
         for _ in 0..rounds_max {

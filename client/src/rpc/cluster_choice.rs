@@ -9,28 +9,30 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hearth_proto::{ClusterId, ClusterLabel, WrongCluster, planted_bug};
+use hearth_proto::planted_bug;
 use tokio::time::timeout_at;
 
-use super::seed_comparison::{CLUSTER_ANSWER_TIMEOUT, SeedVerdict, ask_for_cluster};
-use super::{ClientState, halfway_to};
+use super::halfway_to;
+use super::seed_comparison::{CLUSTER_ANSWER_TIMEOUT, SeedComparison, SeedVerdict, ask_for_cluster};
+use crate::config::ClientConfig;
 use crate::health::{FailureCause, NodeFailures};
-use crate::nodes::ControlPeer;
+use crate::nodes::{ControlPeer, Topology};
 
-impl ClientState {
-    /// Checks the cluster `id` and `name` of a response, and fails if the id is not that of the client's cluster. A
-    /// client that has no cluster yet adopts the cluster of this response.
-    pub(crate) fn check_cluster(&self, id: &[u8], name: &str) -> Result<(), FailureCause> {
-        let found = match ClusterLabel::from_wire(id, name) {
-            Some(label) => label,
-            // A missing or malformed id cannot match.
-            None => ClusterLabel { id: ClusterId([0; 16]), name: Default::default() },
-        };
-        let wanted = self.topology.adopt_cluster(&found);
-        if found.id == wanted.id {
-            return Ok(());
+/// Chooses the cluster of a new client, and changes to that cluster's successor.
+pub(crate) struct ClusterChoice {
+    topology: Arc<Topology>,
+    /// Whether the configuration names the cluster.
+    is_configured: bool,
+    seed_comparison: SeedComparison,
+}
+
+impl ClusterChoice {
+    pub(crate) fn new(topology: &Arc<Topology>, config: &ClientConfig) -> Self {
+        Self {
+            topology: Arc::clone(topology),
+            is_configured: config.cluster.is_some(),
+            seed_comparison: SeedComparison::default(),
         }
-        Err(FailureCause::OtherCluster(Box::new(WrongCluster { found, wanted })))
     }
 
     /// Asks all seeds for their cluster and adopts it, if the client has several seeds and no cluster yet. If no seed
@@ -61,7 +63,7 @@ impl ClientState {
     /// time until `deadline`.
     pub(super) async fn follow_successor(&self, deadline: Instant) {
         // A client with a configured cluster never leaves it.
-        if self.config.cluster.is_some() {
+        if self.is_configured {
             return;
         }
         let seeds = self.topology.seeds();

@@ -1,22 +1,24 @@
-//! Discovery of nodes, and the status of a single node.
+//! Discovery of the nodes of a cluster.
 
-use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{ClusterId, NodeId, v1};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::{ClientState, PeerResult, RetryPolicy, halfway_to, record_read_failure};
-use crate::error::{DiscoveryError, StatusError};
+use super::{
+    ClusterChoice, PeerCaller, PeerResult, RetryPolicy, detect_block_ports, halfway_to, record_read_failure,
+};
+use crate::chain::Chain;
+use crate::config::ClientConfig;
+use crate::error::DiscoveryError;
 use crate::health::{FailureCause, NodeFailure, NodeFailures};
-use crate::nodes::{ControlPeer, Failover};
+use crate::nodes::{ControlPeer, DataPeer, Failover, Topology};
 
 /// Nodes that are asked at once whether they can replace a detached one.
 const SUBSTITUTES_MAX: usize = 4;
@@ -24,15 +26,37 @@ const SUBSTITUTES_MAX: usize = 4;
 /// leader every discovery may wait that long.
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl ClientState {
+/// Fetches the list of nodes, and keeps the client's [`Topology`] up to date with it.
+pub(crate) struct Discovery {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    cluster_choice: Arc<ClusterChoice>,
+    peers: Arc<PeerCaller>,
+}
+
+impl Discovery {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        cluster_choice: &Arc<ClusterChoice>,
+        peers: &Arc<PeerCaller>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            cluster_choice: Arc::clone(cluster_choice),
+            peers: Arc::clone(peers),
+        }
+    }
+
     /// Fetches the list of nodes, updates the known nodes, and returns the list.
     ///
     /// A node is *detached* if it answers, but no longer exchanges block locations with its cluster. If the answering
     /// node is detached, the client sends its calls to a substitute until that node has recovered. Without a substitute
     /// the client stays, because a detached node still serves its own blocks.
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
-        let deadline = self.deadline(None);
-        self.follow_successor(deadline).await;
+        let deadline = self.config.deadline_after(None);
+        self.cluster_choice.follow_successor(deadline).await;
 
         let failover = self.topology.failover();
         if let Some(Failover { detached, .. }) = &failover
@@ -109,7 +133,7 @@ impl ClientState {
     ) -> Result<(String, v1::ListNodesResponse), DiscoveryError> {
         let request = v1::ListNodesRequest {};
         let attempts =
-            self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, |peer, result| {
+            self.peers.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, |peer, result| {
                 let seed = peer.address.clone();
                 match self.accept_nodes(peer, result) {
                     Ok(answer) => ControlFlow::Break(Ok((seed, answer))),
@@ -123,7 +147,7 @@ impl ClientState {
             Ok(result) => result,
             Err(mut failures) => {
                 // Without the box, the futures of callers nest deeper than the compiler's default limit.
-                self.detect_block_ports(&mut failures, deadline).boxed().await;
+                detect_block_ports(&self.config, &mut failures, deadline).boxed().await;
                 Err(discovery_error(failures, self.config.cluster))
             }
         }
@@ -137,7 +161,7 @@ impl ClientState {
         until: Instant,
     ) -> Result<v1::ListNodesResponse, FailureCause> {
         let request = v1::ListNodesRequest {};
-        let call = self.call_peer(control_peer, request, until, &request_nodes, |peer, result| {
+        let call = self.peers.call_peer(control_peer, request, until, &request_nodes, |peer, result| {
             self.accept_nodes(peer, result)
         });
         call.await
@@ -154,7 +178,7 @@ impl ClientState {
             Ok(answer) => answer,
             Err(failure) => return Err(record_read_failure(control_peer, failure)),
         };
-        if let Err(cause) = self.check_cluster(&answer.cluster_id, &answer.cluster_name) {
+        if let Err(cause) = self.topology.check_cluster(&answer.cluster_id, &answer.cluster_name) {
             control_peer.health.record_failure(cause.clone());
             return Err(cause);
         }
@@ -169,41 +193,35 @@ impl ClientState {
         Ok(answer)
     }
 
-    /// Reads the status of whichever node has `address`, over a new connection and within the default deadline.
-    pub(crate) async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
-        let Some(control_peer) = ControlPeer::new(address, self.config.tls.as_ref()) else {
-            return Err(status_error(address, "malformed address; write HOST:PORT"));
-        };
-        let mut service = AdminClient::new(control_peer.channel);
-        let call = service.read_status(v1::ReadStatusRequest {});
-        match tokio::time::timeout_at(self.deadline(None).into(), call).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(status_error(address, FailureCause::from_status(&status))),
-            Err(_elapsed) => Err(status_error(address, FailureCause::Timeout)),
+    /// Returns the nodes for new blocks in the order of preference, usually the caller's own node first. If no node is
+    /// known to be up, first fetches the list of nodes, in at most half of the time until `deadline`. The result may be
+    /// empty.
+    pub(crate) async fn write_targets(
+        self: &Arc<Self>,
+        chain: &Chain,
+        deadline: Instant,
+    ) -> Vec<Arc<DataPeer>> {
+        // The first key decides the order of the other nodes, so that different chains prefer different ones.
+        let key_prefix = chain.keys()[0].0.first_chunk().expect("a key has 32 bytes");
+        let spread = u64::from_le_bytes(*key_prefix);
+        let targets = self.topology.write_targets(spread);
+        if !targets.is_empty() {
+            self.refresh_nodes_if_old();
+            return targets;
         }
-    }
 
-    /// Returns the status of a node, and fails if another node has its address.
-    pub(crate) async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
-        let address = &node.control_address;
-        let status = self.status(address).await?;
-        // The name can be empty, because clusters are compared by their ids.
-        if let Err(cause) = self.check_cluster(&status.cluster_id, "") {
-            return Err(status_error(address, cause));
-        }
-        if status.node_id != node.node_id {
-            return Err(status_error(address, format!("the address belongs to node {}", status.node_id)));
-        }
-        Ok(status)
+        // The error is ignored: without targets, a put reports every block as unreachable.
+        let _ = tokio::time::timeout_at(halfway_to(deadline).into(), self.nodes()).await;
+        self.topology.write_targets(spread)
     }
 
     /// Starts a background task that refreshes the list of nodes, if the list is old. The caller continues with the old
     /// list.
     pub(crate) fn refresh_nodes_if_old(self: &Arc<Self>) {
         if self.topology.begin_refresh(Instant::now()) {
-            let state = Arc::clone(self);
+            let discovery = Arc::clone(self);
             tokio::spawn(async move {
-                if let Err(error) = state.nodes().await {
+                if let Err(error) = discovery.nodes().await {
                     tracing::debug!(%error, "cannot refresh the list of nodes");
                 }
             });
@@ -214,10 +232,6 @@ impl ClientState {
 /// Returns the deadline for asking a detached node or a possible substitute, within a discovery that ends at `deadline`.
 fn failover_deadline(deadline: Instant) -> Instant {
     halfway_to(deadline).min(Instant::now() + SUBSTITUTE_TIMEOUT)
-}
-
-fn status_error(address: &str, problem: impl Display) -> StatusError {
-    StatusError { address: address.to_owned(), problem: problem.to_string() }
 }
 
 /// Asks one node for its list of nodes.

@@ -8,34 +8,56 @@ use hearth_proto::router;
 use hearth_proto::router::engines_client::EnginesClient;
 use tonic::transport::Channel;
 
-use super::{CallError, ClientState, RetryPolicy};
+use super::{CallError, ClusterCaller, RetryPolicy};
+use crate::nodes::Topology;
 
-impl ClientState {
-    pub(crate) async fn report_engine(
-        self: &Arc<Self>,
+/// The cluster's list of engines and their models, from [`Client::engines`](crate::Client::engines).
+pub struct EngineRegistry {
+    topology: Arc<Topology>,
+    cluster: Arc<ClusterCaller>,
+}
+
+impl EngineRegistry {
+    pub(crate) fn new(topology: &Arc<Topology>, cluster: &Arc<ClusterCaller>) -> Self {
+        Self { topology: Arc::clone(topology), cluster: Arc::clone(cluster) }
+    }
+
+    /// Registers the layout of an engine, and reports its prompt tokens and speeds. The client overwrites `node_id` in
+    /// the report with the id of its own node. The engine repeats the call at the interval in the response.
+    ///
+    /// # Errors
+    /// [`CallError`]; the next report replaces this one.
+    pub async fn report(
+        &self,
         mut report: router::ReportEngineRequest,
         timeout: Option<Duration>,
     ) -> Result<router::ReportEngineResponse, CallError> {
         // The report names the engine's own node. The id is zero until that node has answered a call.
         report.node_id = self.topology.local_node().map_or(0, |node| node.0);
         let call = async |channel, request| service(channel).report_engine(request).await;
-        self.call_any(report, self.deadline(timeout), RetryPolicy::FewNodes, call).await
+        self.cluster.call_any(report, timeout, RetryPolicy::FewNodes, call).await
     }
 
-    pub(crate) async fn layouts(
-        self: &Arc<Self>,
-        model: &str,
-    ) -> Result<Vec<router::EngineLayout>, CallError> {
+    /// Lists the layouts that engines have registered under a served name in the client's namespace, the most recently
+    /// used one first.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn layouts(&self, model: &str) -> Result<Vec<router::EngineLayout>, CallError> {
         let request = router::ListLayoutsRequest { model: model.to_owned() };
         let call = async |channel, request| service(channel).list_layouts(request).await;
-        let answer = self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?;
+        let answer = self.cluster.call_any(request, None, RetryPolicy::FewNodes, call).await?;
         Ok(answer.layouts)
     }
 
-    pub(crate) async fn served_models(self: &Arc<Self>) -> Result<Vec<router::ServedModel>, CallError> {
+    /// Lists the served models of all namespaces, with their prompt tokens. Tenants may not call this.
+    ///
+    /// # Errors
+    /// [`CallError`], also if the router does not answer.
+    pub async fn served_models(&self) -> Result<Vec<router::ServedModel>, CallError> {
         let request = router::ListModelsRequest {};
         let call = async |channel, request| service(channel).list_models(request).await;
-        let answer = self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?;
+        let answer = self.cluster.call_any(request, None, RetryPolicy::FewNodes, call).await?;
         Ok(answer.models)
     }
 }

@@ -8,26 +8,33 @@ mod claims;
 mod cluster_choice;
 mod discovery;
 mod engines;
+mod peer_caller;
 mod pins;
 mod seed_comparison;
-mod state;
 mod wrong_port;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{Classified, ErrorKind, TraceParent, planted_bug, v1};
-use tonic::metadata::AsciiMetadataValue;
+use hearth_proto::{Classified, ErrorKind, v1};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use crate::config::ClientConfig;
 use crate::error::RequestError;
-use crate::health::{FailureCause, NodeFailures, REFUSAL_HEADER, had_time_to_answer};
+use crate::health::{FailureCause, NodeFailures, REFUSAL_HEADER};
 use crate::nodes::ControlPeer;
-use crate::trace::{self, current_trace, with_trace};
-pub use claims::{ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
-pub(crate) use state::ClientState;
+use crate::trace::{self, with_trace};
+pub use admin::{Admin, NodeRemoval};
+pub use claims::{ClaimGrant, ClaimResult, ClaimStatus, Claims, PrefillDecision, WatchResult};
+pub(crate) use cluster_choice::ClusterChoice;
+pub(crate) use discovery::Discovery;
+pub use engines::EngineRegistry;
+pub(crate) use peer_caller::PeerCaller;
+pub use pins::PinGrant;
+pub(crate) use pins::Pins;
+pub(crate) use wrong_port::detect_block_ports;
 
 /// Maximum number of attempts for one client call, including the first.
 pub(crate) const CALL_ATTEMPTS_MAX: u32 = 3;
@@ -121,16 +128,32 @@ impl CallFailure<'_> {
     }
 }
 
-impl ClientState {
+/// Sends the requests that any node of the cluster can execute, and keeps the list of nodes fresh meanwhile.
+pub(crate) struct ClusterCaller {
+    config: Arc<ClientConfig>,
+    peers: Arc<PeerCaller>,
+    discovery: Arc<Discovery>,
+}
+
+impl ClusterCaller {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        peers: &Arc<PeerCaller>,
+        discovery: &Arc<Discovery>,
+    ) -> Self {
+        Self { config: Arc::clone(config), peers: Arc::clone(peers), discovery: Arc::clone(discovery) }
+    }
+
     /// Sends a request to one node after the other, until one executes or refuses it. If the attempts or the time run
     /// out, the error is `Unknown` if some node may have executed the request, and `Unavailable` otherwise.
     async fn call_any<Q: Clone, A>(
-        self: &Arc<Self>,
+        &self,
         request: Q,
-        deadline: Instant,
+        timeout: Option<Duration>,
         policy: RetryPolicy,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, CallError> {
+        let deadline = self.config.deadline_after(timeout);
         // After one unknown outcome, a later failure cannot prove that the request was not executed.
         let mut may_be_applied = false;
         let attempts = self.call_peers(request, deadline, policy, call, |failure| match failure.effect() {
@@ -154,136 +177,18 @@ impl ClientState {
     /// too. That refusal is the inner error. The outer error has the failures of the nodes, if the attempts or the time
     /// run out.
     pub(crate) async fn call_peers<Q: Clone, A, E>(
-        self: &Arc<Self>,
+        &self,
         request: Q,
         deadline: Instant,
         policy: RetryPolicy,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
         mut on_failure: impl FnMut(CallFailure<'_>) -> ControlFlow<E>,
     ) -> Result<Result<A, E>, NodeFailures> {
-        self.refresh_nodes_if_old();
-        let attempts = self.try_peers(request, deadline, policy, call, |control_peer, result| {
+        self.discovery.refresh_nodes_if_old();
+        let attempts = self.peers.try_peers(request, deadline, policy, call, |control_peer, result| {
             stop_at_answer_or_refusal(control_peer, result, &mut on_failure)
         });
         attempts.await
-    }
-
-    /// Sends a request to one node after the other, and passes each answer or failure to `on_result`. Its `Break` ends
-    /// the attempts with that value, and its `Continue` names the cause for trying the next node. If the attempts or the
-    /// time run out, returns why each node has failed.
-    ///
-    /// Nodes that are paused after a failure are skipped. `on_result` must record answers and errors in the health of the
-    /// node. Timeouts are recorded here.
-    pub(crate) async fn try_peers<Q: Clone, A, T>(
-        &self,
-        request: Q,
-        deadline: Instant,
-        policy: RetryPolicy,
-        call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-        mut on_result: impl FnMut(&ControlPeer, PeerResult<'_, A>) -> ControlFlow<T, FailureCause>,
-    ) -> Result<T, NodeFailures> {
-        let control_peers = self.topology.control_peers();
-        let mut attempts_left = match policy {
-            RetryPolicy::FewNodes | RetryPolicy::LongPoll => CALL_ATTEMPTS_MAX as usize,
-            RetryPolicy::AllNodes => control_peers.len(),
-        };
-        let mut failures = Vec::new();
-        let mut has_compared_seeds = false;
-        for (position, control_peer) in control_peers.iter().enumerate() {
-            let now = Instant::now();
-            if attempts_left == 0 || now >= deadline {
-                break;
-            }
-            // Checked directly before the call: at the end of a pause only one call is admitted.
-            if !control_peer.health.admits(now) {
-                if let Some(cause_of_pause) = control_peer.health.current_failure() {
-                    failures.push(cause_of_pause);
-                }
-                continue;
-            }
-            // Before its first call, a new client makes sure that all its seeds belong to one cluster.
-            if !has_compared_seeds {
-                has_compared_seeds = true;
-                self.choose_cluster(deadline).await?;
-            }
-
-            let until = match policy {
-                RetryPolicy::FewNodes | RetryPolicy::AllNodes => {
-                    let peers_left = control_peers.len() - position;
-                    let time_shares = attempts_left.min(peers_left).min(CALL_ATTEMPTS_MAX as usize);
-                    attempt_deadline(deadline, time_shares)
-                }
-                RetryPolicy::LongPoll => deadline,
-            };
-            attempts_left -= 1;
-            match self.call_peer(control_peer, request.clone(), until, &call, &mut on_result).await {
-                ControlFlow::Break(result) => return Ok(result),
-                ControlFlow::Continue(cause) => failures.push(control_peer.health.failure(cause)),
-            }
-        }
-
-        let trace_id = current_trace().map(|trace| trace.trace_id);
-        match NodeFailures::from_list(failures, trace_id) {
-            Some(failures) => Err(failures),
-            // The deadline has passed before the first call. A client has at least one seed.
-            None => Err(control_peers[0].health.failure(FailureCause::Timeout).into()),
-        }
-    }
-
-    /// Calls one node, even if it is paused, and returns what `on_result` makes of the answer or the failure. A timeout
-    /// is recorded in the node's health, unless the time until `until` was too short for an answer.
-    pub(crate) async fn call_peer<Q, A, T>(
-        &self,
-        control_peer: &ControlPeer,
-        request: Q,
-        until: Instant,
-        call: &impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-        on_result: impl FnOnce(&ControlPeer, PeerResult<'_, A>) -> T,
-    ) -> T {
-        let started = Instant::now();
-        let request = self.with_headers(request, until.saturating_duration_since(started));
-        let had_enough_time = had_time_to_answer(started, until);
-
-        match tokio::time::timeout_at(until.into(), call(control_peer.channel.clone(), request)).await {
-            Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
-            Ok(Err(status)) => {
-                // The timeout of gRPC can fire before the timer above. For a very short call it is passed on as a plain
-                // timeout, so that `on_result` does not count it against the node.
-                if !had_enough_time && FailureCause::from_status(&status) == FailureCause::Timeout {
-                    return on_result(control_peer, Err(CallFailure::Timeout));
-                }
-                on_result(control_peer, Err(CallFailure::Status(&status)))
-            }
-            Err(_elapsed) => {
-                if had_enough_time {
-                    control_peer.health.record_failure(FailureCause::Timeout);
-                }
-                on_result(control_peer, Err(CallFailure::Timeout))
-            }
-        }
-    }
-
-    /// Returns a request whose headers name its timeout, the client's cluster and the current trace.
-    fn with_headers<Q>(&self, message: Q, timeout: Duration) -> Request<Q> {
-        let mut request = Request::new(message);
-        request.set_timeout(timeout);
-
-        // The address may have passed to another cluster, which then refuses the call (INV-MEMBER).
-        let cluster = self.topology.cluster();
-        planted_bug!(CallNotMarked => let cluster = None);
-        if let Some(cluster) = cluster {
-            cluster.mark_call(request.metadata_mut());
-        }
-
-        if let Some(trace) = current_trace()
-            && let Ok(mut value) = AsciiMetadataValue::try_from(trace.to_string())
-        {
-            // A sensitive header is not added to the header table of HTTP/2. Each request has a different trace value, so
-            // indexing it would only displace useful entries.
-            value.set_sensitive(true);
-            request.metadata_mut().insert(TraceParent::HEADER, value);
-        }
-        request
     }
 }
 

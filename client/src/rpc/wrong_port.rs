@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use hearth_fabric::{Connection, PeerInfo, Transport};
 use hearth_proto::v1;
 use hearth_proto::v1::directory_client::DirectoryClient;
+use hearth_tls::Tls;
 
-use super::ClientState;
+use crate::config::ClientConfig;
 use crate::health::{FailureCause, NodeFailures};
 use crate::nodes::{ControlPeer, connection_options};
 
@@ -17,53 +18,55 @@ const LISTEN_PORT_DEFAULT: u16 = 7400;
 /// Time limit for the examination of all seeds. The examination only improves an error, and delays that error this long.
 const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl ClientState {
-    /// Improves the error for a user who has configured the block port of a node in place of its gRPC port.
-    ///
-    /// Connects to each suspicious address in `failures` with the block protocol. If that succeeds, the cause of the
-    /// failure becomes `BlockPort`, with the right port if it can be found. Returns by `deadline`.
-    pub(crate) async fn detect_block_ports(&self, failures: &mut NodeFailures, deadline: Instant) {
-        let deadline = deadline.min(Instant::now() + EXAMINATION_TIMEOUT);
-        let tls = self.config.tls.as_ref();
-        for failure in failures.iter_mut() {
-            // An address that has answered once has the right port.
-            if failure.node.is_some() {
-                continue;
-            }
-            // A block port accepts a gRPC connection and then closes it.
-            if !matches!(failure.cause, FailureCause::Connection(_)) {
-                continue;
-            }
+/// Improves the error for a user who has configured the block port of a node in place of its gRPC port.
+///
+/// Connects to each suspicious address in `failures` with the block protocol. If that succeeds, the cause of the
+/// failure becomes `BlockPort`, with the right port if it can be found. Returns by `deadline`.
+pub(crate) async fn detect_block_ports(
+    config: &ClientConfig,
+    failures: &mut NodeFailures,
+    deadline: Instant,
+) {
+    let deadline = deadline.min(Instant::now() + EXAMINATION_TIMEOUT);
+    let tls = config.tls.as_ref();
+    for failure in failures.iter_mut() {
+        // An address that has answered once has the right port.
+        if failure.node.is_some() {
+            continue;
+        }
+        // A block port accepts a gRPC connection and then closes it.
+        if !matches!(failure.cause, FailureCause::Connection(_)) {
+            continue;
+        }
 
-            let options = connection_options(&self.config);
-            let Ok(connection) = Connection::network(&failure.address, tls, options, deadline).await else {
-                continue;
-            };
+        let options = connection_options(config);
+        let Ok(connection) = Connection::network(&failure.address, tls, options, deadline).await else {
+            continue;
+        };
 
-            // The handshake of the block protocol has succeeded, so this is a block port.
-            let peer = connection.peer();
-            let search = self.find_listen_port(&failure.address, &peer);
-            let listen_port = tokio::time::timeout_at(deadline.into(), search).await.unwrap_or(None);
-            failure.cause = FailureCause::BlockPort { listen_port };
+        // The handshake of the block protocol has succeeded, so this is a block port.
+        let peer = connection.peer();
+        let search = find_listen_port(&failure.address, &peer, tls);
+        let listen_port = tokio::time::timeout_at(deadline.into(), search).await.unwrap_or(None);
+        failure.cause = FailureCause::BlockPort { listen_port };
+    }
+}
+
+/// Looks for the gRPC port of the `node` whose block port is at `block_address`. Tries the two usual ports, and
+/// returns the one at which that same node answers.
+async fn find_listen_port(block_address: &str, node: &PeerInfo, tls: Option<&Tls>) -> Option<u16> {
+    let (host, block_port) = block_address.rsplit_once(':')?;
+    let block_port: u16 = block_port.parse().ok()?;
+    // By default the block port follows the gRPC port, and further nodes of a host usually keep this order.
+    for port in [block_port.saturating_sub(1), LISTEN_PORT_DEFAULT] {
+        let candidate = ControlPeer::new(&format!("{host}:{port}"), tls)?;
+        let mut service = DirectoryClient::new(candidate.channel);
+        let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { continue };
+        let answer = response.into_inner();
+        let is_same_node = answer.node_id == node.node_id.0 && answer.cluster_id[..] == node.cluster_id.0;
+        if is_same_node {
+            return Some(port);
         }
     }
-
-    /// Looks for the gRPC port of the `node` whose block port is at `block_address`. Tries the two usual ports, and
-    /// returns the one at which that same node answers.
-    async fn find_listen_port(&self, block_address: &str, node: &PeerInfo) -> Option<u16> {
-        let (host, block_port) = block_address.rsplit_once(':')?;
-        let block_port: u16 = block_port.parse().ok()?;
-        // By default the block port follows the gRPC port, and further nodes of a host usually keep this order.
-        for port in [block_port.saturating_sub(1), LISTEN_PORT_DEFAULT] {
-            let candidate = ControlPeer::new(&format!("{host}:{port}"), self.config.tls.as_ref())?;
-            let mut service = DirectoryClient::new(candidate.channel);
-            let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { continue };
-            let answer = response.into_inner();
-            let is_same_node = answer.node_id == node.node_id.0 && answer.cluster_id[..] == node.cluster_id.0;
-            if is_same_node {
-                return Some(port);
-            }
-        }
-        None
-    }
+    None
 }

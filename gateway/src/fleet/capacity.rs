@@ -37,7 +37,7 @@ impl StoreCapacity {
     /// Reads the capacity of the nodes that are up, and the average size of a stored block, and stores both figures. The
     /// previous figures stay if the nodes do not answer.
     pub(super) async fn refresh(&self, hearth: &Client) {
-        let mut nodes = match hearth.nodes().await {
+        let mut nodes = match hearth.admin().nodes().await {
             Ok(listed) => listed.nodes,
             // The client has logged the failure of each node.
             Err(DiscoveryError::Unreachable(_) | DiscoveryError::Certificate { .. }) => return,
@@ -60,7 +60,7 @@ impl StoreCapacity {
         }
         let (random_number, ..) = uuid::Uuid::new_v4().as_fields();
         let node = &nodes[random_number as usize % nodes.len()];
-        let Ok(status) = hearth.node_status(node).await else { return };
+        let Ok(status) = hearth.admin().node_status(node).await else { return };
         let Some(store) = status.store else { return };
         let disk_block_bytes = store.nvme_used_bytes.checked_div(store.nvme_blocks);
         let memory_block_bytes = store.host_used_bytes.checked_div(store.host_blocks);
@@ -72,7 +72,7 @@ impl StoreCapacity {
 
 /// Returns how many copies of each block the cluster keeps; 1 if its policy cannot be read.
 async fn read_replica_count(hearth: &Client) -> u64 {
-    let Ok(answer) = hearth.policy().await else { return 1 };
+    let Ok(answer) = hearth.admin().policy().await else { return 1 };
     let Some(policy) = answer.policy else { return 1 };
     u64::from(policy.replicas.max(1))
 }

@@ -83,7 +83,7 @@ impl JobExecutor {
                 record_call(pinned.map(|_| "pinned"), chain.len(), job);
             }
             BlockOperation::Claim { claimant, ttl } => {
-                let decision = client.single_flight(chain, &claimant, ttl, timeout).await;
+                let decision = client.claims().single_flight(chain, &claimant, ttl, timeout).await;
                 record_decision(&decision, chain.len(), job);
             }
         }

@@ -173,7 +173,7 @@ impl JobClient {
         Ok(())
     }
 
-    /// Runs [`Client::probe_gpu`] and waits for it. The result is `None` also if no node answers.
+    /// Runs [`hearth_client::Diagnostics::probe_gpu`] and waits for it. The result is `None` also if no node answers.
     ///
     /// # Errors
     /// As [`JobClient::attach`].
@@ -183,7 +183,7 @@ impl JobClient {
     ) -> Result<Option<Result<GpuPath, ProbeError>>, ClientError> {
         self.attach(&probe.gpu)?;
         let (runtime, client) = self.runtime_and_client()?;
-        match runtime.block_on(client.probe_gpu(probe)) {
+        match runtime.block_on(client.diagnostics().probe_gpu(probe)) {
             Ok(result) => Ok(result),
             Err(_no_node_answered) => Ok(None),
         }
@@ -260,7 +260,7 @@ impl JobClient {
         Ok(())
     }
 
-    /// Runs [`Client::report_engine`] and waits for it.
+    /// Runs [`hearth_client::EngineRegistry::report`] and waits for it.
     ///
     /// # Errors
     /// [`ClientError::Closed`]. The inner error is that of the call.
@@ -270,7 +270,19 @@ impl JobClient {
         timeout: Duration,
     ) -> Result<Result<router::ReportEngineResponse, CallError>, ClientError> {
         let (runtime, client) = self.runtime_and_client()?;
-        Ok(runtime.block_on(client.report_engine(report, Some(timeout))))
+        Ok(runtime.block_on(client.engines().report(report, Some(timeout))))
+    }
+
+    /// Runs [`Client::unpin`] and waits for it. The result is `None` if the call fails or the store is unavailable.
+    ///
+    /// # Errors
+    /// [`ClientError::Closed`].
+    pub(crate) fn unpin(&self, pin_id: [u8; 16], timeout: Duration) -> Result<Option<bool>, ClientError> {
+        let Ok(resources) = self.reserve_resources()? else {
+            return Ok(None);
+        };
+        let client = resources.executor.breaker.client();
+        Ok(resources.runtime.block_on(client.unpin(pin_id, Some(timeout))).ok())
     }
 
     /// Returns what a blocking call needs, so that it does not hold the lock of the state while it waits.

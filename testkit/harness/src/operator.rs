@@ -1,7 +1,7 @@
 //! Operator commands of [`TestCluster`]: policies, drains and their progress.
 
 use anyhow::Context;
-use hearth_proto::{GroupId, v1};
+use hearth_proto::{GroupId, NodeId, v1};
 use v1::operate_client::OperateClient;
 
 use crate::cluster::TestCluster;
@@ -13,7 +13,7 @@ impl TestCluster {
     /// The policy is refused, or no leader commits it in time.
     pub async fn set_policy(&mut self, policy: v1::ClusterPolicy) -> anyhow::Result<()> {
         let leader = self.wait_leader(GroupId::CONTROL.0).await?;
-        self.client(leader).await?.put_policy(policy).await?;
+        self.client(leader).await?.admin().put_policy(policy).await?;
         Ok(())
     }
 
@@ -22,13 +22,13 @@ impl TestCluster {
     /// # Errors
     /// As [`Self::set_policy`] and [`Self::node_id`].
     pub async fn set_draining(&mut self, index: usize, is_draining: bool) -> anyhow::Result<()> {
-        let node_id = self.node_id(index).await?;
+        let node_id = NodeId(self.node_id(index).await?);
         let leader = self.wait_leader(GroupId::CONTROL.0).await?;
         let client = self.client(leader).await?;
         if is_draining {
-            client.drain_node(node_id).await?;
+            client.admin().drain_node(node_id).await?;
         } else {
-            client.undrain_node(node_id).await?;
+            client.admin().undrain_node(node_id).await?;
         }
         Ok(())
     }

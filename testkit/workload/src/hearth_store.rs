@@ -28,7 +28,7 @@ pub struct HearthStore {
 /// # Errors
 /// [`DiscoveryError`] if no member answers.
 pub async fn worker_clients(client: &Client) -> Result<Vec<Client>, DiscoveryError> {
-    let nodes = client.nodes().await?.nodes;
+    let nodes = client.admin().nodes().await?.nodes;
     let mut addresses: Vec<String> = nodes
         .into_iter()
         .filter(|node| node.state() == v1::NodeState::Up)

@@ -134,7 +134,7 @@ async fn a_restarted_node_has_a_new_incarnation() {
     let mut cluster = start_nodes(3).await;
     let incarnation = async |cluster: &TestCluster| {
         let client = cluster.client(0).await.expect("node 0 answers");
-        let nodes = client.nodes().await.expect("node 0 answers").nodes;
+        let nodes = client.admin().nodes().await.expect("node 0 answers").nodes;
         let address = cluster.nodes[2].control_address();
         let node = nodes.into_iter().find(|n| n.control_address == address).expect("node 2 is listed");
         (node.incarnation, node.state())

@@ -87,25 +87,32 @@ async fn a_seed_that_passes_to_a_younger_cluster_stops_neither_cluster() {
 async fn a_removed_first_node_may_form_a_cluster_with_the_same_name() {
     let mut older = start_nodes_with(3, NodeOptions::minimal(&[])).await;
     let client = Client::connect(ClientConfig::new(&older.seeds(0)[..1])).await.expect("the seed answers");
-    let older_list = client.nodes().await.expect("the seed answers");
+    let older_list = client.admin().nodes().await.expect("the seed answers");
 
     let mut younger = start_together(0).await;
     younger.nodes.push(release(&mut older, 0).await);
     younger.nodes[0].launch().expect("the node starts");
     younger.nodes[0].wait_ready(TIMEOUT).await.expect("the node forms a cluster");
     let younger_list =
-        younger.client(0).await.expect("the node answers").nodes().await.expect("the node answers");
+        younger.client(0).await.expect("the node answers").admin().nodes().await.expect("the node answers");
     assert_eq!(younger_list.cluster_name, older_list.cluster_name);
 
     wait_finding(&older, 0, "foreign_seed").await;
     assert_serves(&older).await;
     assert_serves(&younger).await;
     wait_until("the client has met the younger cluster", async || {
-        client.nodes().await.ok();
-        client.failures().iter().any(|failure| failure.to_string().contains("belongs to cluster"))
+        client.admin().nodes().await.ok();
+        client
+            .diagnostics()
+            .failures()
+            .iter()
+            .any(|failure| failure.to_string().contains("belongs to cluster"))
     })
     .await;
-    assert_eq!(client.nodes().await.expect("the older cluster answers").cluster_id, older_list.cluster_id);
+    assert_eq!(
+        client.admin().nodes().await.expect("the older cluster answers").cluster_id,
+        older_list.cluster_id
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,7 +167,8 @@ async fn a_client_keeps_to_its_cluster_when_its_first_seed_passes_to_another() {
 
     // The command comes first, before the client can have noticed anything.
     let spec = hearth_proto::v1::NamespaceSpec { name: "ours".into(), ..Default::default() };
-    wait_until("the command is executed", async || client.put_namespace(spec.clone()).await.is_ok()).await;
+    wait_until("the command is executed", async || client.admin().put_namespace(spec.clone()).await.is_ok())
+        .await;
     for number in 0..15 {
         put_all(&client, &chain(number, 4), 64, AckLevel::Host).await.expect("stored");
         tokio::time::sleep(Duration::from_millis(200)).await;

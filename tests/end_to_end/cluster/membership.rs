@@ -166,7 +166,7 @@ async fn after_a_lost_voter_is_replaced_another_may_fail() {
         cluster.committed_blocks(2).await.is_ok_and(|held| held == blocks.len() as u64)
     })
     .await;
-    let nodes = client.nodes().await.expect("node 4 answers").nodes;
+    let nodes = client.admin().nodes().await.expect("node 4 answers").nodes;
     let down = nodes.iter().filter(|node| node.state() == v1::NodeState::Down);
     assert!(down.count() >= 1, "the killed nodes are listed as down");
 }

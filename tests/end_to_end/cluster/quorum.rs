@@ -55,7 +55,7 @@ async fn a_dead_voter_does_not_flood_the_logs_of_the_others() {
     cluster.nodes[2].kill().expect("node 2 was running");
     let client = cluster.client(0).await.expect("node 0 answers");
     wait_until("the death is known", async || {
-        let nodes = client.nodes().await.expect("node 0 answers").nodes;
+        let nodes = client.admin().nodes().await.expect("node 0 answers").nodes;
         nodes.iter().any(|node| node.state() == hearth_proto::v1::NodeState::Down)
     })
     .await;

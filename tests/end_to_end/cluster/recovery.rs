@@ -91,7 +91,7 @@ async fn one_node_continues_after_the_majority_is_lost() {
     cluster.launch_all().await.expect("every node is ready again");
 
     wait_until("all nodes are members", async || {
-        let known = operator.nodes().await.map_or(Vec::new(), |answer| answer.nodes);
+        let known = operator.admin().nodes().await.map_or(Vec::new(), |answer| answer.nodes);
         known.iter().filter(|node| node.state() == NodeState::Up).count() == 4
     })
     .await;
@@ -102,7 +102,7 @@ async fn one_node_continues_after_the_majority_is_lost() {
         })
         .await;
     }
-    let pins = client.pins(Some(TIMEOUT)).await.expect("the node answers").pins;
+    let pins = client.admin().pins(Some(TIMEOUT)).await.expect("the node answers").pins;
     assert_eq!(pins.len(), 1, "INV-PIN: {pins:?}");
     let listed = hearth(&cluster.nodes[second].control_address(), &["namespace", "list"]).out;
     assert!(listed.contains("kept"), "INV-ACK: {listed}");
@@ -142,17 +142,19 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
             http_post(cluster.nodes[source].http_port, "/register", engine.as_bytes(), TIMEOUT).await;
         assert_eq!(registered.expect("the node answers").0, 201);
         let spec = NamespaceSpec { name: "kept".into(), quota_bytes: 1 << 30, ..Default::default() };
-        client.put_namespace(spec).await.expect("a valid namespace");
+        client.admin().put_namespace(spec).await.expect("a valid namespace");
         client
+            .admin()
             .put_policy(ClusterPolicy { ramp_ms: 7_000, ..Default::default() })
             .await
             .expect("a valid policy");
         let metadata = async |client: &Client| {
-            let (namespaces, policy) = (client.namespaces().await.ok(), client.policy().await.ok());
-            (namespaces, policy, client.pins(None).await.ok().map(|answer| answer.pins))
+            let (namespaces, policy) =
+                (client.admin().namespaces().await.ok(), client.admin().policy().await.ok());
+            (namespaces, policy, client.admin().pins(None).await.ok().map(|answer| answer.pins))
         };
         let (before, cluster_id) =
-            (metadata(&client).await, client.nodes().await.expect("listed").cluster_id);
+            (metadata(&client).await, client.admin().nodes().await.expect("listed").cluster_id);
 
         cluster.nodes[source].stop(TIMEOUT).await.expect("a clean stop");
         run_documented("--create", &cluster, source);
@@ -170,7 +172,7 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
         }
         cluster.launch_all().await.expect("the restored node and the empty ones are ready");
         let client = cluster.client(0).await.expect("the cluster answers");
-        assert_eq!(client.nodes().await.expect("listed").cluster_id, cluster_id);
+        assert_eq!(client.admin().nodes().await.expect("listed").cluster_id, cluster_id);
         assert_eq!(metadata(&client).await, before);
         wait_until("the engine is registered and the lost blocks are unlisted", async || {
             let workers = http_get(cluster.nodes[0].http_port, "/workers", TIMEOUT).await;

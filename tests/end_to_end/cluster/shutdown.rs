@@ -224,7 +224,7 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     node.wait_readyz("its disk is full").await;
     let output = hearth_command(&node.control).arg("status").output().expect("hearth runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    let status = client.status(&node.control).await.expect("the node answers");
+    let status = client.admin().status(&node.control).await.expect("the node answers");
     // Each group stops at its next write. The reports reach the shards of the directory in any order.
     let stopped: Vec<_> = status.groups.iter().filter(|group| !group.stopped.is_empty()).collect();
     assert!(stopped.iter().any(|group| group.group_id != 0), "a shard has stopped: {status:?}");
@@ -243,7 +243,7 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     node.wait_readyz("ready").await;
     let more = chain(3, 32);
     put_all(&client, &more, BLOCK, AckLevel::Host).await.expect("stored");
-    let known = client.status(&node.control).await.expect("the node answers");
+    let known = client.admin().status(&node.control).await.expect("the node answers");
     assert!(known.groups.iter().all(|group| group.stopped.is_empty()), "INV-RECOVER: {known:?}");
 
     node.limit_files(true);

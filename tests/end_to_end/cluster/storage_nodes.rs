@@ -1,9 +1,9 @@
 //! Tests of storage nodes, which hold no directory and ask the directory nodes.
 
-use hearth_client::{Chain, Client};
+use hearth_client::{Chain, Client, NodeRemoval};
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{TIMEOUT, http_get};
-use hearth_proto::{AckLevel, v1};
+use hearth_proto::{AckLevel, NodeId, v1};
 
 use crate::support::{hearth, hearth_ok, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible};
 
@@ -47,14 +47,17 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
 
     let address = cluster.nodes[4].control_address();
     hearth_ok(&address, &["directory", "resize", "--nodes", "3"]);
-    assert_eq!(writer.directory().await.expect("the node answers").wanted_nodes, 3);
+    assert_eq!(writer.admin().directory().await.expect("the node answers").wanted_nodes, 3);
     hearth(&address, &["directory", "resize", "--nodes", "4"]).assert_refused("--storage-only");
 
     // The blocks of a storage node are copied, and another storage node confirms that.
-    reader.drain_node(4).await.expect("the node is drained");
-    wait_until("the drained node is removed", async || reader.remove_node(4, false).await.is_ok()).await;
+    reader.admin().drain_node(NodeId(4)).await.expect("the node is drained");
+    wait_until("the drained node is removed", async || {
+        reader.admin().remove_node(NodeId(4), NodeRemoval::IfDrained).await.is_ok()
+    })
+    .await;
     wait_until("the reader knows of the removal", async || {
-        let nodes = reader.nodes().await.expect("the node answers").nodes;
+        let nodes = reader.admin().nodes().await.expect("the node answers").nodes;
         nodes.iter().any(|node| node.node_id == 4 && node.state() == v1::NodeState::Removed)
     })
     .await;

@@ -87,5 +87,5 @@ async fn a_client_follows_its_seed_to_a_new_cluster_of_the_same_name_but_no_othe
             _ => assert!(!is_visible(&client, &prompt).await, "the client uses an unrelated cluster"),
         }
     }
-    assert_eq!(client.nodes().await.expect("the seed answers").nodes.len(), 1);
+    assert_eq!(client.admin().nodes().await.expect("the seed answers").nodes.len(), 1);
 }

@@ -86,7 +86,7 @@ async fn wait_for_lookup(
     let mut found = None;
     wait_until("the router has the expected answer", async || {
         for (client, report) in engines {
-            let _may_fail = client.report_engine(report.clone(), Some(TIMEOUT)).await;
+            let _may_fail = client.engines().report(report.clone(), Some(TIMEOUT)).await;
         }
         found = engines[0].0.routing().lookup(chain(blocks), Some(TIMEOUT)).await.ok();
         found.as_ref().is_some_and(&is_expected)
@@ -163,7 +163,8 @@ async fn a_prompt_in_the_store_is_no_miss_of_a_restarted_or_stopped_engine() {
     wait_for_lookup(&engines, 10, |found| found.workers.len() == 1 && found.workers[0].node_id != 0).await;
 
     client
-        .report_engine(ReportEngineRequest { is_stopping: true, ..report }, Some(TIMEOUT))
+        .engines()
+        .report(ReportEngineRequest { is_stopping: true, ..report }, Some(TIMEOUT))
         .await
         .expect("valid");
     let prompt = tokens(0..10).iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -218,9 +219,13 @@ async fn status_has_the_tokens_of_all_engines_and_reports_hashes_that_cannot_be_
         for (number, client) in clients.iter().enumerate() {
             let report =
                 ReportEngineRequest { tokens, ..report_of(&number.to_string(), Some(pickle.clone())) };
-            let _may_fail = client.report_engine(report, Some(TIMEOUT)).await;
+            let _may_fail = client.engines().report(report, Some(TIMEOUT)).await;
         }
-        clients[0].served_models().await.is_ok_and(|models| models.iter().any(|model| model.engines == 3))
+        clients[0]
+            .engines()
+            .served_models()
+            .await
+            .is_ok_and(|models| models.iter().any(|model| model.engines == 3))
     })
     .await;
 
@@ -261,7 +266,7 @@ async fn placement_uses_the_last_state_of_a_directory_without_a_majority() {
     }
 
     let started = Instant::now();
-    assert!(client.report_engine(report_of("b", Some(engine_layout(2))), None).await.is_err());
+    assert!(client.engines().report(report_of("b", Some(engine_layout(2))), None).await.is_err());
     assert_eq!(place(&client, 9).await.plan.expect("a plan").cached_tokens, 8 * BLOCK);
     assert!(started.elapsed() < TIMEOUT);
 }

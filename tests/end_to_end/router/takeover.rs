@@ -142,7 +142,7 @@ async fn every_node_gives_the_answers_of_the_router() {
             tokens,
             ..Default::default()
         };
-        client.report_engine(report, Some(TIMEOUT)).await.expect("the report is valid");
+        client.engines().report(report, Some(TIMEOUT)).await.expect("the report is valid");
     }
     wait_until("the console shows the tokens", async || {
         let (_, status) = http_get(port, "/console/status", TIMEOUT).await.expect("the node answers");

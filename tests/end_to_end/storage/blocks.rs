@@ -102,8 +102,15 @@ async fn a_prefetch_brings_blocks_to_memory_and_to_another_node() {
     let got = get_all(&client, &chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert!(got.hits.len() == chain.len() && got.hits.iter().all(|(_, tier)| *tier == Tier::Host), "{got:?}");
 
-    let other =
-        cluster.client(2).await.expect("node 2 answers").nodes().await.expect("node 2 answers").node_id;
+    let other = cluster
+        .client(2)
+        .await
+        .expect("node 2 answers")
+        .admin()
+        .nodes()
+        .await
+        .expect("node 2 answers")
+        .node_id;
     let target = PrefetchTarget { node: Some(NodeId(other)), tier: Tier::Host };
     assert_eq!(client.prefetch(&chain, target, Some(TIMEOUT)).await.as_ref(), Ok(&ready));
     cluster.nodes[0].kill().expect("the node was running");

@@ -71,12 +71,12 @@ async fn a_block_that_is_put_right_after_a_change_of_the_policy_follows_it() {
     let cluster = start(2, 600_000).await;
     let client = cluster.client(1).await.expect("node 1 answers");
     for seed in 0..5 {
-        client.put_policy(v1::ClusterPolicy::default()).await.expect("the policy is committed");
+        client.admin().put_policy(v1::ClusterPolicy::default()).await.expect("the policy is committed");
         // Nodes check the policy ten times per second, and must see this one too.
         tokio::time::sleep(Duration::from_millis(230)).await;
-        client.put_policy(two_replicas()).await.expect("the policy is committed");
+        client.admin().put_policy(two_replicas()).await.expect("the policy is committed");
         wait_until("node 1 reports the policy", async || {
-            let answer = client.policy().await.expect("node 1 answers");
+            let answer = client.admin().policy().await.expect("node 1 answers");
             answer.policy.is_some_and(|policy| policy.replicas == 2)
         })
         .await;
@@ -249,7 +249,7 @@ async fn a_drained_node_can_fail_without_losing_a_block() {
     // The drained node still serves its blocks, and new blocks are stored on other nodes.
     let got = get_all(&reader, &durable, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), durable.len(), "{:?}", got.misses);
-    client.nodes().await.expect("the cluster answers");
+    client.admin().nodes().await.expect("the cluster answers");
     let fresh = chain(3, 10);
     let results =
         client.put(&fresh, &blocks(&fresh, BLOCK), PutOptions::default()).await.expect("well formed");

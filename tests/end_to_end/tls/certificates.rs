@@ -56,7 +56,7 @@ async fn both_ends_explain_a_refused_certificate() {
         let tls = Tls::read(certificate.path()).expect("readable files");
         assert!(tls.problem().is_some_and(|problem| is_explained(&problem)), "{:?}", tls.problem());
         let client = Client::new(config(&node, Some(certificate.path()))).expect("an address");
-        let error = client.nodes().await.expect_err("the node refuses it");
+        let error = client.admin().nodes().await.expect_err("the node refuses it");
         assert!(
             matches!(error, DiscoveryError::Certificate { .. }) && is_explained(&error.to_string()),
             "{error}"
@@ -130,7 +130,7 @@ async fn a_client_leaves_a_node_of_a_removed_authority() {
     let expected = format!("the certificate of the node {UNKNOWN_AUTHORITY}");
     wait_until("both connections end", async || {
         !is_answered(&blocks).await
-            && client.nodes().await.is_err_and(|error| error.to_string().contains(&expected))
+            && client.admin().nodes().await.is_err_and(|error| error.to_string().contains(&expected))
     })
     .await;
 }

@@ -133,11 +133,12 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
     let blocks = segments_of(&engine_layout(1), &prompt);
     put_all(alice, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
     alice
-        .report_engine(report_of("a", Some(engine_layout(1))), Some(TIMEOUT))
+        .engines()
+        .report(report_of("a", Some(engine_layout(1))), Some(TIMEOUT))
         .await
         .expect("tenants may report");
-    assert_eq!(alice.layouts("m").await.expect("the node answers").len(), 1);
-    assert_eq!(default.layouts("m").await.expect("the node answers"), []);
+    assert_eq!(alice.engines().layouts("m").await.expect("the node answers").len(), 1);
+    assert_eq!(default.engines().layouts("m").await.expect("the node answers"), []);
     let chain = |tenant: &str| router::Chain {
         model: "m".into(),
         tenant: tenant.into(),
@@ -146,12 +147,13 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
     };
     assert!(matches!(alice.routing().lookup(chain(""), None).await, Err(RouteError::Refused { .. })));
     for client in &clients {
-        assert!(matches!(client.served_models().await, Err(CallError::Refused { .. })));
+        assert!(matches!(client.engines().served_models().await, Err(CallError::Refused { .. })));
     }
 
     // An engine of another namespace with the same layout finds nothing.
     default
-        .report_engine(report_of("d", Some(engine_layout(1))), Some(TIMEOUT))
+        .engines()
+        .report(report_of("d", Some(engine_layout(1))), Some(TIMEOUT))
         .await
         .expect("the report is valid");
     let found = default.routing().lookup(chain(""), Some(TIMEOUT)).await.expect("the model is known");
@@ -167,9 +169,13 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
     let models = vec!["other".to_owned()];
     let other = router::EngineLayout { models: models.clone(), ..engine_layout(2) };
     let report = router::ReportEngineRequest { models, ..report_of("other", Some(other)) };
-    default.report_engine(report, Some(TIMEOUT)).await.expect("the report is valid");
+    default.engines().report(report, Some(TIMEOUT)).await.expect("the report is valid");
     let forged = router::EngineLayout { models: vec!["other".into()], ..engine_layout(1) };
-    alice.report_engine(report_of("forged", Some(forged)), Some(TIMEOUT)).await.expect("the report is valid");
+    alice
+        .engines()
+        .report(report_of("forged", Some(forged)), Some(TIMEOUT))
+        .await
+        .expect("the report is valid");
     hearth(&node.control_address(), &[&tls, "purge", "--model=other"]).assert_refused("no node had blocks");
     assert!(has_traces(&node, &blocks));
 

@@ -44,7 +44,7 @@ fn config(node: &NodeProcess, certificates: Option<&Path>) -> ClientConfig {
 
 async fn wait_nodes(client: &Client, count: usize) {
     wait_until("all nodes are up", async || {
-        client.nodes().await.is_ok_and(|answer| {
+        client.admin().nodes().await.is_ok_and(|answer| {
             answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count() == count
         })
     })
@@ -195,7 +195,7 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     // Before the node listens, the error has another reason.
     let mut refused = None;
     let is_refused = TestCluster::wait_until("its certificate is refused", TIMEOUT, async || {
-        refused = client.nodes().await.err();
+        refused = client.admin().nodes().await.err();
         matches!(&refused, Some(DiscoveryError::Certificate { refusal, .. }) if refusal.to_string().contains("lacks the DNS name"))
     });
     assert!(is_refused.await.is_ok(), "{refused:?}");
@@ -234,7 +234,7 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
         Client::new(ClientConfig { socket_dir, ..config(node, Some(folder.path())) }).expect("an address")
     };
     let (alice, bob) = (tenant(&first, "alice"), tenant(&first, "bob"));
-    let refused = alice.nodes().await.expect_err("there is no such namespace").to_string();
+    let refused = alice.admin().nodes().await.expect_err("there is no such namespace").to_string();
     assert!(refused.contains("hearth namespace put alice"), "{refused}");
     let unknown = alice.lookup(&chain(1, 1), None).await;
     assert!(matches!(unknown.error(), Some(LookupError::Refused { detail, .. }) if refused.contains(detail)));
@@ -249,7 +249,7 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
         let default_priority = Priority::DEFAULT.value().into();
         let spec =
             v1::NamespaceSpec { name: name.into(), replicas: 2, default_priority, ..Default::default() };
-        assert!(operator.put_namespace(spec).await.expect("an operator may"), "the namespace is new");
+        assert!(operator.admin().put_namespace(spec).await.expect("an operator may"), "the namespace is new");
     }
     for tenant in [&alice, &bob] {
         wait_nodes(tenant, 2).await;
@@ -266,7 +266,8 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
         let got = get_all(client, &chain, len, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), chain.len(), "{:?}", got.misses);
     }
-    let refused = alice.put_namespace(v1::NamespaceSpec::default()).await.expect_err("this is for operators");
+    let refused =
+        alice.admin().put_namespace(v1::NamespaceSpec::default()).await.expect_err("this is for operators");
     assert!(
         matches!(refused, CallError::Refused { reason: v1::RefusalReason::NotAllowed, .. }),
         "{refused:?}"

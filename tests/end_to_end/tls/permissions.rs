@@ -82,7 +82,7 @@ async fn every_role_has_exactly_the_documented_permissions() {
     let node = start_alone(folder.path(), callers[0].0.path()).await;
     let operator = Client::new(config(&node, Some(callers[1].0.path()))).expect("an address");
     let spec = v1::NamespaceSpec { name: "team-a".into(), ..Default::default() };
-    operator.put_namespace(spec).await.expect("an operator may");
+    operator.admin().put_namespace(spec).await.expect("an operator may");
     let page = std::fs::read_to_string("docs/reference/permissions.md").expect("the generated page");
     let rows = page.lines().filter(|line| line.starts_with("| `/"));
     let mut rows: Vec<Vec<&str>> =

@@ -338,7 +338,7 @@ impl MovesLoad {
 /// Returns the status of the client's local node, or `None` if that node does not answer.
 async fn local_status(client: &Client) -> Option<v1::ReadStatusResponse> {
     let local_address = &client.config().seeds[0];
-    let answer = tokio::time::timeout(READ_TIMEOUT, client.status(local_address)).await.ok()?;
+    let answer = tokio::time::timeout(READ_TIMEOUT, client.admin().status(local_address)).await.ok()?;
     answer.ok()
 }
 

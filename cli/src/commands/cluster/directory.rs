@@ -32,7 +32,7 @@ pub(crate) async fn directory(
 /// Prints the directory nodes and the number of groups. Then fails if no directory node answers, because the printed
 /// state may be outdated in that case.
 async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
-    let directory = client.directory().await?;
+    let directory = client.admin().directory().await?;
     match format {
         OutputFormat::Json => output::print_json(&directory_json(&directory))?,
         OutputFormat::Table => print_directory(&directory),
@@ -42,7 +42,7 @@ async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
     if directory.nodes.is_empty() {
         return Ok(());
     }
-    let status_calls = directory.nodes.iter().map(|node| Box::pin(client.node_status(node)));
+    let status_calls = directory.nodes.iter().map(|node| Box::pin(client.admin().node_status(node)));
     let has_answer = select_ok(status_calls).await.is_ok();
     if !has_answer {
         bail!("no directory node answers, so this is the last known state; start these nodes again");
@@ -52,7 +52,7 @@ async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
 
 /// Requests a new number of directory nodes, waits until the cluster has reached it, and prints the resulting directory.
 async fn resize(client: &Client, format: OutputFormat, args: &ResizeArgs) -> anyhow::Result<()> {
-    let changed = client.resize_directory(args.nodes).await?;
+    let changed = client.admin().resize_directory(args.nodes).await?;
     let directory = wait_until_resized(client, args).await?;
 
     if format == OutputFormat::Json {
@@ -71,7 +71,7 @@ async fn wait_until_resized(client: &Client, args: &ResizeArgs) -> anyhow::Resul
     let mut has_begun = false;
     loop {
         let mut error_note = String::new();
-        match client.directory().await {
+        match client.admin().directory().await {
             Ok(directory) if directory.wanted_nodes == args.nodes => {
                 if directory.nodes.len() == args.nodes as usize {
                     return Ok(directory);

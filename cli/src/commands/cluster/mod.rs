@@ -45,7 +45,7 @@ fn format_cluster_id(bytes: &[u8]) -> String {
 
 /// Lists the nodes as the cluster's control group knows them.
 pub(crate) async fn nodes(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let listed = client.nodes().await?;
+    let listed = client.admin().nodes().await?;
     let cluster_id = format_cluster_id(&listed.cluster_id);
 
     if format == OutputFormat::Json {

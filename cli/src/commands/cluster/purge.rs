@@ -61,7 +61,10 @@ pub(crate) async fn purge(
     }
 
     for tag in &tags {
-        client.start_purge(v1::StartPurgeRequest { tag: tag.clone(), subject: subject.clone() }).await?;
+        client
+            .admin()
+            .start_purge(v1::StartPurgeRequest { tag: tag.clone(), subject: subject.clone() })
+            .await?;
     }
     follow(client, format, &tags, &args.wait).await
 }
@@ -69,7 +72,7 @@ pub(crate) async fn purge(
 /// Prints the state of the purges that were started earlier. The exit status is "failed" while a node that was not
 /// replaced has yet to finish one.
 async fn show_earlier_purges(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let state = client.purges().await?;
+    let state = client.admin().purges().await?;
     print_state(client, format, &state, ReportedPurges::Earlier).await?;
     Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed })
 }
@@ -80,7 +83,7 @@ async fn show_earlier_purges(client: &Client, format: OutputFormat) -> anyhow::R
 /// Only the layouts that engines of this `namespace` have registered count, because another tenant could register any tag
 /// under the same name.
 async fn tags_of_served_model(client: &Client, namespace: &str, name: &str) -> anyhow::Result<Vec<Bytes>> {
-    let mut models = client.served_models().await?;
+    let mut models = client.engines().served_models().await?;
     models.retain(|model| model.namespace == namespace && !model.purge_tags.is_empty());
 
     let models_with_name = models.iter().filter(|model| model.name == name);
@@ -135,8 +138,11 @@ async fn wait_for_running_nodes(
     let started = Instant::now();
     let mut last_line = String::new();
     loop {
-        let mut state =
-            client.purges().await.context("the purge continues; follow it with `hearth purge --status`")?;
+        let mut state = client
+            .admin()
+            .purges()
+            .await
+            .context("the purge continues; follow it with `hearth purge --status`")?;
         state.purges.retain(|purge| tags.contains(&purge.tag));
         let Some(node) = first_running_pending_node(&state) else { return Ok(state) };
         if started.elapsed().as_secs() >= wait.timeout_seconds {
@@ -171,7 +177,7 @@ async fn progress_of(client: &Client, node: &v1::Node) -> String {
     if node.state() == v1::NodeState::Down {
         return "down; it erases the blocks when it returns".into();
     }
-    match client.node_status(node).await {
+    match client.admin().node_status(node).await {
         Ok(status) if status.purge_progress.is_empty() => "starting".into(),
         Ok(status) => status.purge_progress,
         Err(error) => error.to_string(),

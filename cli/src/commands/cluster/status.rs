@@ -29,8 +29,8 @@ struct NodeRow<'a> {
 /// Runs `hearth status`: asks all nodes for their status, and prints the figures of the models, the cache, the nodes and
 /// the Raft groups, followed by the findings. The exit status is "failed" if a member of the cluster does not answer.
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let listed = client.nodes().await?;
-    let (rows, mut models) = tokio::join!(ask_nodes(client, &listed.nodes), client.served_models());
+    let listed = client.admin().nodes().await?;
+    let (rows, mut models) = tokio::join!(ask_nodes(client, &listed.nodes), client.engines().served_models());
     if let Ok(models) = &mut models {
         models.retain(|model| !model.is_alias);
     }
@@ -81,7 +81,7 @@ impl<'a> NodeRow<'a> {
         if node.is_retired() {
             return Self { node, answer: None };
         }
-        Self { node, answer: Some(client.node_status(node).await) }
+        Self { node, answer: Some(client.admin().node_status(node).await) }
     }
 
     fn status(&self) -> Option<&v1::ReadStatusResponse> {

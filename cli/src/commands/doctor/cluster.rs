@@ -36,7 +36,7 @@ impl ClusterFacts {
     /// Connects to a cluster, and gathers the facts of its nodes.
     pub(super) async fn gather(client_config: ClientConfig) -> Result<Self, DiscoveryError> {
         let client = crate::connect::connect(client_config).await?;
-        let listed = client.nodes().await?;
+        let listed = client.admin().nodes().await?;
         let members = listed.nodes.into_iter().filter(|node| !node.is_retired());
 
         let checks = stream::iter(members).map(|node| NodeFacts::gather(&client, node));
@@ -135,7 +135,7 @@ async fn read_status(client: &Client, node: &v1::Node) -> Option<Result<v1::Read
         }
         return None;
     }
-    let answer = client.node_status(node).await;
+    let answer = client.admin().node_status(node).await;
     Some(answer.map_err(|error| error.problem))
 }
 

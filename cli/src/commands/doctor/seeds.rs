@@ -116,7 +116,7 @@ async fn ask_seed(seed: &str, node: &Config, client: &ClientConfig, is_running: 
 
 async fn list_nodes(config: ClientConfig) -> Result<v1::ListNodesResponse, DiscoveryError> {
     let client = Client::new(config)?;
-    client.nodes().await
+    client.admin().nodes().await
 }
 
 /// Classifies a seed that has answered with the cluster in `listed`. The seed counts as a member, unless the `node`

@@ -29,7 +29,7 @@ impl TransportFacts {
     pub(super) async fn gather(client: &Client, node: &v1::Node) -> Self {
         let resolving =
             tokio::time::timeout(client.config().deadline, tokio::net::lookup_host(&node.data_address));
-        let (resolved, attempts) = tokio::join!(resolving, client.check_transports(node));
+        let (resolved, attempts) = tokio::join!(resolving, client.diagnostics().check_transports(node));
 
         let is_local = match resolved {
             Ok(Ok(mut addresses)) => addresses.any(|address| is_local(address.ip())),

@@ -101,7 +101,7 @@ pub(crate) async fn engine_config(
 /// was called come first. Nodes that are draining, removed or replaced are left out.
 async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
     let mut addresses = Vec::new();
-    for node in client.nodes().await?.nodes {
+    for node in client.admin().nodes().await?.nodes {
         if matches!(node.state(), NodeState::Up | NodeState::Down) && !node.is_replaced {
             addresses.push(node.control_address);
         }

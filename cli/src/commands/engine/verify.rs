@@ -334,7 +334,7 @@ fn compare_answers(answer: &Completion, saved: &SavedPrompt) -> Result<(), StepF
 
 /// Returns the tokens that all engines of a model in the default namespace have loaded from Hearth.
 async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFailure> {
-    let served_models = match client.served_models().await {
+    let served_models = match client.engines().served_models().await {
         Ok(served_models) => served_models,
         Err(error) => return Err(StepFailure { step: "load", problem: error.to_string(), fix: CLUSTER_FIX }),
     };

@@ -22,16 +22,21 @@ use hearth_fabric::{BlockBuf, TransportKind};
 use hearth_proto::{BlockKey, NodeId, Tier, TraceParent, Urgency};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use crate::blocks::lookup::{LookupResult, Replica};
+use crate::blocks::lookup::{BlockLocator, LookupResult, Replica};
 use crate::chain::Chain;
+use crate::config::ClientConfig;
 use crate::error::RequestError;
-use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, halfway_to, time_until};
+use crate::nodes::{Topology, TransferLog};
+use crate::rpc::{CALL_ATTEMPTS_MAX, halfway_to, time_until};
 use crate::trace;
 use batch::{Batch, PendingBlock};
+use portion::PortionFetcher;
 use sources::RoundPlan;
 
 /// Maximum number of portions of one RDMA get that are in flight at a time.
 pub(super) const PORTIONS_IN_FLIGHT: usize = 2;
+/// Time limit of a probe. It can be long enough for a very slow node, because no call waits for a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A block that was read: exactly the bytes that were put (INV-BYTES), verified by checksum on arrival.
 #[derive(Debug)]
@@ -123,17 +128,39 @@ struct RoundOptions {
     trace: Option<TraceParent>,
 }
 
-impl ClientState {
+/// Runs the rounds of gets.
+pub(crate) struct BlockReader {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    locator: Arc<BlockLocator>,
+    fetcher: Arc<PortionFetcher>,
+}
+
+impl BlockReader {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        locator: &Arc<BlockLocator>,
+        transfer_log: &Arc<TransferLog>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            locator: Arc::clone(locator),
+            fetcher: Arc::new(PortionFetcher::new(config, topology, transfer_log)),
+        }
+    }
+
     /// Looks a chain up, and reads its stored prefix into new buffers of `block_bytes` each. The lookup and the get share
     /// one timeout. Returns one result for each block of that prefix.
     pub(crate) async fn get_chain(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         block_bytes: usize,
         options: GetOptions,
     ) -> Vec<GetResult> {
-        let deadline = self.deadline(options.timeout);
-        let lookup = self.lookup(chain, deadline).await;
+        let deadline = self.config.deadline_after(options.timeout);
+        let lookup = self.locator.lookup(chain, deadline).await;
         let stored_count = lookup.held_prefix();
 
         let buffers = (0..stored_count).map(|index| (index, BlockBuf::with_capacity(block_bytes))).collect();
@@ -150,13 +177,13 @@ impl ClientState {
     /// Each round requests every missing block from one of its replicas. A block that fails is requested from another
     /// replica in the next round, and is reported as a miss when no replica, round or time is left.
     pub(crate) async fn get(
-        self: &Arc<Self>,
+        &self,
         lookup: &LookupResult,
         blocks: Vec<(usize, BlockBuf)>,
         options: GetOptions,
         mut done: impl FnMut(usize, GetResult),
     ) -> Result<(), RequestError> {
-        let deadline = self.deadline(options.timeout);
+        let deadline = self.config.deadline_after(options.timeout);
         let count = lookup.chain.len();
         if let Some(&(index, _)) = blocks.iter().find(|(index, _)| *index >= count) {
             return Err(RequestError::OutsideChain { index, count });
@@ -168,7 +195,8 @@ impl ClientState {
         let mut replicas: BTreeMap<usize, Vec<Replica>> =
             pending.iter().map(|block| (block.index, lookup.replicas[block.index].clone())).collect();
         for round_number in 1..=CALL_ATTEMPTS_MAX {
-            let RoundPlan { batches, unavailable, probes } = self.plan_round(&replicas, pending);
+            let RoundPlan { batches, unavailable, probes } =
+                RoundPlan::new(&self.topology, &replicas, pending);
             // Probes measure the speed of nodes that this round does not read from, so that later gets can choose them.
             for probe in probes {
                 self.spawn_probe(lookup.chain.keys(), probe);
@@ -197,6 +225,23 @@ impl ClientState {
             block.report_miss(&mut done);
         }
         Ok(())
+    }
+
+    /// Starts a background task that reads the blocks of `probe` and discards them, only to measure the speed of their
+    /// node. The task ends after [`PROBE_TIMEOUT`] at most.
+    fn spawn_probe(&self, keys: &[BlockKey], probe: Batch) {
+        let fetcher = Arc::clone(&self.fetcher);
+        let keys = keys.to_vec();
+        let round = RoundOptions {
+            urgency: Urgency::Normal,
+            until: Instant::now() + PROBE_TIMEOUT,
+            is_last: false,
+            trace: None,
+        };
+        tokio::spawn(async move {
+            let (hits, _unread_hits) = unbounded_channel();
+            fetcher.fetch_portion(&keys, probe, round, &hits).await;
+        });
     }
 
     /// Requests all batches of a round in parallel, and passes each hit to `done` as it arrives. Returns the blocks that
@@ -257,7 +302,7 @@ impl ClientState {
         if has_lost_portion.load(Ordering::Relaxed) || Instant::now() >= round.until {
             return portion.into_skipped();
         }
-        let missing = self.fetch_portion(keys, portion, round, hits).await;
+        let missing = self.fetcher.fetch_portion(keys, portion, round, hits).await;
         if missing.iter().any(PendingBlock::is_lost) {
             has_lost_portion.store(true, Ordering::Relaxed);
         }
@@ -269,7 +314,7 @@ impl ClientState {
     ///
     /// The answer replaces only the entries of the nodes that it lists, so that no untried replica is lost.
     async fn refresh_stale(
-        self: &Arc<Self>,
+        &self,
         lookup: &LookupResult,
         pending: &mut [PendingBlock],
         replicas: &mut BTreeMap<usize, Vec<Replica>>,
@@ -291,7 +336,8 @@ impl ClientState {
         }
 
         // Half of the remaining time is left for the get itself.
-        let Some(answer) = self.lookup_positions(&lookup.chain, &stale_indexes, halfway_to(deadline)).await
+        let Some(answer) =
+            self.locator.lookup_positions(&lookup.chain, &stale_indexes, halfway_to(deadline)).await
         else {
             return;
         };
@@ -308,7 +354,6 @@ mod tests {
     use hearth_proto::{Incarnation, v1};
 
     use super::*;
-    use crate::config::ClientConfig;
 
     const INCARNATION: Incarnation = Incarnation(7);
 
@@ -319,28 +364,28 @@ mod tests {
 
     #[tokio::test]
     async fn blocks_lost_over_rdma_try_other_replicas_then_retry_once() {
-        let state = ClientState::new(ClientConfig::new(["127.0.0.1:7400"])).expect("the address is valid");
+        let topology = Topology::new(Vec::new(), None, None);
         let listed = |node_id| v1::Node {
             node_id,
             incarnation: INCARNATION.0,
             state: v1::NodeState::Up.into(),
             ..v1::Node::default()
         };
-        state.topology.update_nodes(&[listed(1), listed(2)]);
+        topology.update_nodes(&[listed(1), listed(2)]);
         let replica = |id| Replica { node: NodeId(id), incarnation: INCARNATION, tier: Tier::Host };
         let replicas = BTreeMap::from([(0, vec![replica(1), replica(2)])]);
 
         let block = PendingBlock::new(0, BlockBuf::with_capacity(1));
-        let (nodes, mut pending) = nodes_of(state.plan_round(&replicas, vec![block]).batches);
+        let (nodes, mut pending) = nodes_of(RoundPlan::new(&topology, &replicas, vec![block]).batches);
         let [first] = nodes[..] else { panic!("one node is asked: {nodes:?}") };
         pending[0].last_resorts.push((first, INCARNATION));
         let mut asked_nodes = Vec::new();
         for _ in 0..2 {
-            let (nodes, left) = nodes_of(state.plan_round(&replicas, pending).batches);
+            let (nodes, left) = nodes_of(RoundPlan::new(&topology, &replicas, pending).batches);
             (asked_nodes, pending) = ([asked_nodes, nodes].concat(), left);
         }
         assert_eq!(asked_nodes, [NodeId(3 - first.0), first]);
-        let RoundPlan { batches, unavailable, .. } = state.plan_round(&replicas, pending);
+        let RoundPlan { batches, unavailable, .. } = RoundPlan::new(&topology, &replicas, pending);
         assert_eq!((batches.len(), unavailable.len()), (0, 1));
     }
 }

@@ -11,9 +11,10 @@ use hearth_proto::{BlockKey, Incarnation};
 use super::batch::{Batch, PendingBlock};
 use super::sources::MeasuredTransfer;
 use super::{Hit, HitSender, MissReason, RoundOptions};
+use crate::config::ClientConfig;
 use crate::health::{CallOutcome, LateBlock, RESPONSE_MS_MIN, had_time_to_answer};
-use crate::nodes::{CONNECT_TIMEOUT, ConnectionLease, DataPeer, Transfer};
-use crate::rpc::{ClientState, halfway_to};
+use crate::nodes::{CONNECT_TIMEOUT, ConnectionLease, DataPeer, Topology, Transfer, TransferLog};
+use crate::rpc::halfway_to;
 use crate::trace;
 
 /// Interval at which a transfer is compared with the rates of other replicas. A slow transfer is abandoned after a few intervals,
@@ -49,7 +50,26 @@ struct PortionCall<'a> {
     has_rdma_corrupted: bool,
 }
 
-impl ClientState {
+/// Requests portions from their nodes, and measures the transfers.
+pub(super) struct PortionFetcher {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    transfer_log: Arc<TransferLog>,
+}
+
+impl PortionFetcher {
+    pub(super) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        transfer_log: &Arc<TransferLog>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            transfer_log: Arc::clone(transfer_log),
+        }
+    }
+
     /// Requests a portion of blocks from its node in one call. Sends hits to `hits` as they arrive, and returns the
     /// missing blocks, each with the reason of its failure. Records the speed and the health of the node.
     pub(super) async fn fetch_portion(

@@ -2,17 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hearth_fabric::BlockBuf;
-use hearth_proto::{BlockKey, Incarnation, NodeId, Tier, Urgency};
-use tokio::sync::mpsc::unbounded_channel;
+use hearth_proto::{Incarnation, NodeId, Tier};
 
+use super::MissReason;
 use super::batch::{Batch, PendingBlock};
-use super::{MissReason, RoundOptions};
 use crate::blocks::lookup::Replica;
 use crate::nodes::{AVOIDED_FACTOR, DataPeer, ReadSource, Topology, best_rate, choose_source};
-use crate::rpc::ClientState;
 
 /// Consecutive checks that a transfer must fail before it is abandoned. One can fail because this process was paused.
 const FAILED_CHECKS_MAX: u32 = 2;
@@ -20,8 +18,6 @@ const FAILED_CHECKS_MAX: u32 = 2;
 const PROBE_BYTES: usize = 1 << 20;
 /// Limit of blocks in a probe. It applies if the blocks are small, or their length is unknown.
 const PROBE_BLOCKS_MAX: usize = 64;
-/// Time limit of a probe. It can be long enough for a very slow node, because no call waits for a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One batch for each registration of a node.
 type BatchesByNode = BTreeMap<(NodeId, Incarnation), Batch>;
@@ -70,18 +66,18 @@ pub(super) struct MeasuredTransfer<'a> {
     failed_checks: u32,
 }
 
-impl ClientState {
+impl RoundPlan {
     /// Chooses a replica for each `pending` block, records that replica as tried, and groups the blocks by node. The plan
     /// also has the blocks without a usable replica, and the probes that measure nodes which were not chosen.
     ///
     /// `replicas` has the known replicas of each block, by its position in the chain.
-    pub(super) fn plan_round(
-        &self,
+    pub(super) fn new(
+        topology: &Topology,
         replicas: &BTreeMap<usize, Vec<Replica>>,
         pending: Vec<PendingBlock>,
-    ) -> RoundPlan {
+    ) -> Self {
         let now = Instant::now();
-        let rotation = self.topology.next_rotation();
+        let rotation = topology.next_rotation();
         let mut nodes = RoundNodes::default();
         let mut probes = RoundProbes::default();
         let mut batches = BatchesByNode::new();
@@ -94,7 +90,7 @@ impl ClientState {
                 continue;
             }
             for candidate in &candidates {
-                nodes.examine(candidate.node, &self.topology, now);
+                nodes.examine(candidate.node, topology, now);
             }
             candidates.retain(|candidate| nodes.reachable.contains_key(&candidate.node));
             if candidates.is_empty() {
@@ -126,28 +122,11 @@ impl ClientState {
             batch.push(block, nodes.other_peers(&candidates, replica.node));
             nodes.count_assigned_block(replica.node);
         }
-        RoundPlan {
+        Self {
             batches: batches.into_values().collect(),
             unavailable,
             probes: probes.batches.into_values().collect(),
         }
-    }
-
-    /// Starts a background task that reads the blocks of `probe` and discards them, only to measure the speed of their
-    /// node. The task ends after [`PROBE_TIMEOUT`] at most.
-    pub(super) fn spawn_probe(self: &Arc<Self>, keys: &[BlockKey], probe: Batch) {
-        let state = Arc::clone(self);
-        let keys = keys.to_vec();
-        let round = RoundOptions {
-            urgency: Urgency::Normal,
-            until: Instant::now() + PROBE_TIMEOUT,
-            is_last: false,
-            trace: None,
-        };
-        tokio::spawn(async move {
-            let (hits, _unread_hits) = unbounded_channel();
-            state.fetch_portion(&keys, probe, round, &hits).await;
-        });
     }
 }
 

@@ -23,12 +23,12 @@ use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_proto::{AckLevel, BlockKey, NodeId, Retention, TraceParent, v1};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::lookup::LookupResult;
+use super::lookup::{BlockLocator, LookupResult};
 use crate::chain::Chain;
 use crate::config::ClientConfig;
 use crate::error::RequestError;
-use crate::nodes::DataPeer;
-use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline, halfway_to};
+use crate::nodes::{DataPeer, Topology};
+use crate::rpc::{CALL_ATTEMPTS_MAX, Discovery, attempt_deadline, halfway_to};
 use crate::trace::{self, with_trace};
 use node_call::{NodeCall, UnacknowledgedBlock};
 use split::{BlockDestination, PutNodes, split_put};
@@ -112,10 +112,32 @@ impl NotStoredReason {
     }
 }
 
-impl ClientState {
+/// Plans and runs puts.
+pub(crate) struct BlockWriter {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    discovery: Arc<Discovery>,
+    locator: Arc<BlockLocator>,
+}
+
+impl BlockWriter {
+    pub(crate) fn new(
+        config: &Arc<ClientConfig>,
+        topology: &Arc<Topology>,
+        discovery: &Arc<Discovery>,
+        locator: &Arc<BlockLocator>,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            topology: Arc::clone(topology),
+            discovery: Arc::clone(discovery),
+            locator: Arc::clone(locator),
+        }
+    }
+
     /// Stores blocks of a chain, and returns their results in the order of `blocks`.
     pub(crate) async fn put(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         blocks: &[PutBlock],
         options: PutOptions,
@@ -128,13 +150,13 @@ impl ClientState {
     /// Validates and stores blocks of a chain. Calls `done` once for each block, with its position in `blocks`, as soon
     /// as its result is final. After an error, nothing was sent.
     pub(crate) async fn put_each(
-        self: &Arc<Self>,
+        &self,
         chain: &Chain,
         blocks: &[PutBlock],
         options: PutOptions,
         mut done: impl FnMut(usize, PutResult),
     ) -> Result<(), RequestError> {
-        let deadline = self.deadline(options.timeout);
+        let deadline = self.config.deadline_after(options.timeout);
         for block in blocks {
             check_block(chain, block)?;
         }
@@ -148,7 +170,7 @@ impl ClientState {
             config: &self.config,
             chain,
             blocks,
-            targets: self.write_targets(chain, deadline).await,
+            targets: self.discovery.write_targets(chain, deadline).await,
             ack: options.ack,
             deadline,
             trace: trace::current_or_new(),
@@ -163,28 +185,6 @@ impl ClientState {
         // Without the box, the futures of callers nest deeper than the compiler's default limit.
         join(Box::pin(self.run_put(put)), report).await;
         Ok(())
-    }
-
-    /// Returns the nodes for new blocks in the order of preference, usually the caller's own node first. If no node is
-    /// known to be up, first fetches the list of nodes, in at most half of the time until `deadline`. The result may be
-    /// empty.
-    pub(super) async fn write_targets(
-        self: &Arc<Self>,
-        chain: &Chain,
-        deadline: Instant,
-    ) -> Vec<Arc<DataPeer>> {
-        // The first key decides the order of the other nodes, so that different chains prefer different ones.
-        let key_prefix = chain.keys()[0].0.first_chunk().expect("a key has 32 bytes");
-        let spread = u64::from_le_bytes(*key_prefix);
-        let targets = self.topology.write_targets(spread);
-        if !targets.is_empty() {
-            self.refresh_nodes_if_old();
-            return targets;
-        }
-
-        // The error is ignored: without targets, a put reports every block as unreachable.
-        let _ = tokio::time::timeout_at(halfway_to(deadline).into(), self.nodes()).await;
-        self.topology.write_targets(spread)
     }
 
     /// Plans and executes a put, and sends exactly one result for each block to `put.results`.
@@ -228,11 +228,12 @@ impl ClientState {
             positions.iter().map(|&position| put.blocks[position].payload.len()).collect();
         let put_bytes = payload_lens.iter().map(|&len| len as u64).sum();
 
-        let was_just_missed = self.recent_misses.lock().begin_put(&keys, put_bytes, first, Instant::now());
+        let was_just_missed = self.locator.begin_put(&keys, put_bytes, first);
         if was_just_missed {
             return PutPlan::all_new(first, &positions);
         }
-        let lookup = self.lookup_for_put(keys, put_bytes, query_deadline(put.deadline, CALL_ATTEMPTS_MAX));
+        let lookup =
+            self.locator.lookup_for_put(keys, put_bytes, query_deadline(put.deadline, CALL_ATTEMPTS_MAX));
         let Some(lookup) = with_trace(put.trace, lookup).await else {
             return PutPlan::all_new(first, &positions);
         };

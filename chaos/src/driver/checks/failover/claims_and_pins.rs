@@ -110,7 +110,8 @@ impl ClaimsAndPins {
         if self.claims.len() > HELD_CLAIMS_MAX
             && let Some(oldest) = self.claims.pop_front()
         {
-            retry_until_answered(async || client.release_claim(&oldest.grant, Some(TIMEOUT)).await).await?;
+            retry_until_answered(async || client.claims().release(&oldest.grant, Some(TIMEOUT)).await)
+                .await?;
         }
         Ok(())
     }
@@ -140,7 +141,7 @@ impl ClaimsAndPins {
 
         for node in 0..cluster.node_count() {
             let client = cluster.processes.client(node).await?;
-            let listed_pins = client.pins(Some(TIMEOUT)).await?.pins;
+            let listed_pins = client.admin().pins(Some(TIMEOUT)).await?.pins;
             for pin in &self.pins {
                 if !listed_pins.iter().any(|listed| pin.is_listed_as(listed)) {
                     report.violations.push(format!("INV-PIN: node {node} lacks the pin {:?}", pin.id));
@@ -168,7 +169,7 @@ impl GrantedClaim {
         let rival_status = request_claim(client, &self.chain, b"rival").await?;
         let is_held = matches!(rival_status, ClaimStatus::Held { claimant, .. } if claimant == CLAIMANT);
         let renewed =
-            retry_until_answered(async || client.renew_claim(&self.grant, CLAIM_TTL, Some(TIMEOUT)).await)
+            retry_until_answered(async || client.claims().renew(&self.grant, CLAIM_TTL, Some(TIMEOUT)).await)
                 .await?;
 
         match renewed {
@@ -192,7 +193,8 @@ impl GrantedPin {
 /// Requests the claim of a chain for `claimant`, and returns the cluster's decision.
 async fn request_claim(client: &Client, chain: &Chain, claimant: &[u8]) -> anyhow::Result<ClaimStatus> {
     let claim =
-        retry_until_answered(async || client.claim(chain, claimant, CLAIM_TTL, Some(TIMEOUT)).await).await?;
+        retry_until_answered(async || client.claims().claim(chain, claimant, CLAIM_TTL, Some(TIMEOUT)).await)
+            .await?;
     Ok(claim.status)
 }
 
