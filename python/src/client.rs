@@ -263,6 +263,12 @@ impl NativeClient {
         self.submit(layout, keys, deadline_ms, operation)
     }
 
+    /// Ends a pin, and returns whether it existed. Returns `None` if the cluster has not confirmed the call.
+    fn unpin(&self, py: Python<'_>, id: [u8; 16], deadline_ms: u32) -> Result<Option<bool>, ClientError> {
+        let timeout = Duration::from_millis(deadline_ms.into());
+        py.detach(|| self.jobs.unpin(id, timeout))
+    }
+
     fn submit_claim(
         &self,
         layout: &[u8],
