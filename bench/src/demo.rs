@@ -26,8 +26,7 @@ const NEXT_STEPS: &str = "\
 What to try next:
   - Connect vLLM and prove its first hit, with or without a GPU: docs/quickstart.md
   - See real engines with and without Hearth, in a clone (8 GB): make agents
-  - Replay your own trace: hearth-bench demo --trace FILE, or in a clone: make demo TRACE=FILE
-Both make commands first compile Hearth again, with optimisation.";
+  - Replay your own trace: hearth-bench demo --trace FILE, or in a clone: make demo TRACE=FILE";
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayClusterArgs {

@@ -280,7 +280,7 @@ async fn send_requests(gateway: SocketAddr, session: usize, is_done: &AtomicBool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_that_an_engine_could_have_served() {
-    let seed = hearth_seeds::commit_seeds("engines that come and go", 1).start;
+    let seed = hearth_seeds::seeds(1, 1).start;
     let options = ClusterOptions { nodes: 3, ..ClusterOptions::default() };
     let mut deployment = Deployment {
         cluster: TestCluster::start(options).await.expect("the nodes start"),

@@ -22,8 +22,6 @@ COMMAND_START = r"(?:`|^ *)(?:\w+=\S+ )*"
 BENCHMARK_COMMAND = re.compile(COMMAND_START + r"(hearth-(?:bench|chaos) [^`\n]+)", re.MULTILINE)
 MAKE_TARGET = re.compile(COMMAND_START + r"make (?:\w+=\S+ )*([a-z][\w-]*)", re.MULTILINE)
 STARTED_PROGRAM = re.compile(r'(?:program_path|simulation_command)\("([^"]+)"\)')
-SIMULATIONS = "hearth-bench scale", "hearth-bench-scale", "hearth-bench pool", "hearth-bench-pool", "hearth-chaos"
-"""The commands and programs that only `make build` provides."""
 
 
 def find_cases(pattern: re.Pattern[str], files: Iterable[Path]) -> list:
@@ -35,8 +33,8 @@ def find_cases(pattern: re.Pattern[str], files: Iterable[Path]) -> list:
 
     cases = []
     for match in sorted(matches):
-        is_simulation = match.startswith(SIMULATIONS)
-        cases.append(pytest.param(match, marks=[pytest.mark.needs_make_build] if is_simulation else []))
+        is_scale = match.startswith(("hearth-bench scale", "hearth-bench-scale"))
+        cases.append(pytest.param(match, marks=[pytest.mark.needs_make_build] if is_scale else []))
     return cases
 
 

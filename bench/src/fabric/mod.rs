@@ -318,10 +318,9 @@ mod tests {
             result(BARE_STREAM, TransferDirection::Get, 4.0),
             result(BARE_STREAM, TransferDirection::Put, 1.0),
             result(TCP, TransferDirection::Put, 2.0),
-            result(SHM, TransferDirection::Put, 3.0),
         ];
 
-        let figures = tcp_figures(&measured, TransferDirection::Put, None).expect("all results are there");
+        let figures = tcp_figures(&measured, TransferDirection::Put).expect("all results are there");
 
         let rate = &figures[0];
         assert_eq!(rate.ratio, Some(0.5));

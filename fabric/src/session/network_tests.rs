@@ -287,7 +287,10 @@ fn network_faults_never_corrupt_or_delay_blocks() {
     let seeds = hearth_seeds::seeds(100, 3_600);
     let seed_count = seeds.end - seeds.start;
     let received_blocks: usize = seeds.map(|seed| simulate(seed).1).sum();
-    assert!(received_blocks as u64 > seed_count * REQUESTS, "too few blocks were received: {received_blocks}");
+    assert!(
+        received_blocks as u64 > seed_count * REQUESTS,
+        "too few blocks were received: {received_blocks}"
+    );
 }
 
 #[test]

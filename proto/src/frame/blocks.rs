@@ -5,8 +5,7 @@ use super::fields::{FieldReader, is_valid_block_len, put_count, put_retention};
 use super::status::BlockStatus;
 use crate::block::BlockKey;
 use crate::ids::{Generation, Incarnation, NamespaceId};
-use crate::retention::{AckLevel, CopyPurpose, Retention, Tier};
-use crate::urgency::Urgency;
+use crate::retention::{AckLevel, CopyPurpose, Retention, Tier, Urgency};
 use crate::v1::EvictionQueue;
 
 /// One block of a [`Get`].

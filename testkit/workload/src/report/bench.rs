@@ -211,8 +211,7 @@ mod tests {
 
     #[test]
     fn the_json_fields_of_a_figure_are_stable() {
-        let figure =
-            Figure::new("get", "GB/s", 3.0).with_peer("fio", 1.5).with_goal(Goal::RatioAtLeast(2.0));
+        let figure = Figure::new("get", "GB/s", 3.0).with_peer("fio", 1.5).with_goal(Goal::RatioAtLeast(2.0));
         let report = BenchReport::new("hearth-bench store", vec![figure], 0);
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(
