@@ -158,7 +158,7 @@ SIM_FLAGS := --profile sim -p hearth-chaos -p hearth-pool -p hearth-router -p he
 sim: sim-store sim-pool sim-cluster sim-router sim-fabric
 
 sim-store sim-pool sim-cluster: sim-%: setup
-	$(SWEEP) $(SIM_FLAGS) --test $*_simulation --test $*_planted_bugs -- $(TEST_FLAGS)
+	$(SWEEP) $(SIM_FLAGS) --test $*_simulation --test $*_planted_bugs -- --include-ignored $(TEST_FLAGS)
 
 sim-router: setup
 	$(SWEEP) $(SIM_FLAGS) --test interleavings --test router_planted_bugs -- $(TEST_FLAGS)

@@ -46,6 +46,7 @@ fn every_invariant_holds_in_every_history() {
 }
 
 #[test]
+#[ignore = "is run by `make sim`"]
 fn a_seed_determines_the_history() {
     for seed in seeds(1, 4) {
         let report = || run_seed(program(), seed, &[]).unwrap().report;
