@@ -68,7 +68,35 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         builder = builder.field_attribute(format!("{JSON_PACKAGE}.{field}"), attribute);
     }
     builder.compile_fds(descriptors)?;
+
+    for package in PACKAGES {
+        let file = out_dir.join(format!("{}.rs", package.replace('/', ".")));
+        let source = std::fs::read_to_string(&file)?;
+        std::fs::write(file, without_async_trait(&source)?)?;
+    }
     Ok(())
+}
+
+/// Changes the traits of the services in tonic's `source`, so that a plain `async fn` implements each call.
+///
+/// `#[async_trait]` gives every method bounds on lifetimes. The compiler then cannot reuse its proofs that a node's types
+/// are `Send`, and repeats them for each call. That took half of the time to compile the server.
+fn without_async_trait(source: &str) -> Result<String, &'static str> {
+    const UNKNOWN_FORM: &str = "tonic generates its traits in another form; adapt `without_async_trait`";
+    // The methods of clients are `pub`, so only those of the traits begin like this.
+    const TRAIT_METHOD: &str = "\n        async fn ";
+
+    let mut changed = String::new();
+    let mut rest = source;
+    while let Some((before, method)) = rest.split_once(TRAIT_METHOD) {
+        let (signature, after) = method.split_once(';').ok_or(UNKNOWN_FORM)?;
+        let (name_and_parameters, output) = signature.split_once("->").ok_or(UNKNOWN_FORM)?;
+        changed +=
+            &format!("{before}\n        fn {name_and_parameters}-> impl Future<Output ={output}> + Send;");
+        rest = after;
+    }
+    changed += rest;
+    Ok(changed.replace("#[async_trait]", ""))
 }
 
 /// Returns the source of the two tables that `crate::limits::schema` includes and describes.

@@ -91,7 +91,6 @@ struct RouterState {
     silent: AtomicBool,
 }
 
-#[tonic::async_trait]
 impl Directory for Router {
     async fn lookup_blocks(
         &self,

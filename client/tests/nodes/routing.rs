@@ -70,7 +70,6 @@ impl FakeRouter {
     }
 }
 
-#[tonic::async_trait]
 impl Router for FakeRouter {
     async fn lookup_prefix(
         &self,
@@ -120,7 +119,6 @@ impl Router for FakeRouter {
     }
 }
 
-#[tonic::async_trait]
 impl Directory for FakeRouter {
     async fn lookup_blocks(
         &self,

@@ -89,7 +89,6 @@ impl ClusterService {
     }
 }
 
-#[tonic::async_trait]
 impl ClusterRpc for ClusterService {
     /// Answers a new node that asks to join: returns the identity of this cluster, and the result of the admission.
     async fn join_cluster(
@@ -188,7 +187,6 @@ impl ClusterRpc for ClusterService {
     }
 }
 
-#[tonic::async_trait]
 impl Discovery for ClusterService {
     /// Answers the introduction of another node. If the caller has this node as a seed, this also records whether the
     /// caller belongs to another cluster.
@@ -207,7 +205,6 @@ impl Discovery for ClusterService {
     }
 }
 
-#[tonic::async_trait]
 impl Announce for ClusterService {
     async fn announce_blocks(
         &self,

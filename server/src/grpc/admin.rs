@@ -7,7 +7,6 @@ use tonic::{Request, Response, Status};
 
 use super::directory::DirectoryService;
 
-#[tonic::async_trait]
 impl Admin for DirectoryService {
     async fn read_status(
         &self,

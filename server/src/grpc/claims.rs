@@ -58,7 +58,6 @@ impl ClaimService {
     }
 }
 
-#[tonic::async_trait]
 impl Claims for ClaimService {
     /// Claims the first block of a chain that no node has. The response has the number of stored blocks before that
     /// block, and either the grant or the client that has the claim. If all blocks are stored, nothing is claimed.

@@ -35,7 +35,6 @@ pub(crate) struct DirectoryService {
     pub(crate) started_at: Instant,
 }
 
-#[tonic::async_trait]
 impl Directory for DirectoryService {
     /// Returns the replicas of each block of a chain, with the addresses of their nodes.
     ///

@@ -18,7 +18,6 @@ pub(crate) struct OperateService {
     pub(crate) handoff: HandoffCheck,
 }
 
-#[tonic::async_trait]
 impl Operate for OperateService {
     async fn drain_node(
         &self,

@@ -24,7 +24,6 @@ pub(crate) struct RetentionService {
     pub(crate) pool: Arc<Pool>,
 }
 
-#[tonic::async_trait]
 impl RetentionRpc for RetentionService {
     /// Protects blocks from eviction for `ttl_ms`, or renews an existing pin.
     async fn pin_blocks(

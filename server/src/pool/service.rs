@@ -41,7 +41,6 @@ impl PoolService {
     }
 }
 
-#[tonic::async_trait]
 impl v1::pool_server::Pool for PoolService {
     /// Passes another node's report of its space to the pool's coordinator, and returns the coordinator's answer. The
     /// caller's zone is taken from the control state and long lists are cut, because the report is not trusted.

@@ -63,7 +63,6 @@ impl NodeServices {
     }
 }
 
-#[tonic::async_trait]
 impl Directory for NodeServices {
     async fn lookup_blocks(
         &self,
@@ -113,7 +112,6 @@ impl Directory for NodeServices {
     }
 }
 
-#[tonic::async_trait]
 impl Claims for NodeServices {
     /// Claims the first key of the request. `hearthd` would claim the first missing block of the chain, but the simulation
     /// does not run that code.
@@ -186,7 +184,6 @@ impl Claims for NodeServices {
     }
 }
 
-#[tonic::async_trait]
 impl RetentionRpc for NodeServices {
     async fn pin_blocks(
         &self,

@@ -495,7 +495,6 @@ enum Round {
     Wait(WaitReason),
 }
 
-#[tonic::async_trait]
 impl Discovery for JoiningNode {
     /// Answers another node's introduction with that of this node. Also records whether the caller has this node as a
     /// seed, and grants or releases the caller's hold: the promise to consent to no other cluster for some time.

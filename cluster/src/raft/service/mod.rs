@@ -326,7 +326,6 @@ pub(crate) fn check_epoch(expected: ClusterEpoch, given: &[u8]) -> Result<(), St
     Err(Status::failed_precondition(format!("this node belongs to cluster epoch {expected}, not to {given}")))
 }
 
-#[tonic::async_trait]
 impl Raft for RaftService {
     async fn append_entries(
         &self,

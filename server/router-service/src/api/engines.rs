@@ -43,7 +43,6 @@ pub(crate) struct EnginesApi {
     pub(crate) reports: Arc<EngineReports>,
 }
 
-#[tonic::async_trait]
 impl Engines for EnginesApi {
     /// Handles the periodic report of an engine: registers its layout in the cluster, and passes the report to the
     /// router.

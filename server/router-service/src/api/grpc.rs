@@ -28,7 +28,6 @@ pub(crate) struct RouterApi {
     pub(crate) explainer: Arc<Explainer>,
 }
 
-#[tonic::async_trait]
 impl Router for RouterApi {
     async fn lookup_prefix(
         &self,

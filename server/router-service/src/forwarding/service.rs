@@ -31,7 +31,6 @@ pub(crate) struct RouterNodesService {
     pub(crate) http_routes: axum::Router,
 }
 
-#[tonic::async_trait]
 impl RouterNodes for RouterNodesService {
     type ForwardHttpStream = BoxStream<'static, Result<ForwardHttpResponse, Status>>;
 

@@ -24,6 +24,7 @@ use tonic::transport::Channel;
 
 use super::status_relay::ReportedStatuses;
 use crate::findings;
+use crate::grpc::DirectoryService;
 use crate::pool::drain::ProgressTracker;
 
 /// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait
@@ -55,7 +56,7 @@ type NodeAnswer = Result<v1::ReadStatusResponse, String>;
 pub(crate) struct ClusterView {
     cluster: Cluster,
     /// The Admin service of this node, which is called without the network.
-    own_status: Box<dyn Admin>,
+    own_status: DirectoryService,
     pub(crate) reported: Arc<ReportedStatuses>,
     tracker: ProgressTracker,
     /// The latest status of each node, or why it has sent none, by the node's id.
@@ -70,11 +71,11 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    pub(crate) fn new(cluster: Cluster, own_status: impl Admin, tracker: ProgressTracker) -> Arc<Self> {
+    pub(crate) fn new(cluster: Cluster, own_status: DirectoryService, tracker: ProgressTracker) -> Arc<Self> {
         Arc::new(Self {
             reported: Arc::new(ReportedStatuses::new(cluster.clone())),
             cluster,
-            own_status: Box::new(own_status),
+            own_status,
             tracker,
             answers: Mutex::default(),
             progress: Mutex::default(),
@@ -87,7 +88,7 @@ impl ClusterView {
     /// Collects the statuses of the nodes and the progress of drains and repairs for [`Self::report`], and relays this
     /// node's own status, until the future is dropped.
     pub(crate) async fn run(&self) {
-        tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&*self.own_status));
+        tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&self.own_status));
     }
 
     /// Returns the nodes, groups and progress of the cluster as JSON for the console. Asks the background tasks for new

@@ -50,7 +50,7 @@ impl ReportedStatuses {
 
     /// While this node is a storage node, regularly sends its status to the control leader. Also drops the reports that
     /// this node has received as the leader once they are too old. Never returns.
-    pub(super) async fn run(&self, own_status: &dyn Admin) {
+    pub(super) async fn run(&self, own_status: &impl Admin) {
         loop {
             sleep(REPORT_INTERVAL).await;
             self.reports.lock().retain(|_, report| report.received_at.elapsed() < REPORT_LIFETIME);
@@ -61,7 +61,7 @@ impl ReportedStatuses {
     }
 
     /// Sends this node's status to the leader. Failures are ignored, because the next report replaces this one.
-    async fn report_to_leader(&self, own_status: &dyn Admin) {
+    async fn report_to_leader(&self, own_status: &impl Admin) {
         let Some(leader) = self.cluster.control_leader_channel() else { return };
         let Ok(status) = own_status.read_status(Request::new(v1::ReadStatusRequest {})).await else { return };
         let mut client = StatusRelayClient::new(leader);
@@ -82,7 +82,6 @@ impl ReportedStatuses {
     }
 }
 
-#[tonic::async_trait]
 impl StatusRelay for ReportedStatuses {
     /// Keeps the status of a storage node of this cluster, in place of its previous one, until consoles read it.
     async fn report_status(
