@@ -162,6 +162,11 @@ impl<H: Host> NodeContext<H> {
         decide(&mut state.member, space, now)
     }
 
+    /// Returns the ids of the nodes to which this node may send blocks.
+    pub(crate) fn target_node_ids(&self) -> Vec<u64> {
+        self.member.lock().member.targets().iter().map(|target| target.node_id).collect()
+    }
+
     /// Whether the coordinator has named a node that would take a block of this rank.
     pub(crate) fn has_target_for(&self, rank: &v1::BlockRank) -> bool {
         self.with_member(|member, _, _| member.target_for(rank, |_| true).is_some())

@@ -92,6 +92,7 @@ impl<H: Host> PoolUsage<H> {
         let tier = self.node.store.last_tier();
         let now = self.node.started_at.elapsed();
         let popular_copy_bytes = self.popular.copy_bytes();
+        let target_node_ids = self.node.target_node_ids();
 
         let recent = self.recent.lock();
         let slow_nodes = self.slow_nodes.lock();
@@ -105,6 +106,7 @@ impl<H: Host> PoolUsage<H> {
             avoidable_evictions: self.avoidable_evictions.value(),
             popular_copy_bytes,
             slow_node_ids: still_slow.map(|(id, _)| *id).collect(),
+            target_node_ids,
         }
     }
 

@@ -24,9 +24,19 @@ async fn start(capacities: &[(usize, usize)]) -> TestCluster {
     };
     let cluster =
         TestCluster::start_each(ClusterOptions { nodes: capacities.len(), ..Default::default() }, node).await;
-    // Nodes learn of each other's space with their second report, and nothing else shows that.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.expect("the nodes start")
+    let cluster = cluster.expect("the nodes start");
+
+    // A node that is smaller than the others only votes.
+    let largest = capacities.iter().max();
+    let storing: Vec<usize> =
+        (0..capacities.len()).filter(|index| capacities.get(*index) == largest).collect();
+    for &index in &storing {
+        wait_until("the node knows the space of the others", async || {
+            status(&cluster, index).await.1.target_node_ids.len() == storing.len() - 1
+        })
+        .await;
+    }
+    cluster
 }
 
 /// Counts the blocks that are stored in any tier, without using them.
