@@ -11,7 +11,6 @@ use crate::scenario::Scenario;
 fn check_host(scenario: &Scenario, variables: &[(&str, &str)]) -> (bool, String) {
     let bundle =
         PathBuf::from(std::env::var("HEARTH_TEST_BUNDLE").expect("the folder of the archive is given"));
-    let program = std::env::current_exe().expect("a test has a file");
     let host = &scenario.engine_host;
     let output = Command::new(std::env::var("HEARTH_TEST_PYTHON").expect("a Python with numpy is given"))
         .arg(bundle.join("check_host.py"))
@@ -24,7 +23,7 @@ fn check_host(scenario: &Scenario, variables: &[(&str, &str)]) -> (bool, String)
         .envs(variables.iter().copied())
         .env("PYTHONPATH", bundle.join("site"))
         .env("HEARTHD", bundle.join("hearthd"))
-        .env("HEARTH_CUDA", program.with_file_name("libhearth_fake_cuda.so"))
+        .env("HEARTH_CUDA", hearth_fake_cuda::FakeCuda::library_path())
         .output()
         .expect("Python starts");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -37,7 +37,7 @@ fn open_with(folders: &[&Path]) -> String {
 fn the_driver_is_used_although_the_stub_precedes_it() {
     let stubs = folder_with_stub();
     let drivers = TempDir::new().expect("there is a temporary folder");
-    let fake = std::env::current_exe().expect("a test has a file").with_file_name("libhearth_fake_cuda.so");
+    let fake = hearth_fake_cuda::FakeCuda::library_path();
     symlink(fake, drivers.path().join("libcuda.so.1")).expect("the folder is writable");
     let output = open_with(&[stubs.path(), drivers.path()]);
     assert!(output.contains("opened fake-cuda"), "{output}");

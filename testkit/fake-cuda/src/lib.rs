@@ -15,7 +15,7 @@ mod api;
 mod device;
 
 use std::ffi::{CString, c_char};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use libloading::Library;
@@ -75,11 +75,14 @@ impl FakeCuda {
     /// earlier tests in this process are ended.
     ///
     /// # Panics
-    /// If the library is not in the folder of this program.
+    /// If the running test does not depend on this crate.
     pub fn install() -> Self {
-        let program = std::env::current_exe().expect("a program has a file");
-        let library = program.with_file_name("libhearth_fake_cuda.so");
-        Self::install_from(&library).expect("it is built with the tests")
+        Self::install_from(&Self::library_path()).expect("it is built with the tests")
+    }
+
+    /// Returns the path of the fake driver's library. Panics unless the running test depends on this crate.
+    pub fn library_path() -> PathBuf {
+        hearth_fake_host::library_path("libhearth_fake_cuda.so")
     }
 
     /// Installs the fake driver as [`FakeCuda::install`] does, from the library file at `path`.

@@ -82,15 +82,13 @@ pub enum WriteFault {
 }
 
 impl FakeFabric {
-    /// Adds a host to the fabric, and writes its description and its files of sysfs. Panics unless the fake verbs library
-    /// is in the folder of this program, where Cargo puts it for a test that depends on `hearth-fake-verbs`.
+    /// Adds a host to the fabric, and writes its description and its files of sysfs. Panics unless the running test
+    /// depends on `hearth-fake-verbs`.
     pub fn add_host(&self, name: &str, description: HostDescription) -> FakeHost {
         let host = FakeHost { folder: self.folder.path().join("hosts").join(name), description };
         sysfs::write_host(&host.sysfs(), &host.description);
 
-        let program = std::env::current_exe().expect("a program has a file");
-        let library = program.with_file_name("libhearth_fake_verbs.so");
-        assert!(library.exists(), "{} is built with the tests", library.display());
+        let library = crate::libraries::library_path("libhearth_fake_verbs.so");
         for library_name in ["libibverbs.so.1", "librdmacm.so.1"] {
             sysfs::link(&host.folder.join("lib").join(library_name), &library);
         }
@@ -129,10 +127,15 @@ impl FakeHost {
     /// the fake verbs library.
     pub fn environment(&self) -> Vec<(String, String)> {
         let folder = self.folder.display();
+        // A test that runs itself on this host still needs Cargo's search path for the fake CUDA driver.
+        let search_path = match std::env::var("LD_LIBRARY_PATH") {
+            Ok(inherited) => format!("{folder}/lib:{inherited}"),
+            Err(_) => format!("{folder}/lib"),
+        };
         vec![
             (HOST_VARIABLE.into(), folder.to_string()),
             ("LD_PRELOAD".into(), format!("{folder}/lib/libibverbs.so.1")),
-            ("LD_LIBRARY_PATH".into(), format!("{folder}/lib")),
+            ("LD_LIBRARY_PATH".into(), search_path),
         ]
     }
 

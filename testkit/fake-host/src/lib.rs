@@ -19,8 +19,10 @@
 mod description;
 mod fabric;
 mod kinds;
+mod libraries;
 mod sysfs;
 
 pub use description::{HostDescription, Link, Nic, PciDevice, Refusal};
 pub use fabric::{FakeFabric, FakeHost, NicActivity, NicEvent, WriteFault};
 pub use kinds::HostKind;
+pub use libraries::library_path;
