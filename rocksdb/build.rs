@@ -29,7 +29,9 @@ const DEFINITIONS: &[&str] = &[
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    for variable in ["ROCKSDB_LIB_DIR", "CXX", "CXXFLAGS"] {
+        println!("cargo::rerun-if-env-changed={variable}");
+    }
     if env::var("ROCKSDB_LIB_DIR").as_deref() != Ok(UNITY_BUILD) {
         // librocksdb-sys has compiled the library itself, or links that of the user.
         return Ok(());
@@ -53,6 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::rename(draft.join("librocksdb.a"), &library)?;
         fs::remove_dir_all(draft)?;
     }
+    // librocksdb-sys passes -lrocksdb. The linker searches this folder before those of the system, and finds the archive.
     println!("cargo::rustc-link-search=native={}", folder.display());
     Ok(())
 }
@@ -85,9 +88,10 @@ fn library_folder(build: &cc::Build) -> Result<PathBuf, Box<dyn Error>> {
     let mut hasher = DefaultHasher::new();
     (env::var("TARGET")?, compiler.path(), compiler.args(), version).hash(&mut hasher);
 
-    // OUT_DIR is TARGET/PROFILE/build/PACKAGE/out.
+    // OUT_DIR is below TARGET/PROFILE/build.
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
-    let target_dir = out_dir.ancestors().nth(4).unwrap_or(&out_dir);
+    let target_dir = out_dir.ancestors().skip_while(|folder| !folder.ends_with("build")).nth(2);
+    let target_dir = target_dir.unwrap_or(&out_dir);
     Ok(target_dir.join("rocksdb").join(format!("{:016x}", hasher.finish())))
 }
 

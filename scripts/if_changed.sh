@@ -7,8 +7,12 @@ cd "$(dirname "$0")/.."
 
 package="$1"
 shift
-# Cargo prints the folder of each crate of the workspace in parentheses.
-folders="$(cargo tree --locked --package "$package" --all-features --prefix none | sed -n 's/^[^(]*(\(\/[^)]*\)).*/\1/p' | sort -u)"
+# Without Git, nothing lists the sources.
+[ -e .git ] || exec "$@"
+
+# Cargo prints each crate of the workspace as `NAME VERSION (FOLDER)`, with ` (*)` if it repeats.
+folders="$(cargo tree --locked --package "$package" --all-features --prefix none |
+  sed -n 's/ (\*)$//; s/^hearth[^(]*(\(.*\))$/\1/p' | sort -u)"
 mapfile -t folders <<<"$folders"
 # Documents do not change a result. Git still lists a file that was deleted but not committed.
 sources="$(git ls-files -z --cached --others --exclude-standard -- "${folders[@]}" Cargo.toml Cargo.lock Makefile .cargo ':!*.md' |

@@ -58,17 +58,18 @@ TEMPORARY_GIB=4
 # RocksDB needs C++20.
 GCC_VERSION_MIN=11
 
-free_gib() { df --block-size=1G --output=avail "$1" | tail -n 1 | tr -d ' '; }
+free_gib() { echo $(($(df --block-size=1M --output=avail "$1" | tail -n 1) / 1024)); }
 
 check_disks() {
   local target="${CARGO_TARGET_DIR:-target}"
   local temporary="${TMPDIR:-/tmp}"
   local free built
-  mkdir -p "$target" || fail "cannot create $target. Use another folder: export CARGO_TARGET_DIR=FOLDER"
+  mkdir -p "$target" && [ -w "$target" ] || fail "cannot write to $target. Use another folder: export CARGO_TARGET_DIR=FOLDER"
+  [ -w "$temporary" ] || fail "cannot write to $temporary. Use another folder: export TMPDIR=FOLDER"
   free="$(free_gib "$target")"
   if [ "$free" -lt "$BUILD_GIB" ]; then
     built="$(du --summarize --block-size=1G "$target/debug" 2>/dev/null | cut -f 1 || true)"
-    if [ $((free + ${built:-0})) -lt "$BUILD_GIB" ] || [ "$free" -le 1 ]; then
+    if [ $((free + ${built:-0})) -lt "$BUILD_GIB" ] || [ "$free" -lt 1 ]; then
       fail "the build needs $BUILD_GIB GiB, and $target has $free GiB free. Use another disk: export CARGO_TARGET_DIR=FOLDER"
     fi
   fi
@@ -157,7 +158,10 @@ for part in "$@"; do
     dist)
       command -v umoci >/dev/null || required+=(umoci)
       # The image consists of Debian packages, and new systems have no package lists.
-      apt-cache show busybox >/dev/null 2>&1 || "${root[@]}" apt-get update -qq
+      if ! apt-cache show busybox >/dev/null 2>&1; then
+        require_root "apt-get update"
+        "${root[@]}" apt-get update -qq
+      fi
       ;;
     emulator)
       command -v qemu-aarch64-static >/dev/null || required+=(qemu-user-static)
@@ -223,7 +227,10 @@ elif [ ${#optional[@]} -gt 0 ]; then
   done
 fi
 
-if [ -z "${CXX:-}" ] && ! at_least "$(g++ -dumpversion)" "$GCC_VERSION_MIN"; then
-  fail "g++ is $(g++ -dumpversion) and RocksDB needs $GCC_VERSION_MIN. Install a newer one, and run: export CXX=g++-$GCC_VERSION_MIN"
+read -r -a compiler <<<"${CXX:-c++}"
+compiler_version="$("${compiler[@]}" -dumpversion 2>/dev/null || true)"
+if ! at_least "${compiler_version:-0}" "$GCC_VERSION_MIN"; then
+  fail "${compiler[*]} is ${compiler_version:-missing} and RocksDB needs version $GCC_VERSION_MIN." \
+    "Run: sudo apt-get install g++-$GCC_VERSION_MIN && export CXX=g++-$GCC_VERSION_MIN"
 fi
 log "ready: $(cargo --version), target directory ${CARGO_TARGET_DIR:-target}"
