@@ -145,7 +145,7 @@ test-repeat: test-build
 
 # Tests compare the pages of docs/reference with the code. With this variable they write the pages.
 docs: setup
-	HEARTH_WRITE_DOCS=1 cargo test $(CARGO_FLAGS) --lib reference_tests::
+	HEARTH_WRITE_DOCS=1 cargo test $(CARGO_FLAGS) --tests reference_tests::
 
 # Simulations
 
@@ -154,8 +154,8 @@ SWEEP := HEARTH_SWEEP_FROM=$(or $(SEED),0) cargo test $(CARGO_FLAGS) --no-fail-f
 # All sweeps select the same packages, so that they share their dependencies.
 SIM_FLAGS := --profile sim -p hearth-chaos -p hearth-pool -p hearth-router -p hearth-store --features hearth-router/shuttle
 
-.PHONY: sim sim-store sim-pool sim-cluster sim-router sim-fabric
-sim: sim-store sim-pool sim-cluster sim-router sim-fabric
+.PHONY: sim sim-store sim-pool sim-cluster sim-router sim-directory sim-fabric
+sim: sim-store sim-pool sim-cluster sim-router sim-directory sim-fabric
 
 sim-store sim-pool sim-cluster: sim-%: setup
 	$(SWEEP) $(SIM_FLAGS) --test $*_simulation --test $*_planted_bugs -- --include-ignored $(TEST_FLAGS)
@@ -164,8 +164,11 @@ sim-router: setup
 	$(SWEEP) $(SIM_FLAGS) --test interleavings --test router_planted_bugs -- $(TEST_FLAGS)
 
 # These take less time than their optimisation would, so they use the build of `make test`.
+sim-directory: setup
+	$(SWEEP) --tests -- state::tests::properties block_table:: $(TEST_FLAGS)
+
 sim-fabric: setup
-	$(SWEEP) --lib --test gpu -- --include-ignored session::network_tests every_missing_wait_is_found $(TEST_FLAGS)
+	$(SWEEP) --tests -- --include-ignored session::network_tests every_missing_wait_is_found $(TEST_FLAGS)
 
 # Lint
 

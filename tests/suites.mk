@@ -210,7 +210,7 @@ NOT_EMULATED := a_large_node_starts the_fake_driver_charges without_io_uring:: a
 test-arm64:
 	$(MAKE) dist-environment ARCH=aarch64
 	export PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) && deploy/dist/emulate.sh aarch64 "$(DIST_DIR)" \
-		deploy/dist/cargo.sh aarch64 test --no-fail-fast -p hearth-proto -p hearth-store -p hearth-fabric -p hearth-client \
+		deploy/dist/cargo.sh aarch64 test --no-fail-fast -p hearth-proto -p hearth-crc32 -p hearth-store -p hearth-fabric -p hearth-client \
 		--tests -- $(if $(filter aarch64,$(shell uname -m)),,$(addprefix --skip=,$(NOT_EMULATED))) $(TEST_FLAGS)
 
 # Tests the chart and the image on a real Kubernetes. Needs root.

@@ -16,7 +16,7 @@ use crate::Verdict;
 /// Number of requests that the demo replays from one generated session, unless the user chooses the workload. Without
 /// optimisation they take about 20 seconds.
 const GENERATED_REQUESTS_DEFAULT: usize = 80;
-/// Number of requests of a trace. With optimisation they take one or two minutes.
+/// Number of requests of a trace. They take some minutes.
 const TRACE_REQUESTS_DEFAULT: usize = 1_500;
 /// Time that a node has for a clean stop after the replay, before the demo fails.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);

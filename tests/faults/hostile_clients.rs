@@ -16,6 +16,7 @@ async fn clients_are_served_during_and_after_every_attack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn a_tenant_keeps_its_blocks_beside_a_greedy_one() {
     let _machine = MACHINE_LOCK.lock().await;
     let result = tenants::run(Duration::from_secs(2)).await.expect("the modest tenant is served");

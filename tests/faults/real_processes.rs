@@ -112,6 +112,7 @@ async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
 /// All workloads together saturate two cores, so a check may be inconclusive here. Each check has a test above in which
 /// it has to be conclusive. `hearth-chaos run` runs all checks with all faults.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn all_checks_at_once_find_no_violation() {
     let _machine = MACHINE_LOCK.lock().await;
     let faults = [Fault::KillLeader, Fault::Purged];

@@ -23,6 +23,11 @@ pub fn seeds(quick_count: u64, sweep_count: u64) -> Range<u64> {
     first..first + sweep_count
 }
 
+/// Returns the number of cases of a slow property test: `quick_count` in `cargo test`, and `sweep_count` in `make sim`.
+pub fn cases(quick_count: u32, sweep_count: u32) -> u32 {
+    if std::env::var_os(SWEEP_VARIABLE).is_some() { sweep_count } else { quick_count }
+}
+
 /// Reports that the current test, or a part of it, does not run on this machine, and why.
 pub fn report_skip(reason: &str) {
     // Rust's test runner names each thread after its test.

@@ -711,6 +711,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(hearth_seeds::cases(32, 256)))]
+
         #[test]
         fn lookups_equal_a_model_for_any_block_order(changes in changes(), queried in chain()) {
             let (mut table, mut model) = (BlockTable::default(), BTreeMap::<u16, Vec<u16>>::new());

@@ -203,7 +203,7 @@ pub(super) fn restored(group: GroupId, records: &[(Vec<u8>, Vec<u8>)]) -> State 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(256) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, cases: hearth_seeds::cases(12, 256), ..ProptestConfig::default() })]
 
     #[test]
     fn reports_converge_despite_loss_and_repetition(actions in prop::collection::vec((0..3u8, any_action()), 0..120)) {

@@ -1,6 +1,7 @@
 //! Invariants of the simulated fleet.
 
 use hearth_proto::Urgency;
+use hearth_workload::sessions::Quantiles;
 use hearth_workload::sessions::agents::{AgentParams, generate};
 
 use super::state::{FleetState, ScheduledEvent};
@@ -19,7 +20,9 @@ fn small() -> Hardware {
 }
 
 fn arrivals(sessions: usize, hardware: &Hardware) -> Arrivals {
-    let workload = generate(&AgentParams::default(), sessions, 3).unwrap();
+    // Real sessions have hundreds of requests. These are short, but still overflow the memories of `small`.
+    let requests = Quantiles::from_percentiles([3., 3., 4., 6., 8., 12., 14., 16., 18., 19., 20.]);
+    let workload = generate(&AgentParams { requests, ..AgentParams::default() }, sessions, 3).unwrap();
     let options = ArrivalOptions {
         speed: 1.0,
         sessions: 12,
