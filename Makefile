@@ -154,8 +154,8 @@ SWEEP := HEARTH_SWEEP_FROM=$(or $(SEED),0) cargo test $(CARGO_FLAGS) --no-fail-f
 # All sweeps select the same packages, so that they share their dependencies.
 SIM_FLAGS := --profile sim -p hearth-chaos -p hearth-pool -p hearth-router -p hearth-store --features hearth-router/shuttle
 
-.PHONY: sim sim-store sim-pool sim-cluster sim-router sim-directory sim-fabric
-sim: sim-store sim-pool sim-cluster sim-router sim-directory sim-fabric
+.PHONY: sim sim-store sim-pool sim-cluster sim-router sim-directory sim-eviction sim-fabric
+sim: sim-store sim-pool sim-cluster sim-router sim-directory sim-eviction sim-fabric
 
 sim-store sim-pool sim-cluster: sim-%: setup
 	$(SWEEP) $(SIM_FLAGS) --test $*_simulation --test $*_planted_bugs -- --include-ignored $(TEST_FLAGS)
@@ -166,6 +166,9 @@ sim-router: setup
 # These take less time than their optimisation would, so they use the build of `make test`.
 sim-directory: setup
 	$(SWEEP) --tests -- state::tests::properties block_table:: $(TEST_FLAGS)
+
+sim-eviction: setup
+	$(SWEEP) --tests -- eviction::lirs $(TEST_FLAGS)
 
 sim-fabric: setup
 	$(SWEEP) --tests -- --include-ignored session::network_tests every_missing_wait_is_found $(TEST_FLAGS)

@@ -304,6 +304,8 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(hearth_seeds::cases(24, 256)))]
+
     /// The order is exactly that of LRU if all blocks are protected, whatever the internal buckets are.
     #[test]
     fn the_victim_has_the_lowest_priority_standing_and_last_use(
