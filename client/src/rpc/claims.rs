@@ -170,8 +170,8 @@ impl Claims {
         Ok(answer.released)
     }
 
-    /// Waits until a claimed block is stored, its claim has ended, or `timeout` has passed. The result states which of
-    /// these has happened.
+    /// Waits until a claimed block is stored, its claim has ended, or `timeout` has almost passed. The result states
+    /// which of these has happened.
     ///
     /// # Errors
     /// [`CallError`]: compute the block instead.
@@ -180,8 +180,11 @@ impl Claims {
         key: BlockKey,
         timeout: Option<Duration>,
     ) -> Result<WatchResult, CallError> {
-        // A wait of zero makes the node wait until the deadline of the call.
-        let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms: 0 };
+        // The node answers a tenth before the deadline. On a busy host, an answer at the last moment would arrive late, and a
+        // healthy node would count as failed. A wait of zero would last until the deadline.
+        let time_left = time_until(self.config.deadline_after(timeout));
+        let wait_ms = millis(time_left - time_left / 10).max(1);
+        let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms };
         let call = async |channel, request| ClaimsClient::new(channel).watch_claim(request).await;
         let answer = self.cluster.call_any(request, timeout, RetryPolicy::LongPoll, call).await?;
         match answer.result {
