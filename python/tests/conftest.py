@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hearth.client import AdapterClient
-from hearth_testkit import Node, running_cluster, start_node
+from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
 
 BLOCK_BYTES = 256 << 10
 
@@ -27,7 +27,7 @@ def sockets(tmp_path_factory: pytest.TempPathFactory) -> None:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three nodes that no test stops."""
-    with running_cluster(3, hearthd, tmp_path_factory.mktemp("cluster")) as nodes:
+    with running_cluster(3, hearthd, tmp_path_factory.mktemp("cluster"), flags=RARE_HEARTBEATS) as nodes:
         yield nodes
 
 

@@ -4,7 +4,7 @@ The modules `cuda` and `tensors` have buffers for tests, and need numpy. The res
 contains this package, because the benchmarks of `hearth_agents` use its ports.
 """
 
-from .nodes import Node, running_cluster, start_node, until
+from .nodes import RARE_HEARTBEATS, Node, running_cluster, start_node, until
 from .ports import free_port, free_ports
 
-__all__ = ["Node", "free_port", "free_ports", "running_cluster", "start_node", "until"]
+__all__ = ["RARE_HEARTBEATS", "Node", "free_port", "free_ports", "running_cluster", "start_node", "until"]

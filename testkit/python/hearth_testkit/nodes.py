@@ -16,6 +16,8 @@ from .ports import free_ports
 
 WAIT_SECONDS_MAX = 120
 """Limit of the start and of the end of a node. It allows for programs in an emulator on a busy machine."""
+RARE_HEARTBEATS = ("--election-timeout-ms=2000",)
+"""Flags for a cluster whose tests need no failover. Without optimisation, the default heartbeats take a third of a core."""
 
 
 class Node:
@@ -34,11 +36,12 @@ class Node:
         nvme_capacity: str | None = "256MiB",
         data_host: str = "127.0.0.1",
         ports: Sequence[int] = (),
+        flags: Sequence[str] = (),
     ) -> None:
         """Describes a node, and does not start it. The log is beside `data_dir`.
 
         `nvme_capacity` must be `None` if other flags name the slabs. `ports` are those for gRPC, blocks and HTTP; by default they
-        are free ones.
+        are free ones. `flags` are added to the command.
         """
         control_port, self.data_port, self.http_port = ports or free_ports(3)
         self.addr = f"127.0.0.1:{control_port}"
@@ -53,6 +56,7 @@ class Node:
             f"--data-listen={data_host}:{self.data_port}",
             f"--http-listen={self.http}",
             f"--host-capacity={host_capacity}",
+            *flags,
         ]
         if nvme_capacity is not None:
             self.flags.append(f"--nvme-capacity={nvme_capacity}")

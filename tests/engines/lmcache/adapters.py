@@ -19,7 +19,7 @@ from lmcache.v1.platform import consume_fd
 SHAPE = torch.Size([2, 4, 64, 256])
 """Shape of a chunk: K and V, layers, tokens, values per token."""
 LAYOUT = MemoryLayoutDesc([SHAPE], [torch.bfloat16])
-TIMEOUT_S = 30
+TIMEOUT_S = 90
 
 Result = TypeVar("Result")
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from adapters import Adapter, adapter_config
 
-from hearth_testkit import Node, running_cluster, start_node
+from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
 
 CAPACITIES = {"host_capacity": "1GiB", "nvme_capacity": "1GiB"}
 
@@ -31,7 +31,7 @@ def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Two nodes that all tests share and no test stops."""
-    with running_cluster(2, hearthd, tmp_path_factory.mktemp("cluster"), **CAPACITIES) as nodes:
+    with running_cluster(2, hearthd, tmp_path_factory.mktemp("cluster"), flags=RARE_HEARTBEATS, **CAPACITIES) as nodes:
         yield nodes
 
 

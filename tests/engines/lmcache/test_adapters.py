@@ -40,8 +40,9 @@ def test_servers_load_what_another_has_stored(adapter):
 
 
 def test_calls_take_thousands_of_chunks(adapter):
-    # On a busy machine a lookup of this size takes longer than the default timeout.
-    ours, layout = adapter(lookup_timeout_ms=10_000), MemoryLayoutDesc([torch.Size([1, 32])], [torch.bfloat16])
+    # On a busy machine calls of this size take longer than the default timeouts.
+    ours = adapter(lookup_timeout_ms=60_000, load_timeout_ms=60_000, save_timeout_ms=60_000)
+    layout = MemoryLayoutDesc([torch.Size([1, 32])], [torch.bfloat16])
     keys, stored, loaded = new_keys(5_000), new_chunks(5_000, layout), new_chunks(5_000, layout)
     assert ours.store(keys, stored)
     assert all(ours.lookup(keys, layout)) and all(ours.load(keys, loaded))

@@ -11,7 +11,7 @@ from engine import Engine
 from models import write_checkpoint
 
 from hearth.sglang import weight_changes
-from hearth_testkit import Node, running_cluster, start_node
+from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
 
 CAPACITIES = {"host_capacity": "512MiB", "nvme_capacity": "1GiB"}
 """Capacity for all block sizes of the tests, each of which needs its own extents."""
@@ -28,7 +28,7 @@ def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three nodes that all tests share. A test may pause them for a short time."""
-    with running_cluster(3, hearthd, tmp_path_factory.mktemp("cluster"), **CAPACITIES) as nodes:
+    with running_cluster(3, hearthd, tmp_path_factory.mktemp("cluster"), flags=RARE_HEARTBEATS, **CAPACITIES) as nodes:
         yield nodes
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from hearth import logs
 from hearth.engine.settings import EngineSettings
-from hearth_testkit import Node, running_cluster
+from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster
 
 # `caplog` reads the root logger, which receives nothing from vLLM's logger. Engines in other processes are not affected.
 logs.join_logger = lambda name: None
@@ -115,7 +115,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     folder = tmp_path_factory.mktemp("cluster")
     hearthd = Path(os.environ["HEARTHD"]).resolve()
     os.environ["HEARTH_SOCKET_DIR"] = str(folder)
-    with running_cluster(3, hearthd, folder, host_capacity="1GiB", nvme_capacity="1GiB") as nodes:
+    with running_cluster(3, hearthd, folder, host_capacity="1GiB", nvme_capacity="1GiB", flags=RARE_HEARTBEATS) as nodes:
         yield nodes
 
 
