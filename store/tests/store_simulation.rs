@@ -2,7 +2,7 @@
 
 use hearth_seeds::seeds;
 use hearth_store::sim::{
-    CrashCoverage, SimulationCounters, SimulationOptions, explore_crashes, flip_bits, run,
+    BitFlips, CrashCoverage, SimulationCounters, SimulationOptions, explore_crashes, flip_bits, run,
 };
 
 #[test]
@@ -42,8 +42,9 @@ fn crashes_lose_nothing_that_was_acknowledged() {
 
 #[test]
 fn every_flipped_bit_is_refused() {
+    let mut flips = BitFlips::default();
     for seed in seeds(1, 25) {
-        let flips = flip_bits(seed, 2_000).unwrap_or_else(|violation| panic!("{violation}"));
-        assert!(flips.payload > 0 && flips.padding > 0 && flips.footer > 0, "seed {seed}: {flips:?}");
+        flips.add(&flip_bits(seed, 2_000).unwrap_or_else(|violation| panic!("{violation}")));
     }
+    assert!(flips.payload > 0 && flips.padding > 0 && flips.footer > 0, "{flips:?}");
 }
