@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hearth_client::{BlockBuf, Client, GetOptions, GetResult};
 use hearth_harness::blocks::chain;
-use hearth_harness::{ClusterOptions, FakeClock, NodeOptions, TIMEOUT, TestCluster};
+use hearth_harness::{ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Retention, v1};
 
 use super::small_nodes::{
@@ -15,7 +15,7 @@ use super::small_nodes::{
 use crate::support::{start_nodes_with, wait_until};
 
 /// Time that makes blocks clearly older than later ones: many ticks of the eviction policy, and more than nodes need to
-/// pass a use on or to save it.
+/// pass a use on.
 const AGING: Duration = Duration::from_millis(1_500);
 /// Pause after each chain that fills a cluster. On a fast machine, it keeps the eviction age far above the time that a use
 /// needs to reach other nodes.
@@ -101,6 +101,26 @@ async fn blocks_that_were_just_read_survive_kill_9_with_an_earlier_clock() {
     check_ranks_survive(ProcessEnd::Kill, -HOUR_MS).await;
 }
 
+/// Waits until an otherwise idle node has saved all earlier uses. Reads the chain of `seed`, so that there is a use to save.
+async fn wait_ranks_saved(node: &NodeProcess, client: &Client, seed: u64) {
+    // The first write may have begun before the last use. The second one cannot.
+    for _ in 0..2 {
+        let bytes_before = index_log_bytes(node);
+        wait_until("the node writes to its index", async || {
+            read_without_lookup(client, seed).await;
+            index_log_bytes(node) != bytes_before
+        })
+        .await;
+    }
+}
+
+/// Returns the size of the write-ahead log of a node's index.
+fn index_log_bytes(node: &NodeProcess) -> u64 {
+    let files = node.data_dir().join("blocks/index.db").read_dir().expect("the node has an index");
+    let logs = files.flatten().filter(|file| file.path().extension() == Some("log".as_ref()));
+    logs.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+}
+
 /// Reads the oldest blocks of a full node and restarts the node with a clock offset. Further puts must evict other blocks.
 async fn check_ranks_survive(end: ProcessEnd, clock_offset_ms: i64) {
     const READ_CHAINS: usize = 8;
@@ -127,7 +147,7 @@ async fn check_ranks_survive(end: ProcessEnd, clock_offset_ms: i64) {
         ProcessEnd::Stop => assert!(node.stop(TIMEOUT).await.expect("the node stops").success()),
         ProcessEnd::Kill => {
             // A crash loses the uses since the node has last saved its ranks.
-            tokio::time::sleep(AGING).await;
+            wait_ranks_saved(node, &client, read_seeds[0]).await;
             node.kill().expect("the node was running");
         }
     }

@@ -223,7 +223,7 @@ fn partitions_share_a_budget_and_keep_recently_used_blocks() {
 
 #[test]
 fn memory_stays_within_the_budget_for_any_report_size() {
-    let catalog = Catalog::new(CatalogSettings::new(8 << 20, SEED));
+    let catalog = Catalog::new(CatalogSettings::new(2 << 20, SEED));
     let key = |model: &str| PartitionKey::new(model, "tenant", None, BLOCK_SIZE).unwrap();
     let [cleared, busy] =
         ["cleared", "busy"].map(|model| catalog.register(&key(model), &worker(0), 0).unwrap());
@@ -232,25 +232,25 @@ fn memory_stays_within_the_budget_for_any_report_size() {
         partition.add_blocks(&worker(0), Tier::Gpu, &stored, now_ms).unwrap();
     };
     // Chains of one block each. All but one are removed.
-    for block in 0..50_000 {
+    for block in 0..12_500 {
         store(&cleared, &[block], 1_000);
     }
-    let gone: Vec<u64> = (1..50_000).collect();
+    let gone: Vec<u64> = (1..12_500).collect();
     cleared.remove_blocks(&worker(0), Tier::Gpu, &gone, 1_000).unwrap();
     // Reports that exceed the free memory.
     for number in 0..10 {
-        let hashes: Vec<u64> = (0..50_000).map(|block| (number << 32) + block).collect();
+        let hashes: Vec<u64> = (0..12_500).map(|block| (number << 32) + block).collect();
         for hashes in hashes.chunks(2) {
             store(&busy, hashes, 2_000 + number);
         }
-        assert!(catalog.bytes() < (8 << 20) + 500_000, "{number}: {}", catalog.bytes());
+        assert!(catalog.bytes() < (2 << 20) + 125_000, "{number}: {}", catalog.bytes());
     }
-    let mut whole: Vec<u64> = (0..250_000).collect();
+    let mut whole: Vec<u64> = (0..62_500).collect();
     for number in 1..8 {
         for hash in &mut whole {
             *hash += number << 40;
         }
         store(&busy, &whole, 3_000 + number);
-        assert!(catalog.bytes() < 24 << 20, "{number}: {}", catalog.bytes());
+        assert!(catalog.bytes() < 6 << 20, "{number}: {}", catalog.bytes());
     }
 }

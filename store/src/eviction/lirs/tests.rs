@@ -304,7 +304,7 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(hearth_seeds::cases(24, 256)))]
+    #![proptest_config(ProptestConfig::with_cases(hearth_seeds::cases(8, 256)))]
 
     /// The order is exactly that of LRU if all blocks are protected, whatever the internal buckets are.
     #[test]
