@@ -120,7 +120,7 @@ gpu-bundle: dist-environment
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 # With an example among the targets, Cargo selects the features of the tests, so `make test` reuses every crate.
 demo: setup
-	@echo "demo: compiling Hearth. The first time, this takes five to ten minutes on two cores; JOBS=N uses N cores."
+	@echo "demo: compiling Hearth. The first time, this takes five to twelve minutes on two cores; JOBS=N uses N cores."
 	cargo build $(CARGO_FLAGS) --no-default-features --bin hearthd --bin hearth-bench --example put_and_get
 	"$(DEBUG_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
@@ -129,7 +129,7 @@ test-build: setup
 	cargo build $(CARGO_FLAGS) --lib --bins --examples --tests
 
 # Most tests with processes wait for timeouts and elections, so more tests than cores run at once.
-test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 2)
+test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 4)
 test: setup
 	cargo test $(CARGO_FLAGS) --no-fail-fast
 

@@ -72,7 +72,7 @@ pub(crate) async fn run_demo(args: DemoArgs) -> anyhow::Result<Verdict> {
     let node = NodeOptions {
         host_capacity: args.host_capacity,
         nvme_capacity: args.nvme_capacity,
-        ..NodeOptions::default()
+        ..NodeOptions::production()
     };
     let options = ClusterOptions { nodes: args.nodes as usize, node, ..ClusterOptions::default() };
     let mut cluster = TestCluster::start(options).await?;

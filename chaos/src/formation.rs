@@ -19,7 +19,10 @@ const COMMON_SEEDS: usize = 3;
 pub async fn run(seed: u64) -> anyhow::Result<usize> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let node_count = rng.random_range(4..=12);
-    let options = NodeOptions::minimal(&["--expect=3"]);
+    let options = NodeOptions {
+        election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
+        ..NodeOptions::minimal(&["--expect=3"])
+    };
     let no_nodes = ClusterOptions { nodes: 0, ..ClusterOptions::default() };
     let mut cluster = TestCluster::start_together(no_nodes).await?;
     for _ in 0..node_count {

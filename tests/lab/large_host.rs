@@ -119,7 +119,7 @@ async fn start_node(host_capacity: &str, slabs: &str) -> anyhow::Result<TestClus
         host_capacity: host_capacity.into(),
         nvme_capacity: String::new(),
         extra: ["--expected-block-size", "10MiB", "--nvme-slab", slabs].map(str::to_owned).into(),
-        ..NodeOptions::default()
+        ..NodeOptions::production()
     };
     let options = ClusterOptions { nodes: 1, node, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
     TestCluster::start(options).await

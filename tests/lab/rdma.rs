@@ -49,7 +49,7 @@ async fn start_at(devices: &str) -> TestCluster {
         host_capacity: "128MiB".into(),
         nvme_capacity: String::new(),
         extra: arguments.map(str::to_owned).into(),
-        ..NodeOptions::default()
+        ..NodeOptions::production()
     };
     let options = ClusterOptions { nodes: 1, node, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
     TestCluster::start(options).await.expect("the node starts")
@@ -149,7 +149,7 @@ async fn run_rdma_link(arguments: &[&str]) {
 #[tokio::test]
 async fn nodes_and_clients_without_an_rdma_device_use_tcp() {
     let extra = vec!["--rdma-listen".to_owned(), format!("127.0.0.1:{}", free_port())];
-    let node = NodeOptions { extra, ..NodeOptions::default() };
+    let node = NodeOptions { extra, ..NodeOptions::production() };
     let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
     let cluster = TestCluster::start(options).await.expect("the node starts");
     let config = ClientConfig { socket_dir: None, ..ClientConfig::new(cluster.seeds(0)) };
@@ -254,7 +254,7 @@ lab! {
             extra: ["--rdma-trusted", "--rdma-listen", ["10.8.0.1:7403,10.9.0.1:7403", NODE_RAILS][index]]
                 .map(str::to_owned)
                 .into(),
-            ..NodeOptions::default()
+            ..NodeOptions::production()
         };
         let options = ClusterOptions { nodes: 2, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
         let cluster = TestCluster::start_each(options, node).await.expect("the nodes start");
@@ -295,7 +295,7 @@ lab! {
             return assert!(status.expect("the lab has util-linux").success());
         };
         let extra = ["--rdma-trusted", "--rdma-listen", "10.9.0.2:7403"].map(str::to_owned).into();
-        let node = NodeOptions { extra, ..NodeOptions::default() };
+        let node = NodeOptions { extra, ..NodeOptions::production() };
         let options = ClusterOptions { nodes: 1, node, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
         let cluster = TestCluster::start(options).await.expect("the node starts");
         assert!(cluster.nodes[0].read_log().contains("ulimit -l"), "{}", cluster.nodes[0].log_tail());

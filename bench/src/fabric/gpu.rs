@@ -169,7 +169,7 @@ impl GpuBench {
             host_capacity: "1GiB".into(),
             nvme_capacity: "0".into(),
             extra,
-            ..NodeOptions::default()
+            ..NodeOptions::production()
         };
         let cluster =
             TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await?;

@@ -106,7 +106,7 @@ pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<Verdict> {
 /// Starts a cluster of one node without a disk.
 async fn start_node() -> anyhow::Result<TestCluster> {
     let node =
-        NodeOptions { host_capacity: "1GiB".into(), nvme_capacity: "0".into(), ..NodeOptions::default() };
+        NodeOptions { host_capacity: "1GiB".into(), nvme_capacity: "0".into(), ..NodeOptions::production() };
     TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await
 }
 

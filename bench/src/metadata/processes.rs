@@ -158,7 +158,7 @@ async fn measure_outage(cluster: &mut TestCluster) -> anyhow::Result<OutageResul
 /// Starts a cluster of `nodes` processes, and waits until all of them are up. The directory nodes form the cluster first,
 /// and then all storage nodes start at once.
 async fn start(nodes: usize, args: &ProcessesArgs) -> anyhow::Result<TestCluster> {
-    let mut node = NodeOptions::minimal(&[&format!("--election-timeout-ms={}", args.election_timeout_ms)]);
+    let mut node = NodeOptions { election_timeout_ms: args.election_timeout_ms, ..NodeOptions::minimal(&[]) };
     let options =
         ClusterOptions { nodes: DIRECTORY_NODES, node: node.clone(), timeout: TIMEOUT, networks: Vec::new() };
     let mut cluster = TestCluster::start_together(options).await?;

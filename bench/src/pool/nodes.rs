@@ -148,7 +148,7 @@ fn node_options(scenario: &Scenario, capacity_blocks: usize, write_budget_bytes:
         host_capacity: MEMORY_BYTES.to_string(),
         nvme_capacity: (count_extents(scenario, capacity_blocks) * EXTENT_BYTES).to_string(),
         extra,
-        ..NodeOptions::default()
+        ..NodeOptions::production()
     }
 }
 

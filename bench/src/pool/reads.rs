@@ -60,7 +60,7 @@ impl LimitedCluster {
             host_capacity: "128MiB".into(),
             nvme_capacity: EXTENT_BYTES.to_string(),
             extra,
-            ..NodeOptions::default()
+            ..NodeOptions::production()
         };
         let networks = network.nodes().to_vec();
         let options = ClusterOptions { nodes: node_count, node, networks, ..Default::default() };

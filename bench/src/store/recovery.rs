@@ -122,7 +122,7 @@ async fn start_node(block_count: u64, block_bytes: u64) -> anyhow::Result<TestCl
     let record_bytes_max = block_bytes + 8_192;
     let spare_bytes = 512 << 20;
     let disk_bytes = 2 * block_count * record_bytes_max + spare_bytes;
-    let node = NodeOptions { nvme_capacity: disk_bytes.to_string(), ..NodeOptions::default() };
+    let node = NodeOptions { nvme_capacity: disk_bytes.to_string(), ..NodeOptions::production() };
     TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await
 }
 

@@ -127,7 +127,7 @@ impl FaultCluster {
 
     /// Returns the options of the node that is added next, which follow from the shape of the cluster.
     fn next_node_options(&self) -> anyhow::Result<NodeOptions> {
-        let mut options = NodeOptions { nvme_capacity: String::new(), ..NodeOptions::default() };
+        let mut options = NodeOptions { nvme_capacity: String::new(), ..NodeOptions::production() };
         let mut drives = &DRIVES[..];
         let mut drive_size = "512MiB";
         if self.shape.has_small_disks {

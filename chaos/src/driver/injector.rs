@@ -354,6 +354,7 @@ impl<'a> Injector<'a> {
         let name = self.cluster.processes.client(0).await?.admin().nodes().await?.cluster_name;
         let options = NodeOptions {
             network: self.cluster.unused_namespace(),
+            election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
             ..NodeOptions::minimal(&["--cluster-name", &name])
         };
         let mut stray = NodeProcess::start(folder.path().to_owned(), None, options)?;

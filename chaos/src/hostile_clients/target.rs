@@ -95,7 +95,7 @@ impl TargetNode {
             certificates = Some((authority, node_certificate));
         }
 
-        let options = NodeOptions { nvme_capacity: "512MiB".into(), extra, ..Default::default() };
+        let options = NodeOptions { nvme_capacity: "512MiB".into(), extra, ..NodeOptions::production() };
         let process = NodeProcess::start(folder.path().to_owned(), None, options)?;
         let node = Self { process, probe_port, certificates, folder };
         node.wait_ready().await?;

@@ -7,6 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getrlimit, kill_process, prlimit, waitid,
 };
@@ -30,6 +31,10 @@ pub struct NodeOptions {
     pub host_capacity: String,
     /// Value of `--nvme-capacity`. Empty if `extra` contains the slabs.
     pub nvme_capacity: String,
+    /// Value of `--election-timeout-ms`.
+    pub election_timeout_ms: u64,
+    /// Value of `--prefault-arena`.
+    pub is_arena_prefaulted: bool,
     /// Additional flags.
     /// `{data}` stands for the data folder.
     pub extra: Vec<String>,
@@ -64,10 +69,25 @@ pub struct NodeHosts {
 }
 
 impl Default for NodeOptions {
+    /// Options for tests that run several clusters at once. Heartbeats and the allocation of arenas would otherwise take
+    /// half of their CPU time.
     fn default() -> Self {
+        Self {
+            election_timeout_ms: 3 * RAFT_ELECTION_MS_MAX,
+            is_arena_prefaulted: false,
+            ..Self::production()
+        }
+    }
+}
+
+impl NodeOptions {
+    /// Options of a small node with the defaults of hearthd, for benchmarks and histories of faults.
+    pub fn production() -> Self {
         Self {
             host_capacity: "256MiB".into(),
             nvme_capacity: "1GiB".into(),
+            election_timeout_ms: RAFT_ELECTION_MS_MAX,
+            is_arena_prefaulted: true,
             extra: Vec::new(),
             on_all_addresses: false,
             network: None,
@@ -76,12 +96,10 @@ impl Default for NodeOptions {
             environment: Vec::new(),
         }
     }
-}
 
-impl NodeOptions {
     /// Options of a node without a disk tier that needs little memory, with these additional flags.
     pub fn minimal(flags: &[&str]) -> Self {
-        let mut extra = vec!["--prefault-arena=false".to_owned(), "--router-memory=4MiB".to_owned()];
+        let mut extra = vec!["--router-memory=4MiB".to_owned()];
         extra.extend(flags.iter().map(ToString::to_string));
         Self { host_capacity: "128MiB".into(), nvme_capacity: "0".into(), extra, ..Self::default() }
     }
@@ -209,6 +227,8 @@ impl NodeProcess {
         command.args(["--http-listen", &format!("{}:{}", self.host, self.http_port)]);
 
         command.args(["--host-capacity", &self.options.host_capacity]);
+        command.arg(format!("--election-timeout-ms={}", self.options.election_timeout_ms));
+        command.arg(format!("--prefault-arena={}", self.options.is_arena_prefaulted));
         for flag in &self.options.extra {
             command.arg(flag.replace("{data}", &data_dir.to_string_lossy()));
         }

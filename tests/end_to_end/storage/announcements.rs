@@ -6,14 +6,15 @@ use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
 
-use crate::support::{start_nodes_with, wait_until};
+use crate::support::start_nodes_with;
 
 const BLOCK: usize = 32 << 10;
 
 /// Starts three nodes whose puts wait up to `announce_wait` for the other nodes.
 async fn start(announce_wait: Duration) -> TestCluster {
-    let extra = vec!["--announce-timeout-ms".into(), announce_wait.as_millis().to_string()];
-    let node = NodeOptions { extra, ..NodeOptions::default() };
+    let announce_flag = format!("--announce-timeout-ms={}", announce_wait.as_millis());
+    // With this election timeout, a silent node keeps its connections during the test and is not declared down.
+    let node = NodeOptions { election_timeout_ms: 2_000, ..NodeOptions::minimal(&[&announce_flag]) };
     start_nodes_with(3, node).await
 }
 
@@ -35,23 +36,17 @@ async fn an_acknowledged_put_is_visible_on_other_nodes_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_node_delays_one_put_and_not_the_next() {
-    let announce_wait = Duration::from_millis(500);
+    let announce_wait = Duration::from_secs(3);
     let cluster = start(announce_wait).await;
-    let writer = cluster.client(0).await.expect("node 0 answers");
-    let mut seed = 0;
-    let mut is_delayed = async || {
+    let writer = cluster.put_on(0, &chain(0, 1), BLOCK, AckLevel::Host).await.expect("stored");
+    let is_delayed = async |seed| {
         let started = Instant::now();
-        seed += 1;
         put_all(&writer, &chain(seed, 16), BLOCK, AckLevel::Host).await.expect("stored");
         started.elapsed() >= announce_wait
     };
-    // A put can be slow for another reason, which costs one round. If every put waited for the paused node, no round
-    // would succeed.
-    wait_until("one put is delayed and the next is not", async || {
-        cluster.nodes[2].pause().expect("node 2 runs");
-        let delayed = [is_delayed().await, is_delayed().await];
-        cluster.nodes[2].resume().expect("node 2 runs");
-        delayed == [true, false]
-    })
-    .await;
+
+    cluster.nodes[2].pause().expect("node 2 runs");
+
+    assert!(is_delayed(1).await, "the first put waits for the silent node");
+    assert!(!is_delayed(2).await, "the second put skips it");
 }

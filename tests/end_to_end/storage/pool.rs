@@ -9,7 +9,7 @@ use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, v1};
 
-use super::small_nodes::{BLOCKS, MIB, put_chains};
+use super::small_nodes::{BLOCKS, MIB, put_chains, small_node};
 use crate::support::{hearth_ok, wait_until, wait_visible};
 
 /// Time by which an eviction for a quota can follow its cause: three seconds after a move, and two reports.
@@ -20,7 +20,7 @@ async fn start(capacities: &[(usize, usize)]) -> TestCluster {
     let node = |index: usize| NodeOptions {
         host_capacity: format!("{}MiB", capacities[index].0),
         nvme_capacity: format!("{}MiB", capacities[index].1),
-        ..NodeOptions::default()
+        ..small_node(&[])
     };
     let cluster =
         TestCluster::start_each(ClusterOptions { nodes: capacities.len(), ..Default::default() }, node).await;
