@@ -431,7 +431,7 @@ async fn a_router_keeps_subagents_near_their_parents() {
     let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
     placement.set_router_timeout(Duration::from_secs(60));
     for session in 0..20 {
-        assert!(is_subagent_near(&engines, session).await, "session {session}");
+        assert!(is_subagent_near(&engines, node, session).await, "session {session}");
     }
     // The engines publish no events, so only the gateway knows which one has computed a new prefix.
     let before = engines.received().len();
@@ -473,7 +473,7 @@ async fn only_an_adapter_on_few_engines_has_its_own_queue() {
 }
 
 /// Starts a session and its subagent, and returns whether the same engine serves both.
-async fn is_subagent_near(engines: &RawEngines, session: u32) -> bool {
+async fn is_subagent_near(engines: &RawEngines, node: &NodeProcess, session: u32) -> bool {
     let name = format!("session-{session}");
     let parent = ("x-claude-code-session-id", name.as_str());
     let mut places = BTreeSet::new();
@@ -483,8 +483,20 @@ async fn is_subagent_near(engines: &RawEngines, session: u32) -> bool {
             json!([{ "role": "user", "content": format!("{session} {} of the task", headers.len()) }]);
         engines.gateway.post(PATHS[0], question(json!({ "messages": messages })).to_string(), headers).await;
         places.insert(engines.last().engine);
+        // The gateway reports the end of a request after its answer. Until then, the router avoids that engine.
+        until(async || are_loads_equal(node).await).await;
     }
     places.len() == 1
+}
+
+/// Returns whether the router expects a new request to decode equally fast on all engines.
+async fn are_loads_equal(node: &NodeProcess) -> bool {
+    let body = json!({ "chain": { "model": MODEL, "token_ids": [1] }, "dry_run": true, "explain": true });
+    let request = reqwest::Client::new().post(format!("http://127.0.0.1:{}/v1/place", node.http_port));
+    let answer: Value =
+        request.json(&body).send().await.expect("the node answers").json().await.expect("JSON");
+    let candidates = answer["candidates"].as_array().expect("the router explains its choice");
+    candidates.iter().all(|candidate| candidate["terms"]["decode_s"] == answer["terms"]["decode_s"])
 }
 
 #[tokio::test]
