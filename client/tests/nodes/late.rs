@@ -67,12 +67,17 @@ async fn the_breaker_stays_open_while_blocks_are_late() {
 #[tokio::test]
 async fn a_long_read_uses_all_replicas_and_avoids_one_while_it_is_slow() {
     const BLOCKS: u32 = 16;
+    const FAST_BYTE_DELAY: Duration = Duration::from_nanos(100);
     let nodes = [Node::start(2).await, Node::start(3).await];
+    let other_proxy = FaultProxy::start(&nodes[0].address).await;
     let proxy = FaultProxy::start(&nodes[1].address).await;
+    // With equal links, the rates of the nodes do not depend on how much CPU time each one gets.
+    other_proxy.set_byte_delay(FAST_BYTE_DELAY);
+    proxy.set_byte_delay(FAST_BYTE_DELAY);
     let (router, address) = Router::start(CLUSTER).await;
     let records = nodes.each_ref().map(|node| node.node_record(&address));
     router.set_nodes(vec![
-        records[0].clone(),
+        v1::Node { data_address: other_proxy.address.clone(), ..records[0].clone() },
         v1::Node { data_address: proxy.address.clone(), ..records[1].clone() },
     ]);
     router.set_replicas(nodes.iter().map(|node| node.replica(INCARNATION)).collect());
@@ -96,6 +101,6 @@ async fn a_long_read_uses_all_replicas_and_avoids_one_while_it_is_slow() {
     for _ in 0..5 {
         assert_eq!(read().await, BTreeSet::from([2]));
     }
-    proxy.set_byte_delay(Duration::ZERO);
+    proxy.set_byte_delay(FAST_BYTE_DELAY);
     in_time(async { while !read().await.contains(&3) {} }).await;
 }
