@@ -118,7 +118,8 @@ async fn every_node_gives_the_answers_of_the_router() {
     }
     let too_long = http_post(port, "/v1/place", &vec![b' '; 9 << 20], TIMEOUT).await;
     assert_eq!(too_long.expect("the node answers").0, 413);
-    let longest = http_post(port, "/v1/place", &vec![b' '; 8 << 20], TIMEOUT).await;
+    // The parser stops at the first of these bytes. Unoptimised, it could not parse all before the forwarded call times out.
+    let longest = http_post(port, "/v1/place", &vec![b'x'; 8 << 20], TIMEOUT).await;
     assert_eq!(longest.expect("the node answers").0, 400, "the router reads it");
     let invalid = router(&cluster, other).await.report_completion(ReportCompletionRequest::default()).await;
     assert_eq!(invalid.expect_err("the request has no id").code(), Code::InvalidArgument);
