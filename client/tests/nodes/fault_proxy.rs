@@ -116,6 +116,9 @@ impl FaultProxy {
 }
 
 async fn forward_connection(client: TcpStream, node: TcpStream, connection: ProxiedConnection) {
+    for socket in [&client, &node] {
+        socket.set_nodelay(true).expect("it is a TCP socket");
+    }
     let ((from_client, to_client), (from_node, to_node)) = (client.into_split(), node.into_split());
     let (bytes_from_client, no_delay) = (AtomicUsize::new(0), AtomicU64::new(0));
     // These futures own the sockets, so the sockets stay open while traffic is dropped.

@@ -67,7 +67,7 @@ async fn the_breaker_stays_open_while_blocks_are_late() {
 #[tokio::test]
 async fn a_long_read_uses_all_replicas_and_avoids_one_while_it_is_slow() {
     const BLOCKS: u32 = 16;
-    const FAST_BYTE_DELAY: Duration = Duration::from_nanos(100);
+    const FAST_BYTE_DELAY: Duration = Duration::from_nanos(200);
     let nodes = [Node::start(2).await, Node::start(3).await];
     let other_proxy = FaultProxy::start(&nodes[0].address).await;
     let proxy = FaultProxy::start(&nodes[1].address).await;

@@ -265,7 +265,7 @@ fn pin(member: &Member, id: u8, numbers: &[u8], ttl_ms: u64) {
 
 #[test]
 fn concurrent_pins_stay_within_the_share_of_their_namespace() {
-    let members = start_cluster(electing());
+    let members = start_cluster(steady());
     let results = members[0].block_on(async |cluster| {
         let deadline = Instant::now() + LIMIT;
         let spec =

@@ -29,7 +29,8 @@ fn assert_configures(child: Child, address: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_waits_for_a_node_that_does_not_listen_yet() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut node = NodeProcess::new(folder.path().into(), None, NodeOptions::default()).expect("a folder");
+    // The command waits only five seconds, and a node without a disk tier starts sooner.
+    let mut node = NodeProcess::new(folder.path().into(), None, NodeOptions::minimal(&[])).expect("a folder");
     let command = start_waiting_command(&node.control_address());
     node.launch().expect("the node starts");
     assert_configures(command, &node.control_address());

@@ -66,9 +66,9 @@ async fn a_dead_voter_does_not_flood_the_logs_of_the_others() {
     };
     let before = logged(&cluster);
     // This sleep is the measured period; it does not wait for an event.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
     let grown = logged(&cluster) - before;
-    assert!(grown < 16 << 10, "the logs of two nodes grew by {grown} bytes in one second");
+    assert!(grown < 16 << 10, "the logs of two nodes grew by {grown} bytes in ten heartbeats");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -41,7 +41,8 @@ async fn a_silent_node_delays_one_put_and_not_the_next() {
     let writer = cluster.put_on(0, &chain(0, 1), BLOCK, AckLevel::Host).await.expect("stored");
     let is_delayed = async |seed| {
         let started = Instant::now();
-        put_all(&writer, &chain(seed, 16), BLOCK, AckLevel::Host).await.expect("stored");
+        // The put is small, because a silent node is skipped for only a second.
+        put_all(&writer, &chain(seed, 1), BLOCK, AckLevel::Host).await.expect("stored");
         started.elapsed() >= announce_wait
     };
 

@@ -19,6 +19,7 @@ pub(super) fn small_node(flags: &[&str]) -> NodeOptions {
     NodeOptions {
         host_capacity: "128MiB".into(),
         nvme_capacity: "128MiB".into(),
+        // These tests fill the arena anyway.
         is_arena_prefaulted: true,
         extra: flags.iter().map(ToString::to_string).collect(),
         ..NodeOptions::default()

@@ -168,7 +168,13 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
         (|| events(&[json!({ "choices": [{ "delta": { "content": "Ye" } }] })]), 200, 1, "finish_reason"),
         (|| events(&[json!({ "choices": [{ "finish_reason": "abort" }] })]), 502, 3, "abort"),
         (|| endless(": ping\n".repeat(1_000)).into_response(), 502, 2, "without any text"),
-        (|| endless("data: {\"foo\":1}\n\n".repeat(1_000)).into_response(), 502, 2, "without any text"),
+        // Empty lines are cheap to parse, so the gateway reaches its limit before a ping sends the status 200.
+        (
+            || endless(format!("data: {{\"foo\":1}}{}", "\n".repeat(32)).repeat(1_000)).into_response(),
+            502,
+            2,
+            "without any text",
+        ),
         (
             || endless("data: {\"choices\":[{}]}\n\n".repeat(1_000)).into_response(),
             200,
@@ -496,7 +502,8 @@ async fn are_loads_equal(node: &NodeProcess) -> bool {
     let answer: Value =
         request.json(&body).send().await.expect("the node answers").json().await.expect("JSON");
     let candidates = answer["candidates"].as_array().expect("the router explains its choice");
-    candidates.iter().all(|candidate| candidate["terms"]["decode_s"] == answer["terms"]["decode_s"])
+    let chosen_decode_s = answer["terms"]["decode_s"].as_f64().expect("a time");
+    candidates.iter().all(|candidate| candidate["terms"]["decode_s"] == chosen_decode_s)
 }
 
 #[tokio::test]

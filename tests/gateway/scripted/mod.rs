@@ -270,7 +270,7 @@ async fn complete(
     let message = parse_answer(&answer, is_structured);
     let reason = if message["tool_calls"][0].is_null() { "stop" } else { "tool_calls" };
     let object = if is_streamed { "chat.completion.chunk" } else { "chat.completion" };
-    let chunk = |choices: Value| json!({ "id": "1", "object": object, "created": 1, "model": MODEL, "choices": choices });
+    let chunk = move |choices: Value| json!({ "id": "1", "object": object, "created": 1, "model": MODEL, "choices": choices });
     if !is_streamed {
         let mut whole = chunk(json!([{ "index": 0, "message": message, "finish_reason": reason }]));
         whole["usage"] = usage;
@@ -287,14 +287,16 @@ async fn complete(
             Json(whole).into_response()
         };
     }
-    let mut events: Vec<Value> = deltas(&message)
-        .into_iter()
-        .map(|delta| chunk(json!([{ "index": 0, "delta": delta, "finish_reason": null }])))
-        .collect();
-    events.last_mut().expect("an answer has a delta")["choices"][0]["finish_reason"] = reason.into();
-    events.push(chunk(json!([])));
-    events.last_mut().expect("it was just added")["usage"] = usage;
-    let events = events.into_iter().map(|event| event.to_string()).chain(["[DONE]".to_owned()]);
+    let mut usage_event = chunk(json!([]));
+    usage_event["usage"] = usage;
+    let deltas = deltas(&message);
+    let last_position = deltas.len() - 1;
+    // Events are built on demand. A long answer would otherwise block the thread, on which the gateway runs too.
+    let events = deltas.into_iter().enumerate().map(move |(position, delta)| {
+        let finish_reason = (position == last_position).then_some(reason);
+        chunk(json!([{ "index": 0, "delta": delta, "finish_reason": finish_reason }]))
+    });
+    let events = events.chain([usage_event]).map(|event| event.to_string()).chain(["[DONE]".to_owned()]);
     let sent = Arc::clone(&engine.sent);
     let resumed = engine.resumed.clone();
     let events = tokio_stream::iter(events).then(move |data| {
@@ -336,8 +338,9 @@ fn encode(mut text: &str) -> Vec<u64> {
     while let Some(character) = text.chars().next() {
         let marker =
             (character == '<').then(|| MARKERS.iter().position(|marker| text.starts_with(marker))).flatten();
+        let plain_len = if character == '<' { 1 } else { text.find('<').unwrap_or(text.len()) };
         let piece;
-        (piece, text) = text.split_at(marker.map_or(character.len_utf8(), |index| MARKERS[index].len()));
+        (piece, text) = text.split_at(marker.map_or(plain_len, |index| MARKERS[index].len()));
         match marker {
             Some(index) => tokens.push(256 + index as u64),
             None => tokens.extend(piece.bytes().map(u64::from)),
