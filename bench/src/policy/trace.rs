@@ -130,6 +130,7 @@ impl BlockTrace {
 
     /// Returns a coarser trace, in which one block stands for `segment_blocks` consecutive blocks of a chain. The
     /// incomplete segment at the end of a chain is left out, and so is a request without any complete segment.
+    #[cfg(feature = "sim")]
     pub(crate) fn in_segments(&self, segment_blocks: u32) -> Self {
         let mut trace =
             Self { block_tokens: self.block_tokens * segment_blocks, parents: vec![0], ..Self::default() };
