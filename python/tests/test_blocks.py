@@ -96,12 +96,12 @@ def test_blocks_are_prefetched_to_memory(client, blocks):
 def test_one_client_claims_missing_blocks_and_others_wait(client, blocks):
     keys, put = blocks(3)
     client.put_from(keys[:1], put[:1])
-    assert client.claim(keys, b"first", ttl_ms=10_000).statuses == ["stored", "claimed", "not_stored"]
-    assert client.claim(keys, b"first", ttl_ms=10_000).statuses == ["stored", "claimed", "not_stored"]
-    # The deadline also covers a commit by Raft, which can wait for a busy disk.
-    waiting = client.claim(keys, b"second", ttl_ms=10_000, deadline_ms=2_000)
+    assert client.claim(keys, b"first", ttl_ms=120_000).statuses == ["stored", "claimed", "not_stored"]
+    assert client.claim(keys, b"first", ttl_ms=120_000).statuses == ["stored", "claimed", "not_stored"]
+    # The node answers when a tenth of the deadline is left, and that time must suffice on a busy machine.
+    waiting = client.claim(keys, b"second", ttl_ms=120_000, deadline_ms=10_000)
     assert waiting.statuses == ["stored", "claimed_by_other", "not_stored"]
-    job = client.submit_claim(keys, b"second", ttl_ms=10_000, deadline_ms=10_000)
+    job = client.submit_claim(keys, b"second", ttl_ms=120_000, deadline_ms=10_000)
     # The claimed block comes last, or the waiting client could claim the one behind it.
     client.put_from(keys[2:], put[2:])
     client.put_from(keys[1:2], put[1:2])
@@ -207,7 +207,7 @@ def test_blocks_of_different_layouts_are_separate(client, blocks):
 
 def test_blocks_of_one_node_are_found_through_the_others(cluster, blocks):
     keys, put = blocks(3)
-    with hearth.Client(cluster[0].addr) as one, hearth.Client(cluster[2].addr) as other:
+    with hearth.Client(cluster[0].addr, deadline_ms=10_000) as one, hearth.Client(cluster[2].addr, deadline_ms=10_000) as other:
         one.put_from(keys, put)
         # On a busy machine, the other nodes may learn of the blocks a little after the client.
         until(lambda: all(other.exists(keys)))
@@ -227,7 +227,7 @@ def test_removed_blocks_are_gone_from_every_node(cluster, client, blocks):
     keys, put = blocks(4)
     client.put_from(keys[:3], put[:3])
     assert client.remove(keys) == [True, True, True, False]
-    with hearth.Client(cluster[2].addr) as other:
+    with hearth.Client(cluster[2].addr, deadline_ms=10_000) as other:
         until(lambda: not any(other.exists(keys)))
     results = client.submit_remove(keys).result()
     assert (list(results), results.statuses) == ([False] * 4, ["not_stored"] * 4)

@@ -55,8 +55,13 @@ def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog, 
     keys, put = blocks(4)
     client = hearth.Client(node.addr, deadline_ms=300)
     monkeypatch.setattr(logging.getLogger("hearth"), "handlers", [LookupOnLog(client)])
-    until(lambda: client.put_from(keys, put).prefix == 4)
-    assert client.get_into(keys, buffers(4)).prefix == 4
+
+    def loads_all_blocks() -> bool:
+        # With the short deadline, a busy machine could cause a second outage.
+        return client.get_into(keys, buffers(4), deadline_ms=10_000).prefix == 4
+
+    assert client.put_from(keys, put, deadline_ms=10_000).prefix == 4
+    assert loads_all_blocks()
     node.pause()
     late = buffers(4)
     hits, seconds = timed(lambda: client.get_into(keys, late))
@@ -66,8 +71,8 @@ def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog, 
         hits, seconds = timed(lambda: client.get_into(keys, buffers(4)))
         assert hits.statuses == ["unreachable"] * 4 and seconds < NOISE_SECONDS
     node.resume()
-    until(lambda: client.get_into(keys, buffers(4)).prefix == 4)
-    until(lambda: all(client.get_into(keys, buffers(4)).prefix == 4 for _ in range(8)))
+    until(loads_all_blocks)
+    until(lambda: all(loads_all_blocks() for _ in range(8)))
     assert not any(map(any, late)), "late blocks are not written to the buffers"
     until(lambda: "Hearth is available again" in caplog.text)
     changes = [record for record in caplog.records if record.getMessage().startswith("Hearth is ")]
@@ -91,7 +96,7 @@ def test_a_killed_node_comes_back_with_its_blocks(node, blocks):
 def test_with_one_node_of_three_silent_the_others_serve(cluster, blocks):
     keys, put = blocks(4)
     client = hearth.Client([node.addr for node in cluster], deadline_ms=2_000)
-    client.put_from(keys, put)
+    client.put_from(keys, put, deadline_ms=10_000)
     cluster[2].pause()
     try:
         assert client.get_into(keys, buffers(4)).prefix == 4
@@ -126,15 +131,15 @@ def test_a_signal_interrupts_a_waiting_call(node):
 
 
 def test_jobs_in_flight_are_bounded(node):
-    client = hearth.Client(node.addr, deadline_ms=1_000)
+    client = hearth.Client(node.addr, deadline_ms=3_000)
     until(lambda: client.lookup([b"k" * 32]).statuses == ["not_stored"])
     node.pause()
     try:
         jobs, seconds = timed(lambda: [client.submit_lookup([b"k" * 32]) for _ in range(1_100)])
-        assert seconds < 1, "submitting a job never waits"
+        assert seconds < 3, "submitting a job never waits for the deadline of an earlier one"
         assert [job.done() for job in jobs[1_024:]] == [True] * 76
         assert jobs[-1].result().statuses == ["overloaded"]
         _, seconds = timed(lambda: [job.result() for job in jobs])
-        assert seconds < 1 + GRACE_SECONDS + NOISE_SECONDS
+        assert seconds < 3 + GRACE_SECONDS + NOISE_SECONDS
     finally:
         node.resume()

@@ -79,7 +79,7 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
 
             return call
 
-    finished = FinishedHints(2_000)
+    finished = FinishedHints(10_000)
     for hint in (
         envelope("kv.retain", priority=80, duration_ms=60_000),
         envelope("kv.pin", duration_ms=5_000, token_end=2 * BLOCK_TOKENS),
@@ -98,6 +98,10 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
     ]
     # The native library may also log, for example about a slow node.
     assert not [record for record in caplog.records if record.module == "hints"]
+    finished.close()
+
+    # A hint waits for a missing block until the timeout.
+    finished = FinishedHints(2_000)
     finished.execute(Hints(envelope("kv.prefetch")), client, [bytes(32)], BLOCK_TOKENS)
     until(lambda: "no effect on some blocks: not_stored" in caplog.text)
     finished.close()

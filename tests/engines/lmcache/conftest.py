@@ -50,8 +50,9 @@ def adapter(cluster: list[Node]) -> Iterator[Callable[..., Adapter]]:
 
     def make(addr: list[str] | None = None, **params: Any) -> Adapter:
         if addr is None:
-            # A late answer is a miss, so the default of 100 ms would make results depend on the machine's load.
+            # A late answer is a miss, so the defaults would make results depend on the machine's load.
             params.setdefault("lookup_timeout_ms", 10_000)
+            params.setdefault("load_timeout_ms", 10_000)
         adapters.append(Adapter(adapter_config(addr or [node.addr for node in cluster], **params)))
         return adapters[-1]
 

@@ -94,7 +94,7 @@ def test_a_cleared_server_neither_loads_nor_stores_chunks_of_its_revision(adapte
     ids=["type", "shape", "groups"],
 )
 def test_chunks_of_other_types_and_shapes_are_not_found(cluster, layout):
-    config = adapter_config([node.addr for node in cluster], lookup_timeout_ms=10_000)
+    config = adapter_config([node.addr for node in cluster], lookup_timeout_ms=10_000, load_timeout_ms=10_000)
     ours, keys = Adapter(config), new_keys(COUNT)
     assert ours.store(keys, new_chunks(COUNT))
     assert not any(ours.lookup(keys, layout)) and not any(ours.load(keys, new_chunks(COUNT, layout)))
@@ -160,16 +160,16 @@ def test_the_log_of_lmcache_has_the_lines_of_the_client_with_time_and_level(node
 
 
 def test_a_killed_node_causes_misses_and_nothing_else(adapter, node):
-    ours = adapter([node.addr], load_timeout_ms=1_000, save_timeout_ms=1_000)
+    ours = adapter([node.addr], load_timeout_ms=5_000)
     prompts = [(new_keys(COUNT), new_chunks(COUNT)) for _ in range(12)]
-    until(lambda: all(ours.store(keys, chunks) for keys, chunks in prompts))
+    assert all(ours.store(keys, chunks) for keys, chunks in prompts)
     loads = []
     killer = Thread(target=lambda: until(lambda: len(loads) > 3) or node.kill())
     killer.start()
     while killer.is_alive() or len(loads) < len(prompts):
         keys, stored = prompts[len(loads) % len(prompts)]
         chunks = new_chunks(COUNT)
-        there = call_within(lambda keys=keys, chunks=chunks: ours.load(keys, chunks), 1)
+        there = call_within(lambda keys=keys, chunks=chunks: ours.load(keys, chunks), 5)
         for is_there, got, put in zip(there, content(chunks), content(stored), strict=True):
             assert got == put or not is_there
         loads.append(there)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from engine import Engine
 from models import write_checkpoint
 
@@ -15,6 +16,9 @@ from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
 
 CAPACITIES = {"host_capacity": "512MiB", "nvme_capacity": "1GiB"}
 """Capacity for all block sizes of the tests, each of which needs its own extents."""
+
+# The tensors are small, and on a busy machine the threads of an operation wait for each other.
+torch.set_num_threads(1)
 
 
 @pytest.fixture(scope="session")
@@ -35,7 +39,8 @@ def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 @pytest.fixture
 def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
     """A separate node for one test."""
-    node = start_node(hearthd, tmp_path / "node")
+    # A test uses only a small part of the arena.
+    node = start_node(hearthd, tmp_path / "node", flags=["--prefault-arena=false"])
     yield node
     node.kill()
 
@@ -52,8 +57,9 @@ def engine(cluster: list[Node], tmp_path: Path) -> Iterator[Callable[..., Engine
         weight_changes._observers.clear()
         options.setdefault("model", model)
         if addr is None:
-            # A late answer is a miss, so the default of 100 ms would make results depend on the machine's load.
+            # A late answer is a miss, so the defaults would make results depend on the machine's load.
             options.setdefault("lookup_timeout_ms", 10_000)
+            options.setdefault("load_timeout_ms", 10_000)
         engines.append(Engine(addr or [node.addr for node in cluster], *kind, **options))
         return engines[-1]
 

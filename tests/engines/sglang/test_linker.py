@@ -15,7 +15,7 @@ import pytest
 import sglang
 import torch
 from engine import prompt
-from fake_gpu import LIBRARY, FakeGpu
+from fake_gpu import LIBRARY, FakeGpu, shorten_self_test
 from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
 from renaming import PACKAGE, attribute_names, imported_names, renamed
@@ -25,7 +25,7 @@ from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
 
 from hearth import Client, ConfigError, Job
-from hearth.engine.device import pages, self_test
+from hearth.engine.device import pages
 from hearth.engine.device.saver import SegmentSaver
 from hearth.sglang import weight_changes
 from hearth.sglang.linker import device_pool, saver
@@ -62,9 +62,9 @@ def linked(cluster: list[Node], tmp_path: Path) -> Iterator[Callable[..., Linked
 
 @pytest.fixture
 def fake_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
-    """Gives later engines the GPU transport. Its self-test runs without the child process, which vLLM's tests cover."""
+    """Gives later engines the GPU transport."""
     gpu = FakeGpu(monkeypatch)
-    monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    shorten_self_test(monkeypatch)
     # On a GPU, PyTorch gives the saver's thread a context, and waits for its stream.
     monkeypatch.setattr(saver, "use_own_stream", lambda _: Driver(LIBRARY))
     monkeypatch.setattr(saver, "wait_for_device", lambda _: gpu.finish_step())
@@ -224,7 +224,7 @@ def test_requests_do_not_repeat_a_load_that_has_failed(linked, puts, monkeypatch
     step = pending_step(monkeypatch)
     requests = start_load(ours, [tokens] * 3)
     ((client, keys, _),) = puts.jobs
-    assert client.remove(keys) == [True]
+    assert client.remove(keys, deadline_ms=10_000) == [True]
     step.query.return_value = True
     for request in requests:
         ours.admit(request)
@@ -246,7 +246,8 @@ def test_loads_leave_pages_for_running_requests(linked, puts, monkeypatch):
 
 
 def test_a_save_works_after_the_device_has_had_no_memory(linked, puts, monkeypatch):
-    """The staging memory holds one segment."""
+    """The staging memory holds one segment, so the second segment waits for the put of the first."""
+    monkeypatch.setattr(saver, "WAIT_SECONDS_MAX", 20)
     tokens, ours = prompt(2 * SEGMENT_TOKENS), linked(staging_bytes=1 << 20)
     with monkeypatch.context() as patch:
         patch.setattr(pages.CachePages, "gather", Mock(side_effect=torch.OutOfMemoryError()))
@@ -318,7 +319,7 @@ def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, pu
     assert state.lookup_future.result() == [SEGMENT_PAGES, 2 * SEGMENT_PAGES]
     if fault == "eviction":
         client, keys, _ = puts.jobs[-1]
-        assert client.remove(keys[-1:]) == [True]
+        assert client.remove(keys[-1:], deadline_ms=10_000) == [True]
     else:
         node.pause()
     ours.cache.check_hicache_events()

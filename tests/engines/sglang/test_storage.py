@@ -81,7 +81,7 @@ def test_half_a_page_is_a_miss(engine):
     for half in (0, 1):
         assert storage.batch_exists(hashes) == 0
         assert storage.batch_get_v1(hashes, indices) == [False]
-        assert list(pool.clients[half].put_from(keys, memory[half : half + 1])) == [True]
+        assert list(pool.clients[half].put_from(keys, memory[half : half + 1], deadline_ms=10_000)) == [True]
     assert storage.batch_get_v1(hashes, indices) == [True]
 
 
@@ -201,11 +201,12 @@ def heads_of(pages: list[bytes]) -> list[bytes]:
 
 def test_a_silent_store_is_a_miss_on_time(engine, node, caplog):
     tokens = prompt()
-    ours = engine(addr=[node.addr], lookup_timeout_ms=200, load_timeout_ms=300, save_timeout_ms=500)
+    ours = engine(addr=[node.addr], lookup_timeout_ms=10_000)
     stored = ours.save(tokens)
     storage = ours.controller.storage_backend
     hashes, indices = hashes_of(tokens), ours.pools[PoolName.KV].alloc(PROMPT_TOKENS)
     until(lambda: storage.batch_exists(hashes) == len(hashes))
+    ours.set_timeouts(lookup_timeout_ms=200, load_timeout_ms=300, save_timeout_ms=500)
     caplog.clear()
     node.pause()
     try:
@@ -265,9 +266,9 @@ def test_an_engine_that_would_copy_pages_serves_without_the_store(engine, caplog
 
 def test_a_killed_node_causes_misses_and_nothing_else(engine, node):
     prompts = [prompt() for _ in range(12)]
-    ours = engine(addr=[node.addr], load_timeout_ms=1_000, save_timeout_ms=1_000)
+    ours = engine(addr=[node.addr])
     stored = [ours.save(tokens) for tokens in prompts]
-    reader = engine(addr=[node.addr], lookup_timeout_ms=1_000, load_timeout_ms=1_000)
+    reader = engine(addr=[node.addr], lookup_timeout_ms=10_000, load_timeout_ms=10_000)
     loaded = []
     killer = Thread(target=lambda: until(lambda: len(loaded) > 3) or node.kill())
     killer.start()
@@ -278,6 +279,7 @@ def test_a_killed_node_causes_misses_and_nothing_else(engine, node):
     killer.join()
     assert loaded[:3] == stored[:3]
     assert reader.load(prompt()) == ({}, 0)
+    ours.set_timeouts(save_timeout_ms=1_000)
     assert ours.save(prompt())[1] == 0
 
 

@@ -9,6 +9,7 @@ import time
 from array import array
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from itertools import chain, count
 from typing import Any
 
@@ -128,6 +129,11 @@ class Engine:
         if PoolName.INDEXER in self.pools:
             pages |= self._pages(node.hash_value, PoolName.INDEXER, node.host_value)
         return pages, match.host_hit_length
+
+    def set_timeouts(self, **timeouts_ms: int) -> None:
+        """Changes timeouts of the backend, so that a test can store its pages before short timeouts apply."""
+        backend = self.controller.storage_backend
+        backend._settings = replace(backend._settings, **timeouts_ms)
 
     def close(self) -> None:
         self.cache.shutdown()

@@ -46,6 +46,12 @@ class FakeGpu:
         return GpuCache(gpu, allocations, *arguments, **options)
 
 
+def shorten_self_test(patch: pytest.MonkeyPatch) -> None:
+    """Makes the self-test run without its child process and with small pages. `test_gpu_transport.py` covers the whole test."""
+    patch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    patch.setattr(self_test, "PAGE_BYTES", 16 << 10)
+
+
 if __name__ == "__main__":
     fault = os.environ.get("FAKE_CUDA_FAULT", "Reset")
     FakeGpu(pytest.MonkeyPatch()).inject(fault)

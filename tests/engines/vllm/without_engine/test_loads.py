@@ -180,8 +180,9 @@ def test_loads_from_a_slow_store_end_with_a_correct_prefix(loads: Loads, cluster
     assert torch.equal(loads.cache[1 : 1 + loaded], loads.blocks[:loaded])
 
     def loads_all_blocks() -> bool:
+        earlier_count = len(loads.results)
         loads.submit(("afterwards", "normal"))
-        return loads.wait(len(loads.results) + 1)[-1] == ("afterwards", BLOCKS)
+        return loads.wait(earlier_count + 1)[-1] == ("afterwards", BLOCKS)
 
     until(loads_all_blocks)
     assert torch.equal(loads.cache[1:], loads.blocks)

@@ -146,7 +146,8 @@ class OffloadingEngine(Memory):
 
     def __init__(self, node: Node) -> None:
         config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True)
-        tier = {"type": "HearthTier", "module_path": "hearth.vllm", "addr": node.addr, "lookup_timeout_ms": 10_000}
+        timeouts = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
+        tier = {"type": "HearthTier", "module_path": "hearth.vllm", "addr": node.addr, **timeouts}
         options = {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 1 << 20, "secondary_tiers": [tier]}
         config.kv_transfer_config.kv_connector = "OffloadingConnector"
         config.kv_transfer_config.kv_connector_extra_config = options

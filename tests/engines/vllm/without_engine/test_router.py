@@ -53,7 +53,7 @@ def test_the_tokens_of_a_failed_load_count_as_computed(engine: Callable[..., Eng
     plan_load = ours.scheduler.connector._scheduler.plan_load
 
     def remove_and_plan(*arguments: Any) -> None:
-        client.remove(keys[2:3])
+        client.remove(keys[2:3], deadline_ms=10_000)
         plan_load(*arguments)
 
     ours.scheduler.connector._scheduler.plan_load = remove_and_plan

@@ -28,7 +28,7 @@ from configuration import (
     spec_of,
     state,
 )
-from fake_gpu import FakeGpu
+from fake_gpu import FakeGpu, shorten_self_test
 from runner import Runner
 from vllm import SamplingParams
 from vllm.config import ModelConfig, VllmConfig
@@ -49,10 +49,10 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
 from hearth.client import AdapterClient
-from hearth.engine.device import self_test
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import CopyStream, DirectStream
 from hearth.vllm.connector.replicas import count_replicas
+from hearth.vllm.connector.scheduling import shared_prefill
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, start_node, until
 
@@ -174,6 +174,12 @@ class Engine:
     def finish_saves(self) -> None:
         until(lambda: self.step() or all(each._worker._transfers.saver.is_idle for each in self.workers))
 
+    def wait_for_puts(self) -> None:
+        """Waits for the saves that the workers have started. Unlike `finish_saves`, this runs no step."""
+        for worker in self.workers:
+            saver = worker._worker._transfers.saver
+            until(lambda saver=saver: saver.process_completions() or saver.is_idle)
+
     def close(self) -> None:
         for connector in (self.scheduler.connector, *self.workers):
             connector.shutdown()
@@ -264,7 +270,9 @@ def engine(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
 @pytest.fixture
 def own_node(tmp_path: Path) -> Iterator[Node]:
     """A cluster of one node. In the shared cluster, blocks may also come from the other nodes."""
-    node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", host_capacity="1GiB", nvme_capacity="1GiB")
+    # A test uses only a small part of the arena.
+    flags = ["--prefault-arena=false"]
+    node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", host_capacity="1GiB", nvme_capacity="1GiB", flags=flags)
     yield node
     node.kill()
 
@@ -328,7 +336,7 @@ def test_a_checkpoint_at_the_end_of_a_lost_segment_leaves_no_gap(engine: Callabl
     first, tokens = engine("states"), prompt(1_300)
     first.serve(tokens[:1_030])
     client, keys = first.stored_segments(tokens)
-    assert client.remove(keys) == [True]
+    assert client.remove(keys, deadline_ms=10_000) == [True]
     until(lambda: not any(client.exists(keys)))
     assert [engine("states").serve(tokens) for _ in range(2)] == [0, 1_296]
 
@@ -343,7 +351,7 @@ def test_a_part_that_vanishes_before_its_load_is_computed(engine: Callable[..., 
     plan_load = ours.scheduler.connector._scheduler.plan_load
 
     def remove_and_plan(*arguments: Any) -> None:
-        client.remove(keys[2:3])
+        client.remove(keys[2:3], deadline_ms=10_000)
         plan_load(*arguments)
 
     ours.scheduler.connector._scheduler.plan_load = remove_and_plan
@@ -389,7 +397,7 @@ def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a
 def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport(engine, monkeypatch, own_node, model: str):
     """An engine on the portable path loads what the transport has saved."""
     portable, fake_gpu, to_host = engine(model, addr=own_node.addr), FakeGpu(monkeypatch), DirectStream.to_host
-    monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    shorten_self_test(monkeypatch)
     monkeypatch.setattr(DirectStream, "to_host", lambda *given: to_host(*given) or fake_gpu.finish_step())
     ours = engine(model, addr=own_node.addr, pages=200, staging_bytes=8 << 20, ring_bytes=8 << 20)
     before = hearth.process_counters()
@@ -404,7 +412,7 @@ def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport
 
 def test_an_engine_continues_after_its_gpu_transport_has_failed(engine, monkeypatch, caplog):
     fake_gpu, tokens = FakeGpu(monkeypatch), prompt(600)
-    monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    shorten_self_test(monkeypatch)
     engine(gpu_transport="portable").serve(tokens)
     ours = engine(ring_bytes=8 << 20, staging_bytes=8 << 20)
     for worker in ours.workers:
@@ -431,17 +439,42 @@ def serve_concurrently_with_aborts(ours: Engine, dice: random.Random) -> list[li
     return known
 
 
+def make_claims_synchronous(ours: Engine) -> None:
+    """Makes an engine wait for each of its claims. Its steps take no time, so their saves could otherwise overtake a claim."""
+    # The scheduler creates its `SharedPrefill` after the first step.
+    ours.serve([3])
+    claims = ours.scheduler.connector._scheduler._shared_prefill
+    submit_claim = claims._claim
+
+    def claim_and_wait(*arguments: Any) -> hearth.Job:
+        job = submit_claim(*arguments)
+        job.wait()
+        return job
+
+    claims._claim = claim_and_wait
+
+
 @pytest.mark.parametrize("tokens", [900, 1_500, 2_000])
-def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_computes(engine: Callable[..., Engine], tokens: int):
-    first, second, asked = engine("states"), engine("states"), prompt(tokens)
+def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_computes(engine, monkeypatch, tokens: int):
+    # Neither a claim nor the wait for it expires during the test.
+    monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", ANSWER_SECONDS_MAX)
+    first, second = (engine("states", lookup_timeout_ms=1_000 * ANSWER_SECONDS_MAX) for _ in range(2))
+    # The wait for the last parts of a block is far shorter than a step, so only a claim keeps the second engine waiting.
+    monkeypatch.setattr(shared_prefill, "CLAIM_SHARE", 0.001)
+    make_claims_synchronous(first)
+
+    asked = prompt(tokens)
     computing = first.add(asked)
-    until(lambda: first.step() or first.computed_tokens)
+    until(lambda: first.step() or computing.num_computed_tokens)
     waiting = second.add(asked)
-    while not (computing.is_finished() and waiting.is_finished()):
-        # A step of the first engine takes longer than the second one waits for the last parts of a block.
+    until(lambda: second.step() or second.scheduler.connector._scheduler._tracked(waiting).turn)
+    while not computing.is_finished():
+        # The second engine has this time to start too early.
         step_end = time.monotonic() + 0.15
         until(lambda step_end=step_end: second.step() or time.monotonic() > step_end)
         first.step()
+        first.wait_for_puts()
+    until(lambda: second.step() or waiting.is_finished())
     assert second.computed_tokens <= PAGE_TOKENS
 
 

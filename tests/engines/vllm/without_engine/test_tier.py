@@ -138,8 +138,9 @@ def memory(cluster) -> Iterator[Callable[..., Memory]]:
     memories: list[Memory] = []
 
     def make(engine: VllmConfig | None = None, **settings: object) -> Memory:
-        # A late answer is a miss, so the default of 100 ms would make results depend on the machine's load.
+        # A late answer is a miss, so the defaults would make results depend on the machine's load.
         settings.setdefault("lookup_timeout_ms", 10_000)
+        settings.setdefault("load_timeout_ms", 10_000)
         memories.append(Memory([node.addr for node in cluster], engine, **settings))
         return memories[-1]
 

@@ -56,7 +56,7 @@ def remove(ours: Engine, tokens: list[int], *, segment: int | None = None, check
         request, end = ours.add(tokens), checkpoint_tokens // ours.block_tokens
         client, keys = scheduler._checkpoints, scheduler._transfers.checkpoint_keys(scheduler._tracked(request), end - 1, end)
         ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
-    assert client.remove(keys) == [True]
+    assert client.remove(keys, deadline_ms=10_000) == [True]
     until(lambda: not any(client.exists(keys)))
 
 
@@ -181,7 +181,7 @@ def test_a_piece_of_the_layers_that_vanishes_before_its_load_is_computed(engine:
     first.serve(tokens)
     client, keys = first.stored_segments(tokens, part=part)
     ours.serve([3])
-    before_next_load(ours, lambda: client.remove(keys[2:3]))
+    before_next_load(ours, lambda: client.remove(keys[2:3], deadline_ms=10_000))
     assert (ours.serve(tokens), ours.used_pages) == (loaded, 0)
 
 
@@ -281,7 +281,7 @@ def test_requests_do_not_repeat_a_load_that_has_failed(engine: MakeEngine, monke
     # All requests find the prompt before it is lost.
     for request in requests:
         until(lambda request=request: scheduler.loadable_tokens(request, 0))
-    client.remove(keys[1:2])
+    client.remove(keys[1:2], deadline_ms=10_000)
     finish(ours, requests)
     assert (len(loading), ours.used_pages) == (1, 0)
 

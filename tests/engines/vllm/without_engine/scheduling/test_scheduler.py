@@ -1,7 +1,6 @@
 """Tests of the connector in the scheduler without an engine. A segment has one block here, unlike in `test_segments.py`."""
 
 import os
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -314,13 +313,16 @@ def test_a_prompt_longer_than_one_call_is_loaded_whole(scheduler):
 
 
 @pytest.mark.parametrize(("refuses", "found"), [(2, BLOCKS), (ATTEMPTS_MAX, 0)])
-def test_a_refused_lookup_is_retried_until_its_deadline(scheduler, asked, refuses, found):
+def test_a_refused_lookup_is_retried_until_its_deadline(scheduler, asked, monkeypatch, refuses, found):
     timeout_ms = 400
     client = Busy(refuses)
     scheduler._segments, scheduler._settings = client, replace(scheduler._settings, lookup_timeout_ms=timeout_ms)
-    began = time.monotonic()
+    now_ms = 0
+    monkeypatch.setattr("hearth.vllm.lookup.time", SimpleNamespace(monotonic=lambda: now_ms / 1_000))
+    while scheduler.loadable_tokens(asked, 0) is None:
+        now_ms += 20
+        assert now_ms <= timeout_ms
     assert loadable(scheduler, asked) == found
-    assert time.monotonic() - began < 2 * timeout_ms / 1_000
     assert 1 < len(client.deadlines_ms) <= ATTEMPTS_MAX
     assert client.deadlines_ms == sorted(client.deadlines_ms, reverse=True), "a retry does not extend the deadline"
 

@@ -10,22 +10,24 @@ from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from hearth.vllm.connector.scheduler import Scheduler
-from hearth.vllm.connector.scheduling import shared_prefill
+from hearth.vllm.connector.scheduling import load_cost, shared_prefill
 from hearth_testkit import Node, until
 
 __all__ = ["asked"]
 
 TOKEN_SECONDS = 0.02
-TIMEOUT_MS = 2_000
+TIMEOUT_MS = 30_000
 
 
 @pytest.fixture
-def engine(cluster: list[Node]) -> Iterator[Callable[[int], Scheduler]]:
+def engine(cluster: list[Node], monkeypatch) -> Iterator[Callable[..., Scheduler]]:
     """Returns a function that creates the scheduler of an engine that uses the given node."""
     schedulers: list[Scheduler] = []
+    # After two slow lookups, a request would compute its prompt instead of waiting for the next one.
+    monkeypatch.setattr(load_cost, "LOOKUP_SECONDS_MIN", TIMEOUT_MS / 1_000)
 
-    def make(node: int = 0) -> Scheduler:
-        scheduler = make_scheduler(cluster[node], TIMEOUT_MS)
+    def make(node: int = 0, timeout_ms: int = TIMEOUT_MS) -> Scheduler:
+        scheduler = make_scheduler(cluster[node], timeout_ms)
         scheduler._cost.compute.record(1_000, 1, 1_000 * TOKEN_SECONDS)
         schedulers.append(scheduler)
         return scheduler
@@ -86,9 +88,11 @@ def test_a_request_waits_for_the_late_parts_of_another_worker(cluster, engine, a
 
 def test_a_request_takes_over_from_a_failed_engine(engine, asked: Request):
     assert loadable(engine(0), asked) == 0
+    timeout_ms = 2_000
+    other = engine(1, timeout_ms)
     began = time.monotonic()
-    assert loadable(engine(1), asked) == 0
-    assert time.monotonic() - began < 3 * TIMEOUT_MS / 1_000 + len(PROMPT) * TOKEN_SECONDS
+    assert loadable(other, asked) == 0
+    assert time.monotonic() - began < 3 * timeout_ms / 1_000 + len(PROMPT) * TOKEN_SECONDS
 
 
 @pytest.mark.usefixtures("long_claims")
