@@ -55,7 +55,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::rename(draft.join("librocksdb.a"), &library)?;
         fs::remove_dir_all(draft)?;
     }
-    // librocksdb-sys passes -lrocksdb. The linker searches this folder before those of the system, and finds the archive.
+    // librocksdb-sys passes -lrocksdb, for which Zig accepts only a .so file. This linker script refers it to the archive.
+    let script = folder.join("librocksdb.so");
+    if !script.exists() {
+        fs::write(script, "INPUT(librocksdb.a)\n")?;
+    }
+    // The linker searches this folder before those of the system.
     println!("cargo::rustc-link-search=native={}", folder.display());
     Ok(())
 }
