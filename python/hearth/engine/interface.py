@@ -15,6 +15,8 @@ from types import TracebackType
 from typing import Any
 
 from ..errors import ConfigError
+from .reports.causes import EngineProblem
+from .reports.problem_reporter import ProblemReporter
 
 log = logging.getLogger("hearth")
 
@@ -23,25 +25,43 @@ class InterfaceError(Exception):
     """A name or a parameter that an adapter needs is not in this release of the engine."""
 
 
+class UnsupportedError(Exception):
+    """Hearth cannot serve this model with these settings or resources. Within a `Guard`, the engine serves without the store."""
+
+    def __init__(self, cause: str, fix: str) -> None:
+        super().__init__(f"{cause}; {fix}")
+        self.problem = EngineProblem("off", cause, fix)
+
+
 class Guard:
     """A context manager around an adapter's code, so that an error of the adapter does not end the engine.
 
-    The guard suppresses exceptions: execution continues after the `with` block. It logs the first one and sets `has_failed`. Only
-    `ConfigError` is not suppressed, because the operator can correct it.
+    The guard suppresses exceptions: execution continues after the `with` block. It logs the first one, and reports it to the
+    cluster (INV-VISIBLE). Only `ConfigError` is not suppressed, because it is a mistake in Hearth's own settings.
     """
 
-    def __init__(
-        self, engine: str, on_failure: Callable[[], None] | None = None, consequence: str = "serves without the store"
-    ) -> None:
+    def __init__(self, engine: str, on_failure: Callable[[], None] | None = None, consequence: str | None = None) -> None:
         """Creates a guard, which may be entered any number of times.
 
         `engine` is the name of the engine's package, in any case of letters. `on_failure` runs after the first error.
-        `consequence` completes the sentence "this engine ..." in the warning.
+        `consequence` completes the sentence "this engine ..." if the engine still uses the store after an error.
         """
-        self.has_failed = False
+        self.problem: EngineProblem | None = None
+        """The description of the first error."""
+        self._reporter: ProblemReporter | None = None
         self._engine = engine
         self._on_failure = on_failure
         self._consequence = consequence
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the guard has suppressed an error."""
+        return self.problem is not None
+
+    def report_to(self, reporter: ProblemReporter) -> None:
+        """Passes the first error to `reporter`, whether it has occurred already or occurs later."""
+        self._reporter = reporter
+        self._report()
 
     def __enter__(self) -> None:
         pass
@@ -51,26 +71,39 @@ class Guard:
         if not isinstance(error, Exception) or isinstance(error, ConfigError):
             return False
         if not self.has_failed:
-            self.has_failed = True
-            self._log(error)
+            self.problem = self._describe(error)
+            self._log(error, self.problem)
+            self._report()
             if self._on_failure:
                 self._on_failure()
         return True
 
-    def _log(self, error: Exception) -> None:
-        """Warns that the adapter does not work with the installed release of the engine."""
-        release = getattr(import_module(self._engine.lower()), "__version__", "of an unknown release")
+    def _describe(self, error: Exception) -> EngineProblem:
+        """Returns the cause and the fix for an error."""
+        if isinstance(error, UnsupportedError):
+            return error.problem
+        # PyTorch and the driver have several types for this error.
+        if isinstance(error, MemoryError) or "out of memory" in str(error):
+            cause = "Hearth's adapter cannot allocate its buffers"
+            fix = 'leave more memory free on the GPU and the host, or lower "ring_bytes" and "staging_bytes"'
+        else:
+            release = getattr(import_module(self._engine.lower()), "__version__", "of an unknown release")
+            cause = f"Hearth's adapter does not work with {self._engine} {release}"
+            fix = f"upgrade Hearth, or use a release of {self._engine} with which it is tested"
+        cause += f", so this engine {self._consequence or 'serves without the store'}: {type(error).__name__}: {error}"
+        return EngineProblem("sharing" if self._consequence else "off", cause, fix)
+
+    def _log(self, error: Exception, problem: EngineProblem) -> None:
+        if isinstance(error, UnsupportedError):
+            log.warning("this engine serves without the store: %s", error)
+            return
         # Other errors may also be bugs of the adapter, so they are logged with their stack.
         is_missing_name = isinstance(error, InterfaceError | ImportError)
-        log.warning(
-            "Hearth's adapter does not work with %s %s, so this engine %s: %s: %s",
-            self._engine,
-            release,
-            self._consequence,
-            type(error).__name__,
-            error,
-            exc_info=None if is_missing_name else error,
-        )
+        log.warning("%s; %s", problem.cause, problem.fix, exc_info=None if is_missing_name else error)
+
+    def _report(self) -> None:
+        if self._reporter and self.problem:
+            self._reporter.set_problem(self._consequence or "adapter", self.problem)
 
 
 def require_members(owner: type, *names: str) -> None:

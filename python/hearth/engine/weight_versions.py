@@ -12,6 +12,7 @@ from threading import Lock, Thread
 
 from ..client import AdapterClient, key_batches
 from ..errors import Error
+from .reports.causes import EngineProblem
 from .settings import EngineSettings
 from .weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of
 
@@ -41,7 +42,8 @@ class WeightVersions:
         self._run = settings.run
         self._version: str | None = None
         self._tensors: frozenset[str] = frozenset()
-        self._is_unknown = False
+        self.problem: EngineProblem | None = None
+        """Why `id` is random, for the engine's reports; `None` if it is not."""
         self._has_warned = False
         # A new version or a reset of external caches only implies a change. These are the values of `changes` after the last
         # of each, which show whether a recorded change explains the next one.
@@ -65,7 +67,7 @@ class WeightVersions:
     @property
     def is_unknown(self) -> bool:
         """Whether `id` is random, so that no other process has it."""
-        return self._is_unknown
+        return self.problem is not None
 
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Updates `id` after the running engine has successfully loaded weights from files.
@@ -83,7 +85,7 @@ class WeightVersions:
         replaces_all_tensors = bool(self._tensors) and checkpoint.tensors >= self._tensors
         if replaces_all_tensors:
             self.id = checkpoint.weights
-            self._is_unknown = False
+            self.problem = None
         else:
             # Engines accept a checkpoint without some tensors, and keep the former values of those.
             self.id = digest_of([self.id, checkpoint.weights])
@@ -113,7 +115,7 @@ class WeightVersions:
             if self._run:
                 self.changes += 1
                 self.id = f"version {digest_of([self._run, version])}"
-                self._is_unknown = False
+                self.problem = None
             elif self.changes == self._changes_at_version:
                 self.record_change("the weight version was changed without an update that Hearth has seen")
         self._changes_at_version = self.changes
@@ -130,7 +132,7 @@ class WeightVersions:
         is_sign_of_change = includes_store and not has_version and not follows_known_change
         # Unknown weights may have been replaced again, and the engine would then load its own outdated blocks. A new random id
         # costs no sharing.
-        if self._is_unknown or is_sign_of_change:
+        if self.is_unknown or is_sign_of_change:
             self.record_change("the external caches were reset, possibly because the weights were replaced")
         # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
         if includes_store:
@@ -139,7 +141,8 @@ class WeightVersions:
     def _make_unknown(self, cause: str, fix: str) -> None:
         """Gives the weights a new random id. Logs the cause and the fix only the first time."""
         self.id = f"unknown {os.urandom(16).hex()}"
-        self._is_unknown = True
+        # The first cause remains, because later ones may only follow from it.
+        self.problem = self.problem or EngineProblem("alone", cause, fix)
         if not self._has_warned:
             self._has_warned = True
             log.warning("%s; while its weights are unknown, this engine shares no blocks with others: %s", cause, fix)

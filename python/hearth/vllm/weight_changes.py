@@ -19,6 +19,7 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
 from ..engine.interface import require_members, require_parameters
+from ..engine.reports.causes import EngineProblem
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
@@ -140,6 +141,11 @@ class EngineWeights:
     def is_trained(self) -> bool:
         """Whether the weights have changed or are expected to. Blocks from other connectors may then belong to other weights."""
         return self._is_in_named_run or self._versions.changes > 0
+
+    @property
+    def problem(self) -> EngineProblem | None:
+        """Why no other engine shares blocks of the current weights; `None` if others can."""
+        return self._versions.problem
 
     def traits(self) -> dict[str, str]:
         """Returns the properties that identify the current weights. `name` is their digest."""

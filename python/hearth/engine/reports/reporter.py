@@ -2,11 +2,13 @@
 
 import json
 import logging
+import os
 import re
+import socket
 import time
 import uuid
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from threading import Event, Lock, Thread
@@ -14,6 +16,7 @@ from typing import Any
 
 from ...client import AdapterClient
 from ...errors import ClosedError, RequestError
+from .causes import CauseEnds, EngineProblem, split_by_cause
 from .compatibility import log_differences
 from .layouts import EngineAdapter, EngineLayout
 
@@ -33,6 +36,8 @@ LAYOUTS_MAX = 64
 """Limit of the layouts that wait for their registration while the store is unavailable."""
 TRAITS_BYTES_MAX = 64 << 10
 """An engine with longer traits is not compared with others."""
+PROBLEM_TEXT_CHARS_MAX = 300
+"""Limit of a reported cause and of a fix, so that both fit into a finding. The engine's log has the whole text."""
 
 
 class EngineReporter:
@@ -47,6 +52,7 @@ class EngineReporter:
         instance: str | None = None,
         dp_rank: int = 0,
         list_adapters: Callable[[], Sequence[EngineAdapter]] = tuple,
+        has_only_problems: bool = False,
     ) -> None:
         """Starts the reports of an engine that serves `model`.
 
@@ -57,13 +63,23 @@ class EngineReporter:
             instance: The name of the engine in placements, if its settings have one.
             dp_rank: Its data-parallel rank.
             list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
+            has_only_problems: Whether this is the reporter of a `ProblemReporter`.
         """
         self._client = client
         self._models = [without_secrets(model)]
-        self._names = {"process": uuid.uuid4().hex, "engine_id": engine_id, "instance": instance or "", "dp_rank": dp_rank}
+        self._names = {
+            "process": uuid.uuid4().hex,
+            "engine_id": engine_id,
+            "instance": instance or "",
+            "dp_rank": dp_rank,
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+        }
+        self._has_only_problems = has_only_problems
         self._list_adapters = list_adapters
         self._lock = Lock()
-        self._tokens = {"engine": 0, "hearth": 0, "computed": 0}
+        self._problems: dict[str, EngineProblem] = {}
+        self._tokens: Counter[str] = Counter()
         self._saved_seconds = 0.0
         self._prefills: deque[dict[str, float]] = deque(maxlen=PREFILLS_MAX)
         # The current layout is the last one. Those before it are not registered yet, but blocks may be stored in them.
@@ -95,12 +111,23 @@ class EngineReporter:
             self._layouts.append(layout)
         self._wake.set()
 
-    def count_prompt(self, *, engine: int, hearth: int, computed: int) -> None:
-        """Counts the tokens of one prompt: those from the engine's own cache, those from Hearth, and the rest."""
+    def set_problem(self, topic: str, problem: EngineProblem | None) -> None:
+        """Replaces the reported problem with this `topic`, such as "weights". `None` ends it. The caller logs the problem."""
         with self._lock:
-            self._tokens["engine"] += engine
-            self._tokens["hearth"] += hearth
-            self._tokens["computed"] += computed
+            if problem:
+                self._problems[topic] = problem
+            else:
+                self._problems.pop(topic, None)
+
+    def count_prompt(self, *, engine: int, hearth: int, computed: int, causes: CauseEnds = ()) -> None:
+        """Counts the tokens of one prompt: those from the engine's own cache, those from Hearth, and the rest.
+
+        The computed tokens are the last ones. Those to which none of `causes` applies count as not stored.
+        """
+        reused = engine + hearth
+        with self._lock:
+            self._tokens.update(engine=engine, hearth=hearth, computed=computed)
+            self._tokens.update(split_by_cause(reused, reused + computed, causes))
 
     def count_saved(self, seconds: float) -> None:
         """Adds to the reported time that Hearth has saved. `seconds` is the estimated time to compute the tokens of a load."""
@@ -164,7 +191,12 @@ class EngineReporter:
             "layout": None if layout is None else asdict(layout) | {"models": self._models},
             "traits": "" if traits is None else json.dumps(traits),
             "adapters": [asdict(adapter) for adapter in self._list_adapters()],
-            "tokens": self._tokens | {"saved_ms": round(1_000 * self._saved_seconds)},
+            "tokens": {**self._tokens, "saved_ms": round(1_000 * self._saved_seconds)},
+            "problems": [
+                {"state": problem.state, "cause": _reportable(problem.cause), "fix": _reportable(problem.fix)}
+                for problem in self._problems.values()
+            ],
+            "has_only_problems": self._has_only_problems,
             "prefills": prefills,
         }
 
@@ -193,6 +225,12 @@ def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
             time.sleep(SETTLE_SECONDS)
             # A signal during the sleep is not lost, because the next report reads the newest state.
             wake.clear()
+
+
+def _reportable(text: str) -> str:
+    """Returns a text as one short line of valid Unicode without the secrets of URLs. It may quote any error of the engine."""
+    line = " ".join(without_secrets(word) for word in text.split())
+    return line[:PROBLEM_TEXT_CHARS_MAX].encode(errors="replace").decode()
 
 
 def without_secrets(model: str) -> str:

@@ -1,0 +1,37 @@
+"""Why an engine does not share blocks, and why it computes tokens (INV-VISIBLE). Pure.
+
+The names are those of `EngineProblem` and `PromptTokens` in `engines.proto`, which documents them.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+ComputeCause = Literal["not_stored", "unusable", "cheaper_to_compute", "late_or_failed", "not_allowed"]
+CauseEnds = Sequence[tuple[ComputeCause, int]]
+"""Causes, each with the position of the token in a prompt before which it applies. Of several that apply, the first counts."""
+
+
+@dataclass(frozen=True)
+class EngineProblem:
+    """A reason why an engine gains less from Hearth than it could. `hearth doctor` shows it with the engine's name."""
+
+    state: Literal["sharing", "alone", "off"]
+    """What remains: the engine still shares blocks, finds only its own blocks, or does not use the store."""
+    cause: str
+    """A clause, such as "the model cannot be identified"."""
+    fix: str
+    """An instruction, such as "restart the engine"."""
+
+
+def split_by_cause(first_token: int, end_token: int, causes: CauseEnds) -> Counter[ComputeCause]:
+    """Counts the computed tokens from `first_token` to `end_token` by cause. Tokens beyond all `causes` are not stored."""
+    counts: Counter[ComputeCause] = Counter()
+    position = first_token
+    for cause, cause_end in causes:
+        tokens = max(0, min(cause_end, end_token) - position)
+        counts[cause] += tokens
+        position += tokens
+    counts["not_stored"] += end_token - position
+    return counts
