@@ -13,11 +13,12 @@ use crate::args::{OutputFormat, SavedPrompt, VerifyArgs};
 use crate::exit::ExitStatus;
 use crate::output;
 
-/// Length of a prompt, unless the model's context is shorter: eight usual segments and one token. An engine then
-/// continues at the same token after a load and after a hit in its own cache, so the answers have the same rounding.
-const PROMPT_TOKENS: usize = 8 * SEGMENT_TOKENS + 1;
-/// The usual length of a segment.
-const SEGMENT_TOKENS: usize = 256;
+/// Least length of a prompt, unless the model's context is shorter. An engine may compute a shorter prompt faster than
+/// it loads that prompt.
+const PROMPT_TOKENS_MIN: usize = 2_048;
+/// Least number of segments in a prompt, unless the model's context is shorter. An engine with a draft model may omit
+/// the last segment, and most of the prompt must remain.
+const PROMPT_SEGMENTS_MIN: usize = 4;
 /// Length of the answers that are compared.
 const OUTPUT_TOKENS: usize = 8;
 /// Length of the random pattern that a prompt repeats. Models continue a pattern with confidence.
@@ -112,7 +113,10 @@ async fn run_steps(
 ) -> Result<(), StepFailure> {
     let model = choose_model(first, args.model.as_deref()).await?;
     result.model = model.id;
-    result.prompt_tokens = choose_prompt_length(model.max_model_len.unwrap_or(usize::MAX))?;
+    // vLLM registers its layout after its first step.
+    warm_up(first, &result.model).await.map_err(|error| StepFailure::of_request("compute", &error))?;
+    let segment_tokens = wait_for_segment_length(client, &result.model).await?;
+    result.prompt_tokens = choose_prompt_length(model.max_model_len.unwrap_or(usize::MAX), segment_tokens)?;
     let seed = match args.resume {
         Some(saved) => saved.seed,
         // The keys of a new `RandomState` are random, and so is any hash.
@@ -161,18 +165,42 @@ async fn choose_model(engine: &HttpEngine, wanted: Option<&str>) -> Result<Liste
     Err(StepFailure { step: "engine", problem, fix: "correct or omit --model" })
 }
 
-/// Returns the length of the test prompt for a model with a context window of `context_tokens`. That is
-/// [`PROMPT_TOKENS`], or fewer whole segments plus one token if the prompt and the answer would not fit. Fails if not
-/// even one segment fits.
-fn choose_prompt_length(context_tokens: usize) -> Result<usize, StepFailure> {
-    let fitting_segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / SEGMENT_TOKENS;
+/// Waits until an engine has registered a layout of the model, and returns the number of tokens in a segment. If the
+/// model has several layouts, the longest segment counts. Fails after [`WAIT_MAX`].
+async fn wait_for_segment_length(client: &Client, model: &str) -> Result<usize, StepFailure> {
+    let chain =
+        Chain { model: model.to_owned(), token_ids: prompt_of(0, PATTERN_TOKENS), ..Chain::default() };
+    let deadline = Instant::now() + WAIT_MAX;
+    loop {
+        let answer = client.routing().lookup(chain.clone(), None).await;
+        if let Ok(lookup) = &answer
+            && let Some(tokens) = lookup.layouts.iter().map(|layout| layout.segment_tokens).max()
+            && tokens > 0
+        {
+            return Ok(tokens as usize);
+        }
+
+        if Instant::now() >= deadline {
+            return Err(explain_missing_save(answer, PATTERN_TOKENS));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the length of the test prompt for a model with a context window of `context_tokens`. Fails if not even one
+/// segment fits beside the answer.
+///
+/// The prompt has whole segments and one token. An engine then continues at the same token after a load and after a hit
+/// in its own cache, so the answers have the same rounding.
+fn choose_prompt_length(context_tokens: usize, segment_tokens: usize) -> Result<usize, StepFailure> {
+    let fitting_segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / segment_tokens;
     if fitting_segments == 0 {
         let problem =
-            format!("a context of {context_tokens} tokens has no space for a segment of {SEGMENT_TOKENS}");
+            format!("a context of {context_tokens} tokens has no space for a segment of {segment_tokens}");
         return Err(StepFailure { step: "engine", problem, fix: "start the engine with a longer context" });
     }
-    let fitting_tokens = fitting_segments.saturating_mul(SEGMENT_TOKENS).saturating_add(1);
-    Ok(fitting_tokens.min(PROMPT_TOKENS))
+    let wanted_segments = PROMPT_TOKENS_MIN.div_ceil(segment_tokens).max(PROMPT_SEGMENTS_MIN);
+    Ok(wanted_segments.min(fitting_segments) * segment_tokens + 1)
 }
 
 /// Lets an engine compute a new prompt, and returns the time that this took and a digest of the reference answer. `seed`
@@ -181,7 +209,6 @@ fn choose_prompt_length(context_tokens: usize) -> Result<usize, StepFailure> {
 /// The prompt is sent twice, and the second answer is the reference. The engine then continues from its own cache at the
 /// same token as after a load from Hearth, so both answers have the same rounding.
 async fn compute(engine: &HttpEngine, model: &str, prompt: &[u32], seed: u64) -> anyhow::Result<SavedPrompt> {
-    warm_up(engine, model).await?;
     let computed = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
     let cached = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
     Ok(SavedPrompt {
@@ -416,4 +443,25 @@ fn print_result(result: &Verification, args: &VerifyArgs) {
 
 fn print_step(label: &str, text: &str) {
     output::print_line(format_args!("{label:<10}{text}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prompt_has_whole_segments_of_any_length_that_fit_into_the_context() {
+        for (context_tokens, segment_tokens, expected) in [
+            (usize::MAX, 1, Some(2_049)),
+            (usize::MAX, 256, Some(2_049)),
+            (usize::MAX, 240, Some(9 * 240 + 1)),
+            (262_144, 2_112, Some(4 * 2_112 + 1)),
+            (32_768, 12_288, Some(2 * 12_288 + 1)),
+            (1_024, 256, Some(3 * 256 + 1)),
+            (2_048, 2_112, None),
+        ] {
+            let length = choose_prompt_length(context_tokens, segment_tokens).ok();
+            assert_eq!(length, expected, "segments of {segment_tokens} in {context_tokens} tokens");
+        }
+    }
 }

@@ -182,8 +182,9 @@ fn layout_match(layout: &LayoutLookup, block_size: u32) -> LayoutMatch {
             layout_id,
             cluster: Some(cluster_match(&stored.prefix, block_size)),
             problem: String::new(),
+            segment_tokens: stored.prefix.segment_tokens(),
         },
-        Err(problem) => LayoutMatch { layout_id, cluster: None, problem: problem.clone() },
+        Err(problem) => LayoutMatch { layout_id, cluster: None, problem: problem.clone(), segment_tokens: 0 },
     }
 }
 
