@@ -19,7 +19,8 @@ use crate::logs::forward_logs;
 /// A client opens one by itself for the first buffer on a GPU. An engine opens it before it sizes its cache, and passes it
 /// to its clients, because pinning the staging memory blocks all CUDA calls of the process for up to 0.2 s for each GB.
 /// A block may take a quarter of `ring_bytes`. The ring grows if the `step_bytes` that the engine saves at once exceed
-/// that. Raises `DeviceError` with the cause and the fix.
+/// that. If the driver refuses to pin `staging_bytes`, the staging memory is smaller. Raises `DeviceError` with
+/// the cause and the fix.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct Gpu {
     pub(crate) gpu: hearth_client::Gpu,
@@ -40,10 +41,7 @@ impl Gpu {
         forward_logs(py);
         py.detach(|| {
             let gpu = hearth_client::Gpu::open_for_steps(ordinal, ring_bytes, step_bytes)?;
-            let memory = TransferMemory::new(staging_bytes);
-            memory.attach(&gpu);
-            // Copies to memory that is not pinned would make the engine's thread wait for its stream.
-            memory.check_pinned()?;
+            let memory = pin_staging(&gpu, staging_bytes)?;
             Ok(Self { gpu, memory })
         })
     }
@@ -89,6 +87,12 @@ impl Gpu {
         self.gpu.paths().disable_gpudirect(reason);
     }
 
+    /// Size of the staging memory that the driver has pinned.
+    #[getter]
+    fn staging_bytes(&self) -> usize {
+        self.memory.staging_bytes()
+    }
+
     /// Why RDMA devices do not write into this GPU, and how to fix that; `None` if nothing is known against it.
     #[getter]
     fn gpudirect_problem(&self) -> Option<&str> {
@@ -112,6 +116,20 @@ impl Gpu {
     fn loaded_bytes(&self) -> BTreeMap<&'static str, u64> {
         GpuPath::ALL.map(|path| (path.as_str(), self.gpu.paths().loaded_bytes(path))).into()
     }
+}
+
+/// Returns pinned staging memory for a GPU. Each refusal of the driver halves the size, down to [`STAGING_BYTES`].
+///
+/// Memory that is not pinned is no alternative, because copies to it would make the engine's thread wait for its stream.
+fn pin_staging(gpu: &hearth_client::Gpu, wanted_bytes: usize) -> Result<TransferMemory, ClientError> {
+    let mut memory = TransferMemory::new(wanted_bytes);
+    memory.attach(gpu);
+    while memory.check_pinned().is_err() && memory.staging_bytes() > STAGING_BYTES {
+        memory = TransferMemory::new(memory.staging_bytes() / 2);
+        memory.attach(gpu);
+    }
+    memory.check_pinned()?;
+    Ok(memory)
 }
 
 /// The KV cache of an engine on a GPU, which is described once. The memory of a block then follows from page numbers.
