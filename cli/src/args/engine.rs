@@ -93,7 +93,7 @@ pub(crate) struct SglangArgs {
     #[arg(long, value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Moves pages directly between the GPU and Hearth through SGLang's external linker, in place of HiCache. Not for
-    /// models with sliding windows or states.
+    /// models with sliding windows or states, or with a draft model.
     #[arg(long)]
     pub(crate) linker: bool,
     #[command(flatten)]

@@ -325,6 +325,7 @@ async fn engine_config_prints_settings_for_every_engine() {
     let flag = |text: &str| flags.lines().any(|line| line.trim_end_matches(" \\") == text);
     assert!(flag("--page-size '64'") && flag("--enable-hierarchical-cache"), "{flags}");
     assert!(flag("--hicache-storage-backend 'dynamic'"), "{flags}");
+    assert!(flag("--hicache-write-policy 'write_through'"), "{flags}");
 
     for (engine, usage_flag) in
         [("vllm", "--enable-prompt-tokens-details"), ("sglang", "--enable-cache-report")]

@@ -256,6 +256,8 @@ fn sglang_hicache(mut store: Value) -> Vec<EngineFlag> {
     store["prefetch_timeout_per_ki_token"] = json!(SGLANG_PREFETCH_SECONDS_PER_1024_TOKENS);
     vec![
         EngineFlag::new("enable_hierarchical_cache", true),
+        // This replaces the `write_back` of published recipes, with which a page is stored only when the GPU evicts it.
+        EngineFlag::new("hicache_write_policy", "write_through"),
         EngineFlag::new("hicache_storage_backend", "dynamic"),
         EngineFlag::new("hicache_storage_backend_extra_config", store),
     ]
