@@ -1,5 +1,7 @@
 //! The keys under which an engine stores a prompt.
 
+use std::ops::Range;
+
 use hearth_proto::limits::{BLOCK_TOKENS_MAX, PREFIX_HASH_BYTES_MAX, SEGMENT_PARTS_MAX};
 use hearth_proto::router::{EngineLayout, HashFunction, KeySeries};
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
@@ -32,11 +34,23 @@ struct CheckedSeries {
     series: KeySeries,
 }
 
+/// The keys under which an engine stores one prompt.
+///
+/// A block may be stored in several parts, and these are the keys of the first part. Nodes evict the parts of a segment
+/// together, and the lookup would otherwise grow with the number of GPUs.
+#[derive(Debug)]
+pub struct PromptKeys<'a> {
+    layout: &'a StoredLayout,
+    hashes: Vec<EngineHash>,
+    adapter_id: &'a [u8],
+    prompt_tokens: u32,
+}
+
 /// The checkpoints of one series for a prompt.
-struct Checkpoints<'a> {
+struct Checkpoints {
     /// Distance between checkpoints.
     interval_tokens: u32,
-    is_stored: &'a [bool],
+    is_stored: Vec<bool>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -97,69 +111,14 @@ impl StoredLayout {
         self.series[0].series.tokens
     }
 
-    /// Returns the keys under which an engine stores a prompt, with one list for each series. A series is one kind of
-    /// stored block. The first series has the segments, and others may have checkpoints.
-    ///
-    /// A block may be stored in several parts, and only the key of the first part is returned. Nodes evict the parts of
-    /// a segment together, and the lookup would otherwise grow with the number of GPUs.
-    pub fn keys(&self, prompt: &HashedPrompt<'_>) -> Vec<Vec<BlockKey>> {
-        let hashes = self.hashes(prompt);
+    /// Hashes a prompt, and returns its keys.
+    pub fn keys<'a>(&'a self, prompt: &HashedPrompt<'a>) -> PromptKeys<'a> {
         let adapter_id: &[u8] = match prompt.adapter {
             Some(adapter) => &adapter.id,
             None => &[],
         };
-
-        let mut keys_by_series = Vec::new();
-        for CheckedSeries { layout, series } in &self.series {
-            let hashes_per_key = (series.tokens / self.hash_tokens) as usize;
-            let mut keys = Vec::new();
-            for segment_hashes in hashes.chunks_exact(hashes_per_key) {
-                // The last hash covers all tokens up to the end of the segment.
-                let last_hash = &segment_hashes[hashes_per_key - 1];
-                let bytes = [&series.key_prefix[..], adapter_id, last_hash, &series.key_suffix[..]].concat();
-                // No engine can have stored a block under an adapter's id that is too long.
-                let Ok(prefix) = PrefixHash::new(&bytes) else { break };
-                keys.push(BlockKey::derive(*layout, &prefix).part(0, series.parts as u16));
-            }
-            keys_by_series.push(keys);
-        }
-        keys_by_series
-    }
-
-    /// Returns how many tokens from the start of a prompt an engine can load. `is_stored` states for each of the
-    /// [`keys`](Self::keys) whether a node has the block.
-    ///
-    /// A load needs all segments before its end. If the model has checkpoints, the load must also end at a position
-    /// where the checkpoints of all series are stored.
-    pub fn loadable_tokens(&self, is_stored: &[Vec<bool>], prompt_tokens: u32) -> u32 {
-        let mut tokens_max = prompt_tokens;
-        let mut checkpoint_series = Vec::new();
-        for (CheckedSeries { series, .. }, is_stored) in self.series.iter().zip(is_stored) {
-            if series.is_checkpoint {
-                checkpoint_series.push(Checkpoints { interval_tokens: series.tokens, is_stored });
-                continue;
-            }
-            // A load can end anywhere before the end of the first missing segment, because a checkpoint includes the
-            // tokens since the last complete segment.
-            let stored_segments = is_stored.iter().take_while(|is_stored| **is_stored).count() as u32;
-            let missing_segment_end = stored_segments.saturating_add(1).saturating_mul(series.tokens);
-            tokens_max = tokens_max.min(missing_segment_end - 1);
-        }
-
-        let Some(step_tokens) = checkpoint_series.iter().map(|series| series.interval_tokens).max() else {
-            // Without checkpoints, only whole segments are loaded.
-            return tokens_max - tokens_max % self.segment_tokens();
-        };
-
-        // The last token is always computed, so a state after it is useless.
-        let tokens_max = tokens_max.min(prompt_tokens.saturating_sub(1));
-        for steps in (1..=tokens_max / step_tokens).rev() {
-            let tokens = steps * step_tokens;
-            if checkpoint_series.iter().all(|series| series.is_stored_after(tokens)) {
-                return tokens;
-            }
-        }
-        0
+        let prompt_tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
+        PromptKeys { layout: self, hashes: self.hashes(prompt), adapter_id, prompt_tokens }
     }
 
     /// Returns the engine's hashes of a prompt, at most [`HASHES_MAX`].
@@ -172,6 +131,87 @@ impl StoredLayout {
             EngineHashFunction::Vllm { root } => vllm_hashes(&prompt, root, hash_tokens, lookahead_tokens),
             EngineHashFunction::Sglang => sglang_hashes(&prompt, hash_tokens, lookahead_tokens),
         }
+    }
+}
+
+impl PromptKeys<'_> {
+    /// Returns the keys of the prompt's complete segments.
+    pub fn segments(&self) -> Vec<BlockKey> {
+        self.in_series(&self.layout.series[0], 0..self.prompt_tokens)
+    }
+
+    /// Returns how many tokens from the start of the prompt an engine can load. `has_segment` states for each of the
+    /// [`segments`](Self::segments) whether a node has it, and `look_up` returns the same for other keys.
+    ///
+    /// A load needs all complete segments before its end. It ends at a position where the checkpoints of all series are
+    /// stored. If the model needs no checkpoints, it can also end after a segment.
+    pub fn loadable_tokens(&self, has_segment: &[bool], look_up: impl Fn(&[BlockKey]) -> Vec<bool>) -> u32 {
+        let mut tokens_max = self.prompt_tokens;
+        let mut checkpoint_series = Vec::new();
+        for (index, checked) in self.layout.series.iter().enumerate() {
+            let series = &checked.series;
+            if series.is_optional {
+                continue;
+            }
+            let is_stored = match index {
+                0 => has_segment.to_vec(),
+                _ => look_up(&self.in_series(checked, 0..self.prompt_tokens)),
+            };
+            if series.is_checkpoint {
+                checkpoint_series.push(Checkpoints { interval_tokens: series.tokens, is_stored });
+                continue;
+            }
+            // A load can end anywhere before the end of the first missing segment, because a checkpoint includes the
+            // tokens since the last complete segment.
+            let stored_segments = is_stored.iter().take_while(|is_stored| **is_stored).count() as u32;
+            let missing_segment_end = stored_segments.saturating_add(1).saturating_mul(series.tokens);
+            tokens_max = tokens_max.min(missing_segment_end - 1);
+        }
+
+        let segments_end = tokens_max - tokens_max % self.layout.segment_tokens();
+        // The last token is always computed, so a checkpoint after it is useless.
+        let tokens_max = tokens_max.min(self.prompt_tokens.saturating_sub(1));
+        let Some(step_tokens) = checkpoint_series.iter().map(|series| series.interval_tokens).max() else {
+            return self.last_optional_checkpoint(segments_end..tokens_max, look_up).unwrap_or(segments_end);
+        };
+        for steps in (1..=tokens_max / step_tokens).rev() {
+            let tokens = steps * step_tokens;
+            if checkpoint_series.iter().all(|series| series.is_stored_after(tokens)) {
+                return tokens;
+            }
+        }
+        0
+    }
+
+    /// Returns the end of the last stored optional checkpoint whose last token is among `tokens`.
+    fn last_optional_checkpoint(
+        &self,
+        tokens: Range<u32>,
+        look_up: impl Fn(&[BlockKey]) -> Vec<bool>,
+    ) -> Option<u32> {
+        let checked = self.layout.series.iter().find(|checked| checked.series.is_optional)?;
+        let interval_tokens = checked.series.tokens;
+        let skipped_keys = tokens.start / interval_tokens;
+        let index = look_up(&self.in_series(checked, tokens)).iter().rposition(|is_stored| *is_stored)?;
+        Some((skipped_keys + index as u32 + 1) * interval_tokens)
+    }
+
+    /// Returns the keys of a series whose last token is among `tokens`.
+    fn in_series(&self, checked: &CheckedSeries, tokens: Range<u32>) -> Vec<BlockKey> {
+        let series = &checked.series;
+        let hashes_per_key = (series.tokens / self.layout.hash_tokens) as usize;
+        let mut keys = Vec::new();
+        for position in tokens.start / series.tokens..tokens.end / series.tokens {
+            // A hash covers all tokens up to its end.
+            let Some(last_hash) = self.hashes.get((position as usize + 1) * hashes_per_key - 1) else {
+                break;
+            };
+            let bytes = [&series.key_prefix[..], self.adapter_id, last_hash, &series.key_suffix[..]].concat();
+            // No engine can have stored a block under an adapter's id that is too long.
+            let Ok(prefix) = PrefixHash::new(&bytes) else { break };
+            keys.push(BlockKey::derive(checked.layout, &prefix).part(0, series.parts as u16));
+        }
+        keys
     }
 }
 
@@ -192,7 +232,7 @@ impl CheckedSeries {
     }
 }
 
-impl Checkpoints<'_> {
+impl Checkpoints {
     /// Returns whether the checkpoint after the first `tokens` tokens is stored. `tokens` must be at least
     /// `interval_tokens`.
     fn is_stored_after(&self, tokens: u32) -> bool {
@@ -213,7 +253,16 @@ mod tests {
 
     fn series(tokens: u32, is_checkpoint: bool) -> KeySeries {
         let layout_id = vec![7; 32].into();
-        KeySeries { layout_id, tokens, parts: 2, stored_parts: 2, is_checkpoint, ..KeySeries::default() }
+        let key_prefix = vec![u8::from(is_checkpoint)].into();
+        KeySeries {
+            layout_id,
+            key_prefix,
+            tokens,
+            parts: 2,
+            stored_parts: 2,
+            is_checkpoint,
+            ..KeySeries::default()
+        }
     }
 
     fn description(series: Vec<KeySeries>) -> EngineLayout {
@@ -222,9 +271,20 @@ mod tests {
         EngineLayout { block_tokens: 4, hashing: Some(hashing), series, ..EngineLayout::default() }
     }
 
-    /// Converts text such as `"110"`, with a digit for each key.
-    fn found(series: &[&str]) -> Vec<Vec<bool>> {
-        series.iter().map(|digits| digits.chars().map(|digit| digit == '1').collect()).collect()
+    /// Returns the loadable tokens of a prompt. Each series has a text such as `"110"`, with a 1 for each stored key.
+    fn loadable(layout: &StoredLayout, digits_by_series: &[&str], prompt_tokens: u32) -> u32 {
+        let tokens: Vec<u32> = (0..prompt_tokens).collect();
+        let keys = layout.keys(&HashedPrompt { tokens: &tokens, ..HashedPrompt::default() });
+        let mut stored = Vec::new();
+        for (series, digits) in layout.series.iter().zip(digits_by_series) {
+            for (key, digit) in keys.in_series(series, 0..prompt_tokens).into_iter().zip(digits.chars()) {
+                if digit == '1' {
+                    stored.push(key);
+                }
+            }
+        }
+        let look_up = |keys: &[BlockKey]| keys.iter().map(|key| stored.contains(key)).collect::<Vec<_>>();
+        keys.loadable_tokens(&look_up(&keys.segments()), look_up)
     }
 
     #[test]
@@ -232,18 +292,18 @@ mod tests {
         let layout = StoredLayout::parse(&description(vec![series(8, false)])).unwrap();
         let tokens: Vec<u32> = (0..23).collect();
         let prompt = HashedPrompt { tokens: &tokens, ..HashedPrompt::default() };
-        let keys = layout.keys(&prompt).remove(0);
+        let keys = layout.keys(&prompt).segments();
         assert_eq!(keys.len(), 2);
 
         let mut edited = tokens.clone();
         edited[8] = 99;
-        let edited = layout.keys(&HashedPrompt { tokens: &edited, ..prompt }).remove(0);
+        let edited = layout.keys(&HashedPrompt { tokens: &edited, ..prompt }).segments();
         assert!(edited[0] == keys[0] && edited[1] != keys[1]);
         let adapter = EngineAdapter { name: "a".into(), path: "/a".into(), id: vec![3; 16].into() };
         for other in
             [HashedPrompt { salt: Some("s"), ..prompt }, HashedPrompt { adapter: Some(&adapter), ..prompt }]
         {
-            assert!(layout.keys(&other)[0].iter().all(|key| !keys.contains(key)));
+            assert!(layout.keys(&other).segments().iter().all(|key| !keys.contains(key)));
         }
     }
 
@@ -253,7 +313,7 @@ mod tests {
         for (segments, prompt_tokens, expected) in
             [("111", 24, 24), ("111", 31, 24), ("101", 31, 8), ("", 5, 0)]
         {
-            assert_eq!(layout.loadable_tokens(&found(&[segments]), prompt_tokens), expected, "{segments}");
+            assert_eq!(loadable(&layout, &[segments], prompt_tokens), expected, "{segments}");
         }
     }
 
@@ -267,11 +327,25 @@ mod tests {
             ("111", "010001", 8),
             ("011", "100010", 4),
         ] {
-            assert_eq!(
-                layout.loadable_tokens(&found(&[segments, checkpoints]), 24),
-                expected,
-                "{checkpoints}"
-            );
+            assert_eq!(loadable(&layout, &[segments, checkpoints], 24), expected, "{checkpoints}");
+        }
+    }
+
+    #[test]
+    fn an_optional_checkpoint_extends_a_load_into_the_first_missing_segment() {
+        let ends = KeySeries { is_optional: true, ..series(4, true) };
+        let layout = StoredLayout::parse(&description(vec![series(16, false), ends])).unwrap();
+        for (segments, checkpoints, prompt_tokens, expected) in [
+            ("11", "0000000000", 41, 32),
+            ("11", "0000010011", 41, 40),
+            ("11", "0000010011", 40, 36),
+            ("10", "0000010011", 41, 24),
+            ("01", "0000010011", 41, 0),
+            ("11", "00000100", 32, 32),
+            ("", "010", 15, 8),
+        ] {
+            let tokens = loadable(&layout, &[segments, checkpoints], prompt_tokens);
+            assert_eq!(tokens, expected, "{segments} {checkpoints}");
         }
     }
 

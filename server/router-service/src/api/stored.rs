@@ -288,24 +288,19 @@ impl LayoutLookup {
 impl StoredSegments {
     /// Computes the keys of a prompt, and looks them up in the directory.
     fn find(cluster: &Cluster, layout: &StoredLayout, prompt: &HashedPrompt<'_>) -> Self {
-        let mut keys_by_series = layout.keys(prompt);
-        let mut results_by_series = Vec::new();
-        let mut is_stored: Vec<Vec<bool>> = Vec::new();
-        for keys in &keys_by_series {
-            let result = cluster.lookup(NamespaceId::DEFAULT, keys);
-            is_stored.push(result.replicas.iter().map(|replicas| !replicas.is_empty()).collect());
-            results_by_series.push(result);
-        }
-        let prompt_tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
-        let loadable_tokens = layout.loadable_tokens(&is_stored, prompt_tokens);
-
-        // A layout stores one or more series of blocks for a prompt. The first series has the segments. The others,
-        // with recurrent states or sliding windows, only limit the loadable tokens.
-        let keys = keys_by_series.swap_remove(0);
-        let segments = results_by_series.swap_remove(0);
+        let prompt_keys = layout.keys(prompt);
+        let keys = prompt_keys.segments();
+        let segments = cluster.lookup(NamespaceId::DEFAULT, &keys);
+        let look_up = |keys: &[BlockKey]| are_stored(&cluster.lookup(NamespaceId::DEFAULT, keys).replicas);
+        let loadable_tokens = prompt_keys.loadable_tokens(&are_stored(&segments.replicas), look_up);
         let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), &segments.replicas);
         Self { prefix, keys, replicas: segments.replicas, staleness: segments.staleness }
     }
+}
+
+/// Returns for each block whether a node has it.
+fn are_stored(blocks: &ChainReplicas) -> Vec<bool> {
+    blocks.iter().map(|replicas| !replicas.is_empty()).collect()
 }
 
 /// Returns a prefix of `tokens` with the nodes and tiers that hold its segments.
