@@ -54,20 +54,8 @@ pub(crate) struct VllmArgs {
     /// between them, and only prefill engines store blocks in Hearth.
     #[arg(long, value_enum, conflicts_with_all = ["lmcache", "host_memory"], value_name = "ROLE")]
     pub(crate) role: Option<EngineRole>,
-    /// The kind of prompts. Only engines with the same preset share blocks.
-    #[arg(long, value_enum, conflicts_with_all = ["lmcache", "host_memory"], value_name = "KIND")]
-    pub(crate) preset: Option<EnginePreset>,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
-}
-
-/// Settings for a kind of prompts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum EnginePreset {
-    /// Long prompts, which are stored in segments of 256 tokens. This is the default.
-    Agents,
-    /// Prompts of a few hundred tokens. Segments of 64 tokens load more of them, and need four times the metadata.
-    Chat,
 }
 
 /// The phase of requests that an engine computes.

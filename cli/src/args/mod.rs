@@ -18,8 +18,8 @@ use hearth_proto::{AckLevel, BlockKey, ClusterId, IdError, Layout, LayoutId, Pre
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
 pub(crate) use engine::{
-    EngineCommand, EnginePreset, EngineRole, EngineUrl, KvEventsArgs, LmcacheArgs, SavedPrompt, SglangArgs,
-    VerifyArgs, VllmArgs,
+    EngineCommand, EngineRole, EngineUrl, KvEventsArgs, LmcacheArgs, SavedPrompt, SglangArgs, VerifyArgs,
+    VllmArgs,
 };
 pub(crate) use router::{ChainArgs, CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
 pub(crate) use size::{ModelArgs, SizeArgs};

@@ -10,7 +10,7 @@ import logging
 import marshal
 import time
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import compress, count, groupby, islice
@@ -102,19 +102,20 @@ class Hint:
     previous: str | None = None
     """Name of the request that this one continues. Only its blocks that this one lacks are demoted."""
 
-    def blocks(self, block_tokens: int) -> slice:
+    def blocks(self, block_tokens: int, origin: int = 0) -> slice:
         """Returns the positions of the prompt's blocks to which the hint applies: those that begin in its range of tokens.
 
         If the range begins within a block, `retain` and `demote` leave that block out, because it also has the end of an earlier
-        range, such as a system prompt. The other actions include it.
+        range, such as a system prompt. The other actions include it. The positions count from the block `origin`.
         """
         if self.action in ("retain", "demote"):
             first = _divide_up(self.token_start, block_tokens)
         else:
             first = self.token_start // block_tokens
+        first = max(0, first - origin)
         if self.token_end is None:
             return slice(first, None)
-        return slice(first, _divide_up(self.token_end, block_tokens))
+        return slice(first, max(0, _divide_up(self.token_end, block_tokens) - origin))
 
 
 @dataclass(frozen=True)
@@ -125,6 +126,8 @@ class SparseBlocks:
     """The client for the first part of these blocks, which finds out which of them are stored."""
     awaited: list[bytes]
     """The keys of such blocks that the request has saved. Its hints wait until the last one is stored."""
+    first_block: int = 0
+    """The position of the first key. The request has no such blocks before it."""
 
 
 def envelope_of(value: Any) -> Envelope | None:
@@ -312,12 +315,18 @@ class FinishedHints:
             if len(self._tasks) >= TASKS_MAX:
                 _report("too many finished requests have hints; some are ignored")
                 return
-            hinted_keys = keys[hint.blocks(block_tokens)]
+            hinted_keys = keys[hint.blocks(block_tokens, sparse.first_block if sparse else 0)]
             # Such a hint demotes the blocks that the previous request no longer needs, instead of those of this request.
             if hint.request or hint.previous:
                 hinted_keys = self._replace_previous(hint, group, keys, hinted_keys)
             if hinted_keys:
                 self._schedule(self._steps(hint, client, keys, hinted_keys, sparse), delay_seconds=0)
+
+    def demote_superseded(self, client: AdapterClient, keys: list[bytes], sparse: SparseBlocks) -> None:
+        """Demotes the stored blocks among `keys` in the background, once the block that `sparse` awaits is stored."""
+        # Half of the tasks remain for the hints of callers.
+        if keys and 2 * len(self._tasks) < TASKS_MAX:
+            self._schedule(self._superseding_steps(client, keys, sparse), delay_seconds=0)
 
     def close(self) -> None:
         """Makes the background thread end, without waiting for it. Hints that have not been executed yet are dropped."""
@@ -431,18 +440,29 @@ class FinishedHints:
             if reasons and not hint.previous:
                 _report(f"the hint {hint.action} had no effect on some blocks: {reasons[0]}")
 
-    def _poll_until_stored(self, client: AdapterClient, key: bytes) -> Iterator[float]:
+    def _superseding_steps(self, client: AdapterClient, keys: list[bytes], sparse: SparseBlocks) -> Iterator[float]:
+        """Executes `demote_superseded`, and yields as `_steps` does."""
+        stored_keys = _stored_keys(sparse.first_parts, keys)
+        if not stored_keys:
+            return
+        is_superseded = yield from self._poll_until_stored(client, sparse.awaited[-1])
+        if is_superseded:
+            for batch in key_batches(len(stored_keys), client.parts):
+                client.submit_demote(stored_keys[batch], deadline_ms=self._timeout_ms)
+
+    def _poll_until_stored(self, client: AdapterClient, key: bytes) -> Generator[float, None, bool]:
         """Polls until the block of `key` is stored, or the timeout for saves has passed.
 
-        Yields the seconds to wait between polls.
+        Yields the seconds to wait between polls, and returns whether the block is stored.
         """
         deadline = time.monotonic() + self._timeout_ms / 1_000
         while time.monotonic() < deadline:
             # The poll does not count as a use, which would make this block younger than those before it.
             is_stored = client.exists([key], is_use=False)[0]
             if is_stored:
-                return
+                return True
             yield POLL_SECONDS
+        return False
 
 
 def _stored_keys(client: AdapterClient, keys: list[bytes]) -> list[bytes]:

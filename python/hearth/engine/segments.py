@@ -2,18 +2,12 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from math import ceil, gcd
+from math import gcd
 
 SEGMENT_TOKENS = 256
-"""Usual length of a segment. A prompt is loaded up to its last complete segment, so the engine computes half a segment again
-on average."""
+"""Usual length of a segment. A prompt that branches from another one loses half a segment on average."""
 SEGMENT_BYTES_MAX = 32 << 20
 """Limit of one part of a segment or a checkpoint, unless it cannot be divided. Larger parts would save little more metadata."""
-CHECKPOINTED_BYTES = 10 << 20
-"""Size to which the segments of a model with recurrent layers are lengthened. A checkpoint of such a model includes the blocks
-of the last, incomplete segment, so longer segments cost no hits."""
-CHECKPOINTED_TOKENS_MAX = 1_024
-"""Limit of the length of a segment that is lengthened to `CHECKPOINTED_BYTES`."""
 
 
 @dataclass(frozen=True)
@@ -42,22 +36,13 @@ class Window:
         return self.tokens + 1 >= segment_tokens
 
 
-def count_segment_blocks(
-    block_tokens: int, block_bytes: int, segment_tokens: int = SEGMENT_TOKENS, *, has_checkpoints: bool = False
-) -> int:
+def count_segment_blocks(block_tokens: int, block_bytes: int, segment_tokens: int = SEGMENT_TOKENS) -> int:
     """Returns how many of an engine's blocks form a segment, at least 1.
 
     The segment has about `segment_tokens` tokens, as far as `SEGMENT_BYTES_MAX` allows. `block_bytes` is the size of one
     block in one worker's part.
-
-    `has_checkpoints` is for a model with recurrent layers. Its loads end at a checkpoint, which has the states of these layers
-    and the blocks of the last, incomplete segment. Longer segments then cost no hits and need less metadata, so a small segment
-    is lengthened towards `CHECKPOINTED_BYTES`.
     """
     blocks = round(segment_tokens / block_tokens)
-    if has_checkpoints:
-        lengthened_blocks = min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens)
-        blocks = max(blocks, lengthened_blocks)
     blocks = min(blocks, SEGMENT_BYTES_MAX // block_bytes)
     return max(1, blocks)
 

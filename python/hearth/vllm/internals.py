@@ -1,12 +1,14 @@
 """What the integration uses of vLLM beyond its interfaces for connectors and tiers, and all differences between its releases.
 
 To support a new release, start here. The other modules import only those interfaces, and the classes of their arguments.
-The number of the release selects the names to read, because `getattr` with a default would hide that a setting was renamed.
+An interface is selected by what exists, because the version of a nightly build says nothing about its code. If the newer
+name is missing, the older one is required, so that a further renaming raises an error.
 """
 
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib.util import find_spec
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -17,6 +19,7 @@ from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.utils import hashing
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
+from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MLAAttentionSpec
 from vllm.v1.request import Request, RequestStatus
 
@@ -31,8 +34,7 @@ if TYPE_CHECKING:
 
 TESTED = "0.32.0", "0.36.0"
 """The releases that the tests pin."""
-RELEASE = vllm.__version_tuple__[:2]
-HAS_GROUP_MANAGERS = RELEASE >= (0, 35)
+HAS_GROUP_MANAGERS = hasattr(kv_cache_interface, "KVCacheGroup")
 """Whether the manager of a group of layers states which tokens they attend to. Earlier releases state it in the `KVCacheSpec`."""
 WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 """Methods of speculative decoding whose drafts need no model."""
@@ -55,9 +57,10 @@ def model_runner(config: VllmConfig) -> int:
 
     Since 0.34, only the second exists.
     """
-    if RELEASE >= (0, 34) or config.use_v2_model_runner:
-        return 2
-    return 1
+    has_first_runner = find_spec("vllm.v1.worker.gpu_model_runner") is not None
+    if has_first_runner and not config.use_v2_model_runner:
+        return 1
+    return 2
 
 
 def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
@@ -79,10 +82,19 @@ def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
 
     Since 0.32, the description of the cache has this number.
     """
-    if RELEASE >= (0, 32):
+    if hasattr(cache, "hash_block_size"):
         return cache.hash_block_size
     _, tokens_per_hash = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
     return tokens_per_hash
+
+
+def match_tokens(cache: KVCacheConfig) -> int | None:
+    """Returns the length at whose multiples the engine can continue a prompt; `None` if that is a whole block.
+
+    With `--prefix-match-unit`, a model with states continues within a page. The description of the cache has had this length
+    as long as that of the hashes.
+    """
+    return cache.cache_hit_alignment_tokens if hasattr(cache, "hash_block_size") else None
 
 
 def hash_lookahead_tokens(config: VllmConfig) -> int:
@@ -90,7 +102,8 @@ def hash_lookahead_tokens(config: VllmConfig) -> int:
 
     Since 0.35, vLLM includes the tokens that a draft model for speculative decoding reads ahead. Earlier releases include none.
     """
-    return config.num_hash_lookahead_tokens if RELEASE >= (0, 35) else 0
+    # A wrong default would affect only the router's predictions. `dropped_blocks` requires the name where answers depend on it.
+    return getattr(config, "num_hash_lookahead_tokens", 0)
 
 
 def request_pages_max(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
@@ -178,6 +191,11 @@ def window_of(cache: KVCacheConfig, group: int) -> Window | None:
     return Window(parameters.sliding_window - 1 + parameters.extra_retained_tokens)
 
 
+def is_draft_window(cache: KVCacheConfig, group: int) -> bool:
+    """Returns whether a group has the window of a draft model that reads it only after the last token of a prompt."""
+    return "DFlashSlidingWindowManager" in _kinds_of(cache, group)
+
+
 def _kinds_of(cache: KVCacheConfig, group: int) -> set[str]:
     """Returns the names of the classes that determine how a group of layers uses its pages."""
     if HAS_GROUP_MANAGERS:
@@ -199,6 +217,21 @@ def keep_checkpoint(request: Request, tokens: int) -> None:
     By default, vLLM keeps only those at the end of the prompt.
     """
     request.shared_prefix_boundary = tokens
+
+
+def kept_checkpoint(request: Request) -> int:
+    """Returns the position of `keep_checkpoint`. Before it asks a connector about a request, vLLM sets that position to where the
+    prompt leaves its own cache, or to 0.
+    """
+    return request.shared_prefix_boundary
+
+
+def stops_at_pages_after_partial_hits() -> bool:
+    """Returns whether `keep_checkpoint` is safe for a request that continues within the page of a state.
+
+    vLLM 0.32 would end a step of that request within a later page, and could take its state for that at the end of the page.
+    """
+    return hasattr(MambaManager, "prepare_prefill_checkpoint")
 
 
 class PageNumbers(Protocol):
@@ -232,9 +265,11 @@ def hints_of(request: "Request | ReqContext") -> Envelope | None:
 
 def must_skip_store(request: Request) -> bool:
     """Returns whether a request must be computed, for example because its prompt's log probabilities are needed."""
-    if RELEASE >= (0, 34):
+    if hasattr(request, "skip_reading_external_kv"):
         return request.skip_reading_external_kv
-    return request.skip_reading_prefix_cache
+    if hasattr(request, "skip_reading_prefix_cache"):
+        return request.skip_reading_prefix_cache
+    raise InterfaceError("Request has neither skip_reading_external_kv nor skip_reading_prefix_cache")
 
 
 def computed_tokens_min(cache: KVCacheConfig) -> int:
@@ -244,13 +279,14 @@ def computed_tokens_min(cache: KVCacheConfig) -> int:
     give reproducible results (`VLLM_BATCH_INVARIANT`), because a single token would run on the kernels for decoding, which round
     differently. vLLM applies that limit to hits in its own cache, but not to connectors.
     """
-    if RELEASE < (0, 36):
+    if not HAS_GROUP_MANAGERS:
         return 1
     for group in cache.prefix_cacheable_group_ids:
         if not has_state(cache, group):
             continue
         parameters = cache.kv_cache_groups[group].manager_config.params
-        if parameters.prefill_chunk_alignment > 1:
+        # Releases without this parameter have no reproducible states.
+        if getattr(parameters, "prefill_chunk_alignment", 1) > 1:
             return 2
     return 1
 
@@ -261,9 +297,13 @@ def dropped_blocks(config: VllmConfig) -> int:
     With speculative decoding such as EAGLE, the draft model's cache in a block depends on the token after the block, which may
     differ in this prompt. Since 0.35 no block is dropped, because hashes include that token.
     """
-    if RELEASE >= (0, 35) or config.speculative_config is None:
+    speculative = config.speculative_config
+    if speculative is None:
         return 0
-    return 1 if config.speculative_config.use_eagle_block_drop() else 0
+    if hasattr(speculative, "use_eagle_block_drop"):
+        return 1 if speculative.use_eagle_block_drop() else 0
+    require_members(VllmConfig, "num_hash_lookahead_tokens")
+    return 0
 
 
 def claim_chunks(job: "TransferJob") -> bool:
@@ -271,9 +311,22 @@ def claim_chunks(job: "TransferJob") -> bool:
 
     Before 0.36, vLLM has allocated the memory before it submits the job.
     """
-    if RELEASE < (0, 36):
-        return True
-    return job.materialize()
+    if hasattr(job, "materialize"):
+        return job.materialize()
+    # In those releases, the chunks are a plain field of the job.
+    if "chunk_ids" not in inspect.get_annotations(type(job)):
+        raise InterfaceError(f"{type(job).__name__}.materialize is missing")
+    return True
+
+
+def takes_all_device_memory(config: VllmConfig) -> bool:
+    """Returns whether vLLM gives its cache all memory of the device that its own steps do not need.
+
+    Releases without an extensible cache leave the memory beyond `--gpu-memory-utilization` free.
+    """
+    if not getattr(config.cache_config, "enable_extensible_kv_cache", False):
+        return False
+    return config.cache_config.gpu_memory_utilization in (None, 1)
 
 
 def has_draft_model(config: VllmConfig) -> bool:
@@ -284,7 +337,9 @@ def has_draft_model(config: VllmConfig) -> bool:
 
 def stores_states(config: VllmConfig) -> bool:
     """Returns whether the engine keeps the states of layers such as Mamba's at the ends of blocks. Since 0.35, all do."""
-    return RELEASE >= (0, 35) or config.cache_config.mamba_cache_mode == "align"
+    if HAS_GROUP_MANAGERS and not hasattr(config.cache_config, "mamba_cache_mode"):
+        return True
+    return config.cache_config.mamba_cache_mode == "align"
 
 
 def returns_routed_experts(config: VllmConfig) -> bool:

@@ -271,8 +271,6 @@ async fn engine_config_prints_settings_for_every_engine() {
     assert!(config.get("kv_events_config").is_none());
     assert_eq!(config["prefix_caching_hash_algo"], "sha256_cbor", "the router can repeat these hashes");
     assert_eq!(hearth(&address, &["engine-config", "dynamo", "-o", "json"]).json(), config);
-    let for_chat = hearth(&address, &["engine-config", "vllm", "--preset", "chat", "-o", "json"]).json();
-    assert_eq!(for_chat["kv_transfer_config"]["kv_connector_extra_config"]["segment_tokens"], 64);
     let linker = hearth(&address, &["engine-config", "sglang", "--linker", "-o", "json"]).json();
     assert_eq!(linker["unified_cache_external_linker_config"]["linker"], "HearthLinker");
 

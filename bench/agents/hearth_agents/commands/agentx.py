@@ -20,7 +20,7 @@ from ..processes import find_program
 from ..routers import HearthGateway
 from ..sessions import BLOCK_TOKENS, MODEL_NAME
 from ..stores import GIB, StoreSettings
-from ..stores.hearth import ShortSegmentsStore
+from ..stores.hearth import HearthStore
 
 TRACE_BLOCK_TOKENS = 64
 TOKEN_DIVISOR = 32
@@ -171,7 +171,7 @@ def run(options: Namespace, folder: Path) -> None:
 
     with ExitStack() as cleanup:
         site = create_loopback_site(cleanup, host_count=1)
-        store = ShortSegmentsStore(site, StoreSettings(int(options.store_gib * GIB)))
+        store = HearthStore(site, StoreSettings(int(options.store_gib * GIB)))
         store.start()
         group = EngineGroup(store, model, CONTEXT_TOKENS, CONTEXT_TOKENS, options.engine_option)
         group.start(group.add(2))

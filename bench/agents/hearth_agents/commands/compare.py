@@ -30,7 +30,7 @@ from ..routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRout
 from ..sessions import BLOCK_TOKENS, Answer, SessionShape, Turn, load_tokenizer, open_client, percentile, replay_infinite_cache
 from ..stores import GIB, Store, StoreSettings
 from ..stores.catalog import STORES, NotInstalledError, find_release
-from ..stores.hearth import HearthStore, ShortSegmentsStore
+from ..stores.hearth import HearthStore
 from ..tables import format_median, format_table
 
 HOST_COUNT = 2
@@ -263,7 +263,7 @@ def choose_setups(report: Report, stores: list[str], routers: list[str]) -> list
         if store is Store:
             setups.append(Setup(store, StickyRouter))
         elif store is HearthStore:
-            setups += [Setup(store, HearthGateway), Setup(store, StickyRouter), Setup(ShortSegmentsStore, StickyRouter)]
+            setups += [Setup(store, HearthGateway), Setup(store, StickyRouter)]
         else:
             candidates = [Setup(store, ROUTERS[router]) for router in routers]
             setups.append(choose_fastest(report, candidates))

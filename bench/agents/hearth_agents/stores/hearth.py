@@ -39,8 +39,6 @@ class HearthStore(Store):
     name = "Hearth"
     process_names = (NODE,)
     has_leader = True
-    preset = "agents"
-    """The `--preset` of `hearth engine-config`. This one is its default."""
 
     def __init__(self, site: Site, settings: StoreSettings) -> None:
         super().__init__(site, settings)
@@ -90,7 +88,7 @@ class HearthStore(Store):
         host.processes.wait_for_url(NODE, f"http://{host.address}:{self._ports[host].probe}/readyz")
 
     def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
-        flags = self._run_cli(host, deployment.tenant, "engine-config", "vllm", "--preset", self.preset)
+        flags = self._run_cli(host, deployment.tenant, "engine-config", "vllm")
         transfer_config = flags.pop("kv_transfer_config")
         options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
         return Connection(transfer_config, options)
@@ -118,13 +116,6 @@ class HearthStore(Store):
         if self.settings.is_safest:
             command += ["--tls-dir", str(self._certificates / certificate)]
         return json.loads(run_checked(command))
-
-
-class ShortSegmentsStore(HearthStore):
-    """Hearth with segments of 64 tokens instead of 256."""
-
-    name = "Hearth with `--preset chat`"
-    preset = "chat"
 
 
 def create_certificates(folder: Path) -> None:

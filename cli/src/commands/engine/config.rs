@@ -6,16 +6,12 @@ use hearth_client::Client;
 use hearth_proto::v1::NodeState;
 use serde_json::{Map, Value, json};
 
-use crate::args::{
-    EngineCommand, EnginePreset, EngineRole, KvEventsArgs, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs,
-};
+use crate::args::{EngineCommand, EngineRole, KvEventsArgs, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs};
 use crate::exit::ExitStatus;
 use crate::output;
 
 /// Limit of node addresses in an engine's configuration. The engine discovers the other nodes.
 const ADDRESSES_MAX: usize = 8;
-/// Length of the segments of the preset for chat. On average, half of a segment is computed although it was known.
-const CHAT_SEGMENT_TOKENS: u32 = 64;
 /// The Python package that vLLM loads.
 const VLLM_PACKAGE: &str = "hearth.vllm";
 /// Advice on the flags of vLLM for agents. They are not in the configuration, because the parsers depend on the
@@ -131,9 +127,6 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<EngineFlag> {
     }
     if let Some(instance) = &args.instance {
         store["instance"] = json!(instance);
-    }
-    if args.preset == Some(EnginePreset::Chat) {
-        store["segment_tokens"] = json!(CHAT_SEGMENT_TOKENS);
     }
 
     let mut transfer = vllm_transfer_config(args, store);

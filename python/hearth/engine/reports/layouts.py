@@ -34,6 +34,7 @@ class KeySeries:
     parts: int = 1
     stored_parts: int = 1
     is_checkpoint: bool = False
+    is_optional: bool = False
     key_prefix: str = ""
     key_suffix: str = ""
 

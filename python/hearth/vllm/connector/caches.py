@@ -10,9 +10,9 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from ...engine.device.pages import CachePages
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId
+from ...engine.interface import UnsupportedError
 from ...engine.segments import SEGMENT_BYTES_MAX, Window
-from ...errors import ConfigError
-from ..internals import check_kind, has_state, page_tokens, window_of
+from ..internals import check_kind, has_state, is_draft_window, page_tokens, window_of
 
 WINDOW_TOKENS_MAX = 8_192
 """Longer windows are stored in segments, because a checkpoint in each turn would have more bytes than the turn."""
@@ -32,13 +32,15 @@ class LayerGroups:
     """The groups with a state, such as Mamba's. They are stored in checkpoints."""
     page_tokens: dict[int, int]
     """The number of tokens in a page of each group."""
+    draft_windows: list[int]
+    """The groups among `windows` that have pages only for the last tokens of each step."""
 
     @classmethod
     def of_cache(cls, config: VllmConfig, cache: KVCacheConfig) -> "LayerGroups":
         """Decides for each of vLLM's groups of layers whether it is stored in segments or in checkpoints.
 
         Raises:
-            ConfigError: The model has no attention.
+            UnsupportedError: The model has no attention.
             InterfaceError: A kind of cache is unknown.
         """
         tokens: dict[int, int] = {}
@@ -52,7 +54,7 @@ class LayerGroups:
             else:
                 attention[group] = window_of(cache, group)
         if not attention:
-            raise ConfigError("HearthConnector does not support models without attention")
+            raise UnsupportedError("the model has no layers with attention", "start the engine without Hearth's connector")
 
         # A group without a window attends to all tokens.
         longest_tokens = max(window.tokens if window else inf for window in attention.values())
@@ -65,7 +67,8 @@ class LayerGroups:
                 windows[group] = window
             else:
                 in_segments.append(group)
-        return cls(in_segments, windows, states, tokens)
+        draft_windows = [group for group in windows if is_draft_window(cache, group)]
+        return cls(in_segments, windows, states, tokens, draft_windows)
 
     @property
     def block_tokens(self) -> int:
@@ -73,7 +76,7 @@ class LayerGroups:
         return lcm(*self.page_tokens.values())
 
     @property
-    def has_checkpoints(self) -> bool:
+    def needs_checkpoints(self) -> bool:
         """Whether a prompt can be continued only at a checkpoint."""
         return bool(self.windows or self.states)
 
@@ -82,12 +85,12 @@ class LayerGroups:
         return self.block_tokens // self.page_tokens[group]
 
     def window_pages(self, group: int, end: int) -> range:
-        """Returns which pages of a group with a window a request needs to continue after `end` blocks.
+        """Returns which pages of a group with a window a request needs to continue after `end` tokens.
 
         The result has positions in the request's list of pages, and is never empty.
         """
-        end_page = end * self.pages_per_block(group)
-        first_token = self.windows[group].first_token(end * self.block_tokens)
+        end_page = ceil(end / self.page_tokens[group])
+        first_token = self.windows[group].first_token(end)
         first_page = first_token // self.page_tokens[group]
         # At the start of a chunk, the window has no tokens. The last page is included anyway, because a checkpoint is found only
         # if all of its parts are stored.

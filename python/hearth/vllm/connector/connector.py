@@ -20,8 +20,11 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
-from ...engine.interface import Guard, require_members, require_overrides
+from ...engine.interface import Guard, UnsupportedError, require_members, require_overrides
+from ...engine.reports.causes import EngineProblem, LostSaves
+from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
+from ..identity import identity_of
 from ..internals import check_release, have_experts_failed, ignores_failed_experts, running_core, stores_states
 from ..layout import export_engine_id
 from ..settings import Settings
@@ -36,6 +39,12 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
     from vllm.v1.request import Request
 
+SAVES_DROPPED = EngineProblem(
+    "sharing",
+    "it saves nothing, because its steps or its experts appear to have failed",
+    "look for errors in the log of the engine, and restart it",
+)
+
 
 class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     """Loads blocks of prompts from the cluster, and saves the blocks that this engine computes.
@@ -49,16 +58,20 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     With the `kv_role` `kv_consumer`, the engine only loads blocks. The connector can be one of several in a
     `MultiConnector`, in any position.
 
-    If vLLM lacks something that the connector needs, the engine serves without the store. A worker that fails at its start
-    does not register, and the scheduler plans no transfer until all workers have registered.
+    If vLLM lacks something that the connector needs, or has an unsupported kind of cache, the engine serves without the store
+    and reports why. A worker that fails at its start does not register, and the scheduler plans no transfer until all workers
+    have registered.
 
     Raises:
-        ConfigError: The settings are invalid, or the engine has an unsupported kind of cache.
+        ConfigError: The settings are invalid.
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        self._guard = Guard("vLLM", self.shutdown)
+        self._problems = ProblemReporter(lambda: identity_of(vllm_config))
+        self._lost_saves = LostSaves(self._problems.set_problem)
+        self._guard = Guard("vLLM", self._close_part)
+        self._guard.report_to(self._problems)
         # Only the one for `role` is set, and neither after an error.
         self._scheduler: Scheduler | None = None
         self._worker: Worker | None = None
@@ -105,10 +118,12 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return False
 
     def shutdown(self) -> None:
-        """Closes the scheduler or worker part, after which the connector transfers nothing.
+        """Ends the transfers and the reports. vLLM calls this when the engine ends."""
+        self._close_part()
+        self._problems.close()
 
-        vLLM calls this when the engine ends, and the guard calls it after the adapter's first error.
-        """
+    def _close_part(self) -> None:
+        """Closes the scheduler or worker part, after which the connector transfers nothing."""
         part = self._scheduler or self._worker
         self._scheduler = None
         self._worker = None
@@ -210,6 +225,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._worker:
             with self._guard:
                 self._worker.register(kv_caches)
+                self._problems.set_problem("path", self._worker.path_problem)
 
     def handle_preemptions(self, kv_connector_metadata: KVConnectorMetadata) -> None:
         """Records that a step begins, because this is vLLM's first call to a worker's connector in each step.
@@ -255,6 +271,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._failures.end_step()
         # The check may wait for the device, so a step without saves omits it.
         if self._plan.saves and self._failures.may_have_wrong_pages():
+            self._lost_saves.record_loss(SAVES_DROPPED)
             # The call still processes the earlier saves that have ended.
             self._worker.save(replace(self._plan, saves=[]))
         else:
@@ -290,8 +307,17 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
         """Returns the counters since the last call. vLLM collects them after each step, in the scheduler and in every worker."""
-        part = self._scheduler or self._worker
-        return part.take_stats() if part else None
+        if self._worker is None:
+            return self._scheduler.take_stats() if self._scheduler else None
+        stats = self._worker.take_stats()
+        if stats:
+            # Only transfers change the problems of a worker.
+            self._problems.set_problem("path", self._worker.path_problem)
+            if "saved_bytes" in stats.data:
+                self._lost_saves.record_success()
+            elif "save_failed_blocks" in stats.data:
+                self._lost_saves.record_loss()
+        return stats
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> KVConnectorStats:
@@ -321,6 +347,8 @@ class StepFailures:
         self._ignores_failed_experts = ignores_failed_experts(config)
         self._step = 0
         self._is_step_complete = True
+        # An engine that was started in an `except` block handles that exception during all its steps.
+        self._outer_exception: BaseException | None = None
         # The first step that the scheduler has certainly planned after it has received the last failure.
         self._first_safe_step = 0
 
@@ -334,13 +362,14 @@ class StepFailures:
             self._first_safe_step = self._step + self._queued_steps_max
         self._step += 1
         self._is_step_complete = False
+        self._outer_exception = sys.exception()
 
     def end_step(self) -> None:
         """Records that all work of a step is queued on the device.
 
         vLLM's first model runner also gets here while an exception of the step propagates. Such a step counts as failed.
         """
-        self._is_step_complete = sys.exception() is None
+        self._is_step_complete = sys.exception() is self._outer_exception
 
     def may_have_wrong_pages(self) -> bool:
         """Returns whether the step that has just ended has failed, or may have read the pages of a failed step."""
@@ -350,23 +379,24 @@ class StepFailures:
 
 
 def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
-    """Rejects unsupported configurations at the start of the engine, because their blocks would be stored incorrectly."""
-    unsupported = []
+    """Raises `UnsupportedError` for a configuration whose blocks would be stored incorrectly."""
     if cache.has_mamba_layers and not stores_states(config):
-        unsupported.append("layers with a state, such as Mamba's, without --enable-prefix-caching --mamba-cache-mode align")
+        raise UnsupportedError(
+            "vLLM does not keep the states of this model's recurrent layers",
+            "start the engine with --enable-prefix-caching --mamba-cache-mode align",
+        )
     if not config.cache_config.enable_prefix_caching:
-        unsupported.append(
-            "engines without --enable-prefix-caching, which vLLM turns off if a model cannot continue a loaded prompt on "
-            "this device,"
+        raise UnsupportedError(
+            "vLLM's prefix caching is off",
+            "start the engine with --enable-prefix-caching, on a device on which the model supports it",
         )
     parallel = config.parallel_config
     has_external_launcher = parallel.distributed_executor_backend == "external_launcher"
     if has_external_launcher and parallel.tensor_parallel_size * parallel.pipeline_parallel_size > 1:
-        unsupported.append(
-            "several ranks with --distributed-executor-backend external_launcher, whose schedulers would decide differently,"
+        raise UnsupportedError(
+            "with external_launcher, each rank has a scheduler, and these would decide differently",
+            "use another --distributed-executor-backend",
         )
-    if unsupported:
-        raise ConfigError(f"HearthConnector does not support {' and '.join(unsupported)} yet")
 
 
 def check_transfer_config(transfer: KVTransferConfig) -> None:

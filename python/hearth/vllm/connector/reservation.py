@@ -1,6 +1,6 @@
-"""The start of a worker's GPU transport, before vLLM gives all free memory of the GPU to its cache.
+"""The device memory of a worker's transfers, which is taken before vLLM gives all free memory to its cache.
 
-vLLM creates a connector only after that. Hearth's plugin therefore opens the transport as soon as a worker has its device.
+vLLM creates a connector only after that. Hearth's plugin therefore takes the memory as soon as a worker has its device.
 """
 
 from collections.abc import Iterator
@@ -9,47 +9,46 @@ from typing import Any
 import torch
 from vllm.config import VllmConfig
 
-from ...engine.device.transport import DeviceTransport
-from ...engine.device.worker_transfers import transport_sizes
+from ...engine.device.reserve import ReservedTransport, reserve_transport, take_reserved
+from ...engine.interface import UnsupportedError
+from ..internals import takes_all_device_memory
 from ..settings import Settings
-
-_reserved: list[tuple[Settings, DeviceTransport]] = []
 
 
 def reserve_transports(config: VllmConfig, device: torch.device) -> None:
-    """Opens a GPU transport for each `HearthConnector` of an engine, and keeps it until the connector calls `take_transport`.
+    """Opens a transport for each `HearthConnector` of an engine, and keeps it until the connector calls `take_transport`.
 
-    A transport needs GPU memory. Hearth's plugin therefore calls this before vLLM gives all free memory to its cache.
+    Every path needs GPU memory. Hearth's plugin therefore calls this before vLLM gives all free memory to its cache.
 
     Raises:
         ConfigError: The settings of a connector are invalid.
     """
     for options in _connector_options(vars(config.kv_transfer_config)):
-        settings = Settings.read(options)
-        _reserved.append((settings, _open(config, settings, device)))
+        reserve_transport(device, Settings.read(options), _estimate_step_bytes(config))
 
 
-def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
+def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> ReservedTransport:
     """Returns the transport that Hearth's plugin has opened for a connector with these settings.
 
-    If vLLM has not loaded the plugin, this opens a transport now, for which the GPU may have no memory left.
+    If vLLM has not loaded the plugin or the plugin has failed, this opens a transport in the memory that vLLM has left unused.
+
+    Raises:
+        UnsupportedError: Nothing was reserved, and the engine's steps need all memory that is free now.
     """
-    for position, (reserved_for, transport) in enumerate(_reserved):
-        if reserved_for == settings:
-            del _reserved[position]
-            return transport
-    return _open(config, settings, device)
-
-
-def _open(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
-    sizes = transport_sizes(settings, _estimate_step_bytes(config))
-    return DeviceTransport(device, settings, sizes)
+    if reserved := take_reserved(settings):
+        return reserved
+    if takes_all_device_memory(config):
+        raise UnsupportedError(
+            "vLLM has given all free GPU memory to its cache, and Hearth's plugin has not reserved any before",
+            'add "hearth" to VLLM_PLUGINS if that variable is set, or set --gpu-memory-utilization 0.95',
+        )
+    return ReservedTransport(device, settings, _estimate_step_bytes(config))
 
 
 def _estimate_step_bytes(config: VllmConfig) -> int:
-    """Estimates the bytes that a worker saves after the longest step, which size a buffer of the GPU transport.
+    """Estimates the bytes that a worker saves after the longest step, which size a buffer on the device.
 
-    The cache does not exist yet, so the estimate assumes that all layers have attention, with two bytes for an element.
+    The cache does not exist yet, so the estimate assumes that all layers have attention, with elements of the model's type.
     """
     model = config.model_config
     parallel = config.parallel_config
@@ -59,8 +58,7 @@ def _estimate_step_bytes(config: VllmConfig) -> int:
     else:
         # Each head has a key and a value.
         vectors_per_layer = 2 * model.get_num_kv_heads(parallel)
-    element_bytes = 2
-    token_bytes = element_bytes * vectors_per_layer * model.get_head_size() * model.get_num_layers(parallel)
+    token_bytes = model.dtype.itemsize * vectors_per_layer * model.get_head_size() * model.get_num_layers(parallel)
     return int(token_bytes * config.scheduler_config.max_num_batched_tokens)
 
 

@@ -18,6 +18,7 @@ from ... import Job
 from ...client import KEYS_MAX, AdapterClient
 from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
+from ...engine.reports.causes import EngineProblem
 from ...engine.reports.layouts import EngineLayout
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
@@ -29,8 +30,12 @@ from ..internals import (
     dropped_blocks,
     hash_tokens,
     hints_of,
+    keep_checkpoint,
+    kept_checkpoint,
+    match_tokens,
     must_skip_store,
     returns_routed_experts,
+    stops_at_pages_after_partial_hits,
 )
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
 from ..lookup import ChainLookup
@@ -40,8 +45,8 @@ from .caches import LayerGroups
 from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
-from .scheduling.checkpoint_queue import CheckpointQueue, count_interval_blocks, is_branch
-from .scheduling.geometry import BlockGeometry
+from .scheduling.checkpoints import GENERATION_PROMPT_TOKENS, CheckpointPlaces, CheckpointQueue, count_interval_tokens, is_branch
+from .scheduling.geometry import round_down
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
@@ -67,6 +72,7 @@ RETRIED_BYTES_MIN = 128 << 20
 """The bytes of skipped segments that any step may save again, however short it is."""
 CHECKPOINTS_MAX = 8
 """Number of a prompt's last checkpoints of which all parts are looked up."""
+UNREGISTERED_WORKERS = EngineProblem("off", "not all workers have started Hearth's connector", "see the log of the workers")
 
 
 @dataclass(frozen=True)
@@ -117,7 +123,7 @@ class ScheduledRequests:
 class Scheduler:
     """Plans the transfers of all workers. It waits only for lookups and claims, for a small part of a step.
 
-    Positions count the engine's blocks, except where their names say segments or tokens.
+    Positions count tokens, except where their names say segments.
 
     A request passes through `loadable_tokens` (lookup and claim), `plan_load` (it has pages), `plan` (each step, with its saves)
     and `forget`. `HearthConnector` calls these methods from vLLM's hooks.
@@ -133,9 +139,10 @@ class Scheduler:
 
         self._groups = LayerGroups.of_cache(config, cache)
         self._block_tokens = self._groups.block_tokens
-        # vLLM decides where it keeps states. Only without them can the connector choose the positions of checkpoints.
-        self._chooses_checkpoints = bool(self._groups.windows) and not self._groups.states
-        self._dropped_blocks = dropped_blocks(config)
+        self._match_tokens = match_tokens(cache) or self._block_tokens
+        self._dropped_tokens = dropped_blocks(config) * self._match_tokens
+        stops_at_pages = self._match_tokens == self._block_tokens or stops_at_pages_after_partial_hits()
+        self._requests_states = bool(self._groups.states) and stops_at_pages
         self._computed_tokens_min = computed_tokens_min(cache)
         # Without a length in the description of the cache, vLLM computes one hash for each block.
         self._hash_tokens = hash_tokens(config, cache) or self._block_tokens
@@ -158,18 +165,19 @@ class Scheduler:
         self._admission = LoadAdmission(config, cache)
         self._stats = HearthStats()
         self._finished_hints = FinishedHints(settings.save_timeout_ms)
-        self._cost = LoadCost(self._block_tokens)
+        self._cost = LoadCost()
         self._steps = EngineSteps()
         # Free staging memory of the workers at their last report.
         self._free_blocks = 0
         self._has_reported_released_pages = False
-        self._has_reported_missing_checkpoint = False
         # When a save began that other requests might repeat, by its first key.
         self._recent_saves: dict[bytes, float] = {}
         self._used_blocks = UsedBlocks()
 
         self._weights = EngineWeights(config, settings, self._use_new_weights)
         self._reporter = start_reports(self._client, config, settings)
+        self._reporter.set_problem("weights", self._weights.problem)
+        self._weights.report_identification(self._reporter)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
 
     def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
@@ -190,27 +198,48 @@ class Scheduler:
             tracked.is_counted = True
         self._follow_weight_changes(tracked)
 
-        # Stored blocks lack what some answers need, such as routed experts or the log probabilities of the prompt. A failed load
-        # is not repeated, because the request would risk a second deadline.
-        if not may_load or self._is_loading_disabled or tracked.is_stale or tracked.has_failed or must_skip_store(request):
+        tokens = self._count_loadable_tokens(tracked) if may_load else 0
+        if tokens is not None and self._requests_states and self._may_save(tracked):
+            tracked.cached_branch = kept_checkpoint(request)
+            # vLLM chooses the end of the request's first step before `plan` sees the request.
+            self._request_next_state(tracked, self._choose_checkpoints(tracked, cached_tokens + tokens))
+        return tokens
+
+    def _count_loadable_tokens(self, tracked: TrackedRequest) -> int | None:
+        """Returns the result of `loadable_tokens` for a request that no other connector delivers."""
+        request = tracked.request
+        # A failed load is not repeated, because the request would risk a second deadline.
+        if tracked.has_failed:
             return 0
+        # Stored blocks lack what some answers need, such as routed experts or the log probabilities of the prompt.
+        if self._is_loading_disabled or tracked.is_stale or must_skip_store(request):
+            tracked.causes = [("not_allowed", request.num_tokens)]
+            return 0
+        self._complete_start()
         if self._format is None:
             # Keys are unknown until the workers have reported their layouts with the output of the first step. That step is empty
             # if all requests wait here. If the reports do not arrive within a few steps, requests are computed.
-            return None if self._planned_steps < STEPS_MAX else 0
+            if self._planned_steps < STEPS_MAX:
+                return None
+            if self._lacks_workers:
+                self._reporter.set_problem("workers", UNREGISTERED_WORKERS)
+            tracked.causes = [("not_allowed", request.num_tokens)]
+            return 0
 
-        first = cached_tokens // self._block_tokens
+        first = tracked.cached_tokens
         # An engine that saves also checks whether Hearth lacks the blocks from vLLM's own cache, to save them later: other
         # engines cannot load the new blocks without them. A request with a save queue has run before, and does not check again.
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
             self._look_up_cached_blocks(tracked, first)
 
-        # A load consists of whole blocks whose keys are known. It leaves out the last tokens, which the engine has to compute.
-        last = min((request.num_tokens - self._computed_tokens_min) // self._block_tokens, self._hashed_blocks(request))
+        # A load leaves out the last tokens, which the engine has to compute.
+        last = self._geometry.last_match(request, request.num_tokens - self._computed_tokens_min)
+        if first >= last:
+            return 0
         # vLLM normally rounds `cached_tokens` down to whole blocks. If it does not, a load would overwrite a partly cached block,
         # which other requests may be reading.
-        starts_within_block = cached_tokens % self._block_tokens != 0
-        if first >= last or starts_within_block:
+        if first % self._block_tokens != 0:
+            tracked.causes = [("not_allowed", request.num_tokens)]
             return 0
         return self._decide_load(tracked, first, last)
 
@@ -230,7 +259,7 @@ class Scheduler:
         tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
 
     def _decide_load(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
-        """Returns the number of tokens that a request loads, of its blocks from `first` to `last`; `None` if it has to wait.
+        """Returns the number of tokens that a request loads, of those from `first` to `last`; `None` if it has to wait.
 
         It waits for its lookup and its claim, then for another request that is loading the same blocks, and then until its load
         leaves enough pages free.
@@ -263,42 +292,27 @@ class Scheduler:
             # The wait has a limit, because smaller requests may overtake this one for ever.
             is_overdue = now >= tracked.deferred_at + self._settings.load_timeout_ms / 1_000
             return 0 if is_overdue else None
-        return (end - first) * self._block_tokens
+        return end - first
 
     def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
         """Starts to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
 
         `_prepare_queues` later saves those that Hearth lacks, because no other engine can load a later segment without them.
         """
-        segment_count = end // self._segment_blocks
-        # Only whole segments are stored.
-        if segment_count == 0:
+        if end == 0:
             return
-        segment_keys = self._transfers.segment_keys(tracked, 0, segment_count)
-        lookup = RequestLookup(
-            first=0,
-            last=segment_count * self._segment_blocks,
-            segment_blocks=self._segment_blocks,
-            segments=self._look_up(self._segments, segment_keys, tracked),
-        )
+        segment_keys = self._transfers.segment_keys(tracked, 0, end // self._geometry.segment_tokens)
+        lookup = RequestLookup(0, end, self._places, self._look_up(self._segments, segment_keys, tracked))
         tracked.cached_lookup = lookup
 
-        if self._chooses_checkpoints and end == self._prompt_end(tracked.request):
+        prompt_end = self._places.prompt_end(tracked.request)
+        # vLLM offers only the states that it computes.
+        if prompt_end <= end and self._places.is_useful(prompt_end) and not self._groups.states:
             # The engine has cached the whole prompt, so the request saves its checkpoint only if the store lacks it.
-            checkpoint_keys = self._transfers.checkpoint_keys(tracked, end - 1, end)
-            lookup.checkpoint_ends = [end]
-            lookup.checkpoints = self._look_up(self._checkpoints, checkpoint_keys, tracked)
-
-    def _prompt_end(self, request: "Request") -> int:
-        """Returns the number of blocks after which a request saves the last checkpoint of its prompt.
-
-        The checkpoint precedes the last token, which is always computed, so that a repetition of the prompt can load it too.
-        """
-        valid_blocks = request.num_tokens // self._block_tokens - self._dropped_blocks
-        return min(self._blocks_before_last_token(request), valid_blocks)
+            self._look_up_checkpoints(tracked, lookup, self._checkpoints, [prompt_end], is_use=True)
 
     def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
-        """Returns the block at which the load of a request ends, which needs the blocks from `first` to `last`.
+        """Returns the position at which the load of a request ends, which needs the tokens from `first` to `last`.
 
         The result is `None` until the end is known, and at most `first` if nothing is to be loaded. Successive calls start the
         lookup, wait for it, and claim the missing blocks or wait for the engine that computes them. The end is then the one that
@@ -322,6 +336,7 @@ class Scheduler:
             # A request that keeps waiting also misses the step that is being planned.
             lost_seconds = waited_seconds + self._steps.shortest_seconds
             if self._cost.is_lookup_late(lost_seconds, first, last, now):
+                tracked.causes = [("late_or_failed", last)]
                 return first
             return None
         # If a step has run since the lookup began, the wait includes that step and does not show the speed of the store.
@@ -330,75 +345,80 @@ class Scheduler:
         # Later calls, which only wait for the claim, must not record this lookup again.
         lookup.planned_steps = None
 
-        ends = lookup.ends(self._dropped_blocks)
+        ends = lookup.ends()
         loadable_end = ends[-1] if ends else lookup.first
         stored_end = lookup.stored_end()
         # If the stored segments reach well beyond the last checkpoint, the request saves a checkpoint at their end.
-        if self._groups.has_checkpoints and is_branch(loadable_end, stored_end, self._block_tokens):
-            self._report_missing_checkpoint(loadable_end, stored_end)
-            tracked.branch = stored_end - self._dropped_blocks
+        if self._groups.needs_checkpoints and is_branch(loadable_end, stored_end):
+            tracked.branch = stored_end - self._dropped_tokens
 
         # Only an engine that saves may claim blocks, because other engines then wait for it to store them.
         if self._is_producer:
-            may_start = self._advance_turn(tracked, stored_end // self._segment_blocks, loadable_end, last)
+            may_start = self._advance_turn(tracked, stored_end // self._geometry.segment_tokens, loadable_end, last)
             if not may_start:
                 return None
         # Load only as much as saves time.
         lookup.chosen_end = self._cost.choose_load_end(lookup.first, lookup.tiers(loadable_end), ends, time.monotonic())
+        tracked.causes = [
+            ("late_or_failed", lookup.chosen_end),
+            ("cheaper_to_compute", loadable_end),
+            ("late_or_failed", last) if lookup.has_failed() else ("unusable", min(stored_end, last)),
+        ]
         return lookup.chosen_end
 
-    def _report_missing_checkpoint(self, checkpoint_end: int, stored_end: int) -> None:
-        """Logs once that the stored blocks of a prompt from `checkpoint_end` to `stored_end` lack a checkpoint."""
-        if self._has_reported_missing_checkpoint:
-            return
-        self._has_reported_missing_checkpoint = True
-        log.info(
-            "Hearth has %d tokens of a prompt, but their last checkpoint is after %d, so the engine computes the rest. The "
-            "prompt branches between two checkpoints, or one was evicted. This is logged only once",
-            stored_end * self._block_tokens,
-            checkpoint_end * self._block_tokens,
-        )
-
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
-        """Starts the lookup of the segments that overlap the blocks from `first` to `last`, and of any checkpoints among them."""
+        """Starts the lookup of the segments that overlap the tokens from `first` to `last`, and of checkpoints among them."""
         now = time.monotonic()
-        keys = self._transfers.segment_keys(tracked, first // self._segment_blocks, ceil(last / self._segment_blocks))
+        segment_tokens = self._geometry.segment_tokens
+        keys = self._transfers.segment_keys(tracked, first // segment_tokens, ceil(last / segment_tokens))
         segments = self._look_up(self._segments, keys, tracked)
-        lookup = RequestLookup(first, last, self._segment_blocks, segments, began=now, planned_steps=self._steps.count)
-        if self._groups.has_checkpoints:
-            # Few blocks have a checkpoint, and each has many parts, so only the first part is looked up at first. This does
-            # not count as a use, which would keep the checkpoints of all earlier turns of a conversation from being evicted.
-            keys = self._transfers.checkpoint_keys(tracked, first, last)
-            lookup.checkpoints = self._look_up(self._first_parts, keys, tracked, is_use=False)
+        lookup = RequestLookup(first, last, self._places, segments, began=now, planned_steps=self._steps.count)
+        if self._groups.needs_checkpoints:
+            # Few positions have a checkpoint, and each has many parts, so only the first part is looked up at first.
+            self._look_up_checkpoints(tracked, lookup, self._first_parts, self._geometry.matches(first, last))
+        elif self._geometry.has_tails:
+            # Only a checkpoint in the first missing segment adds tokens. With this guess, a miss needs no second round.
+            self._look_up_checkpoints(tracked, lookup, self._checkpoints, lookup.positions_in_segment(first))
         return lookup
 
     def _advance_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, *, is_new: bool) -> bool:
         """Waits briefly for a lookup, and returns whether it has all results. `is_new` is whether this step has started it.
 
-        Checkpoints with several parts take two rounds. The first round finds candidates by their first part. This method then
-        starts the second, which looks up all parts of the last `CHECKPOINTS_MAX` candidates.
+        The first round shows at which checkpoints the load may end. This method then starts a second round for all their parts.
         """
         self._wait_for_lookup(lookup, is_new=is_new)
         if not lookup.is_finished():
             return False
-        needs_second_round = lookup.checkpoints is not None and lookup.checkpoint_ends is None and self._checkpoints.parts > 1
-        if not needs_second_round:
+        if not lookup.is_first_round:
             return True
+        lookup.is_first_round = False
 
-        candidates = lookup.ends(self._dropped_blocks)
-        lookup.checkpoint_ends = list(candidates[-CHECKPOINTS_MAX:])
-        keys = []
-        for end in lookup.checkpoint_ends:
-            keys += self._transfers.checkpoint_keys(tracked, end - 1, end)
-        # Only the load of a checkpoint counts as its use, so that the other candidates age and are evicted (ADR 52).
-        lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked, is_use=False)
+        candidates: Sequence[int] = ()
+        if self._groups.needs_checkpoints:
+            if self._checkpoints.parts > 1:
+                candidates = lookup.ends()[-CHECKPOINTS_MAX:]
+        elif lookup.stored_end() > lookup.first:
+            candidates = lookup.positions_in_segment(lookup.stored_end())
+        if not candidates:
+            return True
+        self._look_up_checkpoints(tracked, lookup, self._checkpoints, candidates)
         self._wait_for_lookup(lookup, is_new=True)
         return lookup.is_finished()
+
+    def _look_up_checkpoints(
+        self, tracked: TrackedRequest, lookup: RequestLookup, client: AdapterClient, ends: Sequence[int], *, is_use: bool = False
+    ) -> None:
+        """Starts to look up the checkpoints at `ends`, in place of those that `lookup` has.
+
+        A search is no use of the checkpoints, which would keep those of all earlier turns from being evicted (ADR 52).
+        """
+        lookup.checkpoint_ends = ends
+        lookup.checkpoints = self._look_up(client, self._transfers.checkpoint_keys(tracked, ends), tracked, is_use=is_use)
 
     def _advance_turn(self, tracked: TrackedRequest, missing_segment: int, loadable_end: int, last: int) -> bool:
         """Advances the claim with which engines avoid computing the same prompt twice. Returns whether the request may start.
 
-        The request can load the blocks up to `loadable_end`, and needs those up to `last`. The first call claims the segments
+        The request can load the tokens up to `loadable_end`, and needs those up to `last`. The first call claims the segments
         from `missing_segment` on. The request may start once the claim is its own, or if the engine that holds the claim is too
         slow. If that engine has stored new blocks, this discards the request's lookup and returns false, so that the next lookup
         finds them.
@@ -415,7 +435,7 @@ class Scheduler:
 
         stored_segments = turn.stored
         has_new_checkpoint = False
-        if self._groups.has_checkpoints:
+        if self._groups.needs_checkpoints:
             # The last key of the turn is that of the checkpoint. New segments matter without it too, because they may come
             # with earlier checkpoints.
             stored_segments = min(turn.stored, len(turn.keys) - 1)
@@ -437,12 +457,12 @@ class Scheduler:
 
         The position of the claimed checkpoint is recorded in `tracked.awaited_checkpoint`.
         """
-        keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
-        if self._groups.has_checkpoints:
-            checkpoint_end = min(last, self._prompt_end(tracked.request))
+        keys = self._transfers.segment_keys(tracked, missing_segment, last // self._geometry.segment_tokens)
+        if self._groups.needs_checkpoints:
+            checkpoint_end = min(last, self._places.prompt_end(tracked.request))
             if checkpoint_end > loadable_end:
                 tracked.awaited_checkpoint = checkpoint_end
-                keys = keys + self._transfers.checkpoint_keys(tracked, checkpoint_end - 1, checkpoint_end)
+                keys = keys + self._transfers.checkpoint_keys(tracked, [checkpoint_end])
             else:
                 # The request loads its last checkpoint, so there is nothing that another engine could compute for it.
                 tracked.awaited_checkpoint = 0
@@ -496,42 +516,20 @@ class Scheduler:
         `pages` are the request's page numbers by group of layers. The load is also recorded, so that other requests can wait for
         it, and so that its duration can be compared with the time to compute.
         """
-        first = tracked.cached_tokens // self._block_tokens
-        end = tracked.loaded_end_token // self._block_tokens
-        # Only these blocks are written. Other requests may be reading the earlier ones.
-        wanted = range(first, end)
-        segments = range(first // self._segment_blocks, ceil(end / self._segment_blocks))
-
-        checkpoint_transfers = []
-        if self._groups.has_checkpoints:
-            state_pages = {}
-            for group in self._groups.states:
-                # The engine continues from the state in the last page before the end of the load.
-                end_page = end * self._groups.pages_per_block(group)
-                state_pages[group] = pages[group][end_page - 1]
-            checkpoint_transfers = self._transfers.checkpoint(tracked, pages, state_pages, wanted)
-            if self._segment_blocks > 1:
-                # The checkpoint has the blocks of the last segment.
-                segments = segments[:-1]
-        segment_transfers = []
-        if segments:
-            transfer = self._transfers.segments(tracked, pages, segments, wanted)
-            segment_transfers.append(_without_unneeded_start(transfer))
-        transfers = segment_transfers + checkpoint_transfers
+        first = tracked.cached_tokens
+        end = tracked.loaded_end_token
+        transfers = self._transfers.load(tracked, pages, range(first, end), has_checkpoint=end > lookup.end_without_checkpoint())
 
         tier = slowest_tier(run.outcome for run in lookup.tiers(end) if run.end > first)
-        compute_seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
-        compute_block_seconds = None if compute_seconds is None else compute_seconds / len(wanted)
-        # `take_output` recognizes a failure by these pages. Workers report invalid pages only for models with one group of
-        # layers, so the first group is enough.
-        tracked.load = RequestLoad(transfers[0].pages[0], tier, compute_block_seconds)
+        compute_seconds = self._cost.compute.seconds(first, end)
+        compute_token_seconds = None if compute_seconds is None else compute_seconds / (end - first)
+        tracked.load = RequestLoad(transfers, end - first, tier, compute_token_seconds)
 
         urgency = tracked.hints.urgency(tracked.request.priority)
         self._loads.append(PlannedLoad(tracked.request.request_id, transfers, compute_seconds, urgency))
         self._shared_loads.add(tracked, first, end)
-        # The keys are remembered so that their blocks can be demoted after a change of the weights. All transfers of a checkpoint
-        # have the same key.
-        for transfer in segment_transfers + checkpoint_transfers[:1]:
+        # The keys are remembered so that their blocks can be demoted after a change of the weights.
+        for transfer in transfers:
             self._used_blocks.add(transfer.keys)
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
@@ -557,7 +555,7 @@ class Scheduler:
         if self._format is not None and not self._is_format_sent:
             new_format = self._format
             self._is_format_sent = True
-        return TransferPlan(loads, saves, new_format, needs_registrations=self._format is None, is_empty=step_tokens == 0)
+        return TransferPlan(loads, saves, new_format, needs_registrations=self._lacks_workers, is_empty=step_tokens == 0)
 
     def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
         """Returns the saves of a step for all of its requests, except checkpoints with states, which `_plan_states` plans."""
@@ -585,7 +583,7 @@ class Scheduler:
         if self._format is None:
             return 0
         retried_blocks = max(self._retried_blocks_min, step_tokens // self._block_tokens)
-        return min(self._free_blocks, retried_blocks) // self._segment_blocks
+        return min(self._free_blocks, retried_blocks) // self._geometry.segment_blocks
 
     def _plan_request(
         self, tracked: TrackedRequest, first_token: int, end_token: int, retried_segments_max: int
@@ -593,8 +591,8 @@ class Scheduler:
         """Returns the saves of one request for a step that computes its tokens from `first_token` to `end_token`.
 
         The saves are the segments that the step completes, up to `retried_segments_max` segments that the workers had to skip,
-        and checkpoints of windows. This also renews the request's claim, and records up to which token later steps can skip this
-        call.
+        and checkpoints without states. This also renews the request's claim, and records up to which token later steps can skip
+        this call.
         """
         request = tracked.request
         # Admission counts a request from the allocation of its pages until its first step, so this is true once for each start.
@@ -611,22 +609,25 @@ class Scheduler:
 
         is_awaited = self._claim_next_step(tracked, end_token)
         save_queue = self._prepare_queues(tracked, first_token)
-        end = min(end_token // self._block_tokens, self._hashed_blocks(request))
+        end = min(end_token, self._geometry.hashed_tokens(request))
         transfers = self._plan_saves(tracked, save_queue, end, retried_segments_max)
         # The workers then store the claimed segment last, so that an engine that waits for it finds the whole step.
         if is_awaited:
             transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
 
-        next_save_end = (save_queue.end + 1) * self._segment_blocks
+        next_save_end: float = (save_queue.end + 1) * self._geometry.segment_tokens
         if tracked.checkpoint_queue:
             checkpoint_ends = tracked.checkpoint_queue.take(end)
-            transfers += self._plan_windows(tracked, checkpoint_ends)
+            if self._groups.states:
+                self._request_next_state(tracked, tracked.checkpoint_queue)
+            else:
+                transfers += self._plan_checkpoints(tracked, checkpoint_ends)
             next_save_end = min(next_save_end, tracked.checkpoint_queue.next_position)
 
         # The next step may have to retry skipped segments, poll the lookup, move the claim, or record the hash of the first
         # block. Otherwise the request needs nothing until it completes a segment or reaches a checkpoint.
         needs_every_step = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
-        self._idle_until_token[request.request_id] = 0 if needs_every_step else next_save_end * self._block_tokens
+        self._idle_until_token[request.request_id] = 0 if needs_every_step else next_save_end
         return transfers
 
     def _record_start(self, tracked: TrackedRequest, first_token: int) -> None:
@@ -640,7 +641,8 @@ class Scheduler:
         check_adapter_files(tracked.request)
         if not tracked.is_counted:
             tracked.is_counted = True
-            self._counter.count_prompt(tracked, first_token)
+            tracked.first_token = first_token
+            self._counter.count_prompt(tracked)
 
         # All connectors of an engine whose weights never change are assumed to deliver blocks of these weights.
         if self._weights.is_trained:
@@ -659,7 +661,7 @@ class Scheduler:
             return False
         computed_keys = end_token // self._geometry.segment_tokens
         # The key of the checkpoint follows those of the segments in a turn, so a computed checkpoint counts as one more key.
-        if tracked.awaited_checkpoint > 0 and tracked.awaited_checkpoint * self._block_tokens <= end_token:
+        if 0 < tracked.awaited_checkpoint <= end_token:
             computed_keys += 1
         return self._shared_prefill.compute(tracked.turn, computed_keys)
 
@@ -672,8 +674,9 @@ class Scheduler:
         is_first_step = tracked.save_queue is None
         if tracked.save_queue is None:
             tracked.save_queue = SaveQueue(end=first_token // self._geometry.segment_tokens)
-        if self._chooses_checkpoints and tracked.checkpoint_queue is None:
-            tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token // self._block_tokens)
+        chooses_checkpoints = self._requests_states or not self._groups.states
+        if chooses_checkpoints and tracked.checkpoint_queue is None:
+            tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token)
 
         lookup = tracked.cached_lookup
         if lookup is not None:
@@ -686,16 +689,13 @@ class Scheduler:
         return tracked.save_queue
 
     def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
-        """Returns the positions at which a request that computes the blocks from `start` on saves checkpoints.
+        """Returns the positions at which a request that computes the tokens from `start` on saves checkpoints."""
+        return self._places.choose(tracked.request, start, tracked.hints, [tracked.branch, tracked.cached_branch or 0])
 
-        Besides the periodic positions, they are the end of the prompt, the point where it leaves the stored segments, and the end
-        of each range that a hint retains or pins.
-        """
-        positions = [self._prompt_end(tracked.request), tracked.branch]
-        for hint in tracked.hints:
-            if hint.action in ("retain", "pin") and hint.token_end is not None:
-                positions.append(hint.token_end // self._block_tokens)
-        return CheckpointQueue(start, self._checkpoint_interval, positions)
+    def _request_next_state(self, tracked: TrackedRequest, checkpoints: CheckpointQueue) -> None:
+        """Makes vLLM keep a request's state at the next of `checkpoints`, and offer it to `_plan_states`."""
+        if checkpoints.next_position < inf:
+            keep_checkpoint(tracked.request, int(checkpoints.next_position))
 
     def take_output(self, output: KVConnectorOutput) -> None:
         """Processes what all workers have returned after a step: their report, and the loads that have finished or failed.
@@ -716,7 +716,7 @@ class Scheduler:
             # The failure is noted now, because the load ends only with the report of the last worker, possibly several steps
             # later.
             for tracked in self._requests.values():
-                if tracked.load is not None and not invalid_pages.isdisjoint(tracked.load.pages):
+                if tracked.load is not None and tracked.load.writes_any(invalid_pages):
                     tracked.has_failed = True
 
         failed_requests = output.failed_recving or set()
@@ -749,7 +749,9 @@ class Scheduler:
             # A load is as slow as its slowest worker.
             blocks = min(measurement.blocks for measurement in load.measured)
             seconds = max(measurement.seconds for measurement in load.measured)
-            self._cost.record_load(load.tier, blocks, seconds, load.compute_block_seconds, now)
+            # The first and the last block may have tokens that the request does not need.
+            tokens = min(blocks * self._block_tokens, load.tokens)
+            self._cost.record_load(load.tier, tokens, seconds, load.compute_token_seconds, now)
 
     def _take_report(self, report: WorkerReport) -> None:
         """Processes the combined report of all workers about one step.
@@ -760,8 +762,7 @@ class Scheduler:
         self._free_blocks = report.free_blocks
         for worker in report.registrations:
             self._workers[worker.rank] = worker
-        if self._format is None and len(self._workers) == self._worker_count:
-            self._use_format([self._workers[rank] for rank in sorted(self._workers)])
+        self._complete_start()
 
         for measurement in report.loads:
             tracked = self._requests.get(measurement.request)
@@ -778,29 +779,43 @@ class Scheduler:
                 # The request has ended, or its weights have changed, so it will never save these segments.
                 self._count_skipped(end_segment - first_segment)
 
+    @property
+    def _lacks_workers(self) -> bool:
+        """Whether some workers have not reported their layouts."""
+        return len(self._workers) < self._worker_count
+
+    def _complete_start(self) -> None:
+        """Begins to use the store once all workers have registered and the weights are identified."""
+        if self._format is None and not self._lacks_workers and self._weights.poll_identity():
+            self._reporter.set_problem("weights", self._weights.problem)
+            self._use_format([self._workers[rank] for rank in sorted(self._workers)])
+
     def _use_format(self, workers: list[WorkerRegistration]) -> None:
         """Completes the initialisation once all workers have reported their layouts. No transfer is planned before this.
 
         Derives the length and the parts of the engine's segments, creates everything that depends on them, and registers the
         layout in the cluster.
         """
-        self._format = SegmentFormat.of_workers(workers)
-        self._segment_blocks = self._format.segment_blocks
-        self._geometry = BlockGeometry(self._hash_tokens, self._block_tokens, self._segment_blocks)
+        self._format = SegmentFormat.of_workers(workers, self._hash_tokens, self._match_tokens)
+        self._reporter.set_problem("workers", None)
+        self._geometry = self._format.geometry
         largest_block_bytes = max(worker.block_bytes for worker in workers)
         # With less than one segment, short steps would never retry a skipped save.
-        self._retried_blocks_min = max(self._segment_blocks, RETRIED_BYTES_MIN // largest_block_bytes)
+        self._retried_blocks_min = max(self._geometry.segment_blocks, RETRIED_BYTES_MIN // largest_block_bytes)
 
         step_tokens = self._config.scheduler_config.max_num_batched_tokens
-        self._shared_prefill = SharedPrefill(self._cost, step_tokens, self._settings.lookup_timeout_ms, self._segment_blocks)
+        self._shared_prefill = SharedPrefill(
+            self._cost, step_tokens, self._settings.lookup_timeout_ms, self._geometry.segment_tokens
+        )
         self._transfers = TransferBuilder(self._geometry, self._groups, self._weights)
-        self._shared_loads = SharedLoads(self._geometry, has_checkpoints=self._groups.has_checkpoints)
         self._create_clients(self._format)
 
         # Ranks with equal data count once.
         block_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers))
         window_bytes = round(sum(worker.window_bytes / worker.replicas for worker in workers))
-        self._checkpoint_interval = count_interval_blocks(window_bytes, block_bytes, self._segment_blocks)
+        interval_tokens = count_interval_tokens(window_bytes, block_bytes, self._geometry)
+        self._places = CheckpointPlaces(self._geometry, self._groups, self._dropped_tokens, interval_tokens)
+        self._shared_loads = SharedLoads(self._places)
         self._token_bytes = round(block_bytes / self._block_tokens)
         # The gateway converts Hearth's capacity to tokens with this metric.
         self._stats.count(token_bytes=self._token_bytes)
@@ -816,7 +831,7 @@ class Scheduler:
         layout = with_weights(segment_format.layout, self._weights.name)
         description = replace(
             EngineLayout.of_weights("vLLM connector", layout, weights["weights"]),
-            block_tokens=self._block_tokens,
+            block_tokens=self._match_tokens,
             token_bytes=self._token_bytes,
             series=segment_format.key_series(self._weights.name),
         )
@@ -830,7 +845,7 @@ class Scheduler:
         self._segments = segment_format.client_for(self._client, weights, is_checkpoint=False)
         # Segments and checkpoints share their layout, so this client finds the first part of both.
         self._first_parts = segment_format.client_for(self._client, weights, is_checkpoint=False, part=0)
-        if self._groups.has_checkpoints:
+        if segment_format.checkpoint_parts:
             self._checkpoints = segment_format.client_for(self._client, weights, is_checkpoint=True)
 
     def _use_new_weights(self) -> None:
@@ -839,10 +854,11 @@ class Scheduler:
         `EngineWeights` calls this after a change. All requests become stale, so that those with pages of the former weights save
         nothing more. `loadable_tokens` checks the waiting ones again.
         """
+        self._reporter.set_problem("weights", self._weights.problem)
         # Without a format there are no clients or blocks yet, and `_use_format` will use the new weights.
         if self._format:
             former_clients = [self._segments]
-            if self._groups.has_checkpoints:
+            if self._format.checkpoint_parts:
                 former_clients.append(self._checkpoints)
             self._used_blocks.demote(former_clients)
             self._create_clients(self._format)
@@ -878,8 +894,14 @@ class Scheduler:
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
         # The keys of a stale request name blocks of the current weights, which the request has neither loaded nor saved.
-        if tracked.hints and self._format and not tracked.is_stale:
-            self._execute_hints(tracked)
+        if self._format and not tracked.is_stale:
+            if tracked.hints:
+                self._execute_hints(tracked)
+            if tracked.saved_checkpoint:
+                self._demote_superseded_ends(tracked)
+        if tracked.cached_branch is not None:
+            # vLLM now decides from this position which states of its own cache are superseded.
+            keep_checkpoint(request, tracked.cached_branch or tracked.branch)
         # vLLM now frees the pages, so the segments that still wait for staging memory will never be saved.
         if tracked.save_queue:
             for end_segment, first_segment in tracked.save_queue.skipped.items():
@@ -888,15 +910,36 @@ class Scheduler:
 
     def _execute_hints(self, tracked: TrackedRequest) -> None:
         """Starts to execute the hints of a finished request for its segments and for its checkpoints."""
+        request = tracked.request
+        segment_tokens = self._geometry.segment_tokens
         # The last token is never computed.
-        end = self._blocks_before_last_token(tracked.request)
-        keys = self._transfers.segment_keys(tracked, 0, end // self._segment_blocks)
-        self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
-        if self._groups.has_checkpoints:
-            keys = self._transfers.checkpoint_keys(tracked, 0, end)
-            sparse = SparseBlocks(self._first_parts, awaited=tracked.saved_checkpoint)
-            # With a group of their own, the keys of checkpoints are remembered apart from those of segments.
-            self._finished_hints.execute(tracked.hints, self._checkpoints, keys, self._block_tokens, group=1, sparse=sparse)
+        end = self._geometry.last_match(request, request.num_tokens - 1)
+        keys = self._transfers.segment_keys(tracked, 0, end // segment_tokens)
+        self._finished_hints.execute(tracked.hints, self._segments, keys, segment_tokens)
+
+        if self._groups.needs_checkpoints:
+            first = 0
+        elif self._geometry.has_tails:
+            # The segments have replaced all checkpoints except those at the end of the prompt.
+            first = round_down(max(0, request.num_prompt_tokens - GENERATION_PROMPT_TOKENS), segment_tokens)
+            end = min(end, first + segment_tokens)
+        else:
+            return
+        keys = self._transfers.checkpoint_keys(tracked, self._geometry.matches(first, end))
+        sparse = self._sparse_checkpoints(tracked, first)
+        # With a group of their own, the keys of checkpoints are remembered apart from those of segments.
+        self._finished_hints.execute(tracked.hints, self._checkpoints, keys, self._match_tokens, group=1, sparse=sparse)
+
+    def _demote_superseded_ends(self, tracked: TrackedRequest) -> None:
+        """Starts to mark the ends of earlier turns for early eviction, after a request has saved a later checkpoint."""
+        start = min(tracked.first_token, tracked.saved_checkpoint - 1)
+        keys = self._transfers.checkpoint_keys(tracked, self._places.superseded_ends(start, tracked.hints))
+        self._finished_hints.demote_superseded(self._checkpoints, keys, self._sparse_checkpoints(tracked))
+
+    def _sparse_checkpoints(self, tracked: TrackedRequest, first: int = 0) -> SparseBlocks:
+        """Describes a request's checkpoints after the token `first` to its hints, which wait for the last saved one."""
+        saved_ends = [tracked.saved_checkpoint] if tracked.saved_checkpoint else []
+        return SparseBlocks(self._first_parts, self._transfers.checkpoint_keys(tracked, saved_ends), first // self._match_tokens)
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""
@@ -935,11 +978,11 @@ class Scheduler:
     ) -> list[SegmentTransfer]:
         """Takes the segments that are due from a request's `save_queue`, and returns the transfers that save them.
 
-        `end` is the number of blocks that are computed after this step. `retried_segments_max` limits the segments that the
+        `end` is the number of tokens that are computed after this step. `retried_segments_max` limits the segments that the
         workers have skipped earlier and now get again.
         """
         # Both limits keep each run within one call of the client.
-        computed_segments = min(end // self._segment_blocks, save_queue.end + KEYS_MAX)
+        computed_segments = min(end // self._geometry.segment_tokens, save_queue.end + KEYS_MAX)
         runs = save_queue.take(computed_segments, min(retried_segments_max, KEYS_MAX))
 
         transfers = []
@@ -1023,10 +1066,10 @@ class Scheduler:
             self._recent_saves.clear()
         self._recent_saves[key] = time.monotonic()
 
-    def _plan_windows(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
-        """Returns the transfers that save a request's checkpoints after each number of blocks in `ends`, which descends.
+    def _plan_checkpoints(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
+        """Returns the transfers that save a request's checkpoints after each number of tokens in `ends`, which descends.
 
-        This is for models with windows and no states. A checkpoint that another request has just begun to save is left out.
+        This is for models without states. A checkpoint that another request has just begun to save is left out.
         """
         transfers = []
         for end in ends:
@@ -1037,23 +1080,21 @@ class Scheduler:
             if not self._is_being_saved(key):
                 self._record_save(key)
                 transfers += checkpoint
-        if transfers:
-            # The request's hints wait until this checkpoint is stored. The first transfer belongs to the latest position.
-            tracked.saved_checkpoint = transfers[0].keys
         return transfers
 
     def _plan_checkpoint(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
-        """Returns the transfers that save a request's checkpoint after `end` blocks; none if vLLM has released one of its pages.
+        """Returns the transfers that save a request's checkpoint after `end` tokens; none if vLLM has released one of its pages.
 
         `states` has the page with the state at that position, for each group of recurrent layers.
         """
         pages = self._pages_of(tracked.request.request_id)
-        checkpoint = self._transfers.checkpoint(tracked, pages, states, wanted=range(end))
+        checkpoint = self._transfers.saved_checkpoint(tracked, pages, states, end)
         if not all(transfer.has_all_pages() for transfer in checkpoint):
             self._report_released_pages()
             return []
         # The key is remembered so that the checkpoint can be demoted after a change of the weights.
         self._used_blocks.add(checkpoint[0].keys)
+        tracked.saved_checkpoint = max(tracked.saved_checkpoint, end)
         return checkpoint
 
     def _report_released_pages(self) -> None:
@@ -1065,47 +1106,33 @@ class Scheduler:
     def _plan_states(self, output: SchedulerOutput) -> list[SegmentTransfer]:
         """Returns the transfers that save checkpoints in a step, for a model with recurrent layers.
 
-        vLLM overwrites a state as the request advances, so the connector cannot choose the positions. It saves the states that
-        vLLM offers in `output`, if they are at the end of a block.
+        vLLM overwrites a state as the request advances, so the connector can save only those that vLLM offers in `output`.
         """
         transfers = []
         for name, offered in output.kv_connector_block_state.boundary_state_offloads.items():
             tracked = self._requests.get(name)
             if tracked is None or not self._may_save(tracked):
                 continue
+            last = self._geometry.hashed_tokens(tracked.request)
             if output.scheduled_spec_decode_tokens.get(name):
-                # With speculative decoding, the page may have the state after a rejected draft token until the step has ended.
-                continue
-            for end, state_pages in self._states_to_save(tracked, offered).items():
-                checkpoint = self._plan_checkpoint(tracked, state_pages, end)
-                if checkpoint:
-                    # The request's hints wait until this checkpoint is stored.
-                    tracked.saved_checkpoint = checkpoint[0].keys
-                    transfers += checkpoint
+                # This step computes the last token. Until it has ended, that page may have the state after a rejected draft.
+                last = min(last, tracked.request.num_tokens - 1)
+            wanted_ends = self._geometry.matches(tracked.loaded_end_token, last)
+
+            states_by_end: dict[int, dict[int, int]] = {}
+            for group, page, end in offered:
+                # Page 0 stands for a position without a page.
+                if page and end in wanted_ends:
+                    states_by_end.setdefault(end, {})[group] = page
+            # The latest checkpoint comes first, because saves are skipped once the staging memory is full.
+            for end in sorted(states_by_end, reverse=True):
+                transfers += self._plan_checkpoint(tracked, states_by_end[end], end)
         return transfers
-
-    def _states_to_save(self, tracked: TrackedRequest, offered: Sequence[tuple[int, int, int]]) -> dict[int, dict[int, int]]:
-        """Selects the states to save among those that vLLM offers for a request, each as `(group, page, end_token)`.
-
-        A state is saved if it is at the end of a block whose key is known, and was not loaded from Hearth. The result is
-        `{end: {group: page}}`, where `end` counts blocks.
-        """
-        states: dict[int, dict[int, int]] = {}
-        for group, page, end_token in offered:
-            is_at_block_end = end_token % self._block_tokens == 0
-            is_loaded = end_token <= tracked.loaded_end_token
-            # Page 0 stands for a position without a page.
-            if not page or not is_at_block_end or is_loaded:
-                continue
-            end = end_token // self._block_tokens
-            if end <= self._hashed_blocks(tracked.request):
-                states.setdefault(end, {})[group] = page
-        return states
 
     def _count_skipped(self, segments: int) -> None:
         """Adds `segments` segments that will never be saved to the metric of skipped blocks."""
         # The workers count the blocks of each shard separately, so a segment counts once for each of its parts.
-        self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
+        self._stats.count(save_skipped_blocks=segments * self._geometry.segment_blocks * self._segments.parts)
 
     def _look_up(self, client: AdapterClient, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
         """Starts a lookup that belongs to the trace of a request."""
@@ -1124,27 +1151,3 @@ class Scheduler:
         """Returns the pages of a request, by group of layers."""
         assert self.cache_manager is not None, "vLLM calls `bind_kv_cache_manager` before the first step"
         return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request).blocks]
-
-    def _hashed_blocks(self, request: "Request") -> int:
-        """Returns the number of a request's leading blocks that vLLM has hashed. Only these have keys."""
-        return len(request.block_hashes) * self._hash_tokens // self._block_tokens
-
-    def _blocks_before_last_token(self, request: "Request") -> int:
-        """Returns the number of blocks that end before the last token of a request, as far as their keys are known."""
-        return min((request.num_tokens - 1) // self._block_tokens, self._hashed_blocks(request))
-
-
-def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:
-    """Returns a load without the leading segments for which the request has no pages.
-
-    vLLM allocates no pages for tokens that are behind the sliding windows of all layers, so these need not be loaded.
-    """
-    first = 0
-    # The last segment always stays.
-    while first < len(load.keys) - 1:
-        segment = load.cut(first, first + 1)
-        has_a_page = any(any(numbers) for numbers in segment.pages)
-        if has_a_page:
-            break
-        first += 1
-    return load.cut(first, len(load.keys))

@@ -3,10 +3,10 @@
 A *segment* has the layers that attend to all tokens for some consecutive blocks of the engine, under the hash of the last one.
 It has one part for each distinct shard, or several if one would be too large.
 
-A model with windows or states can continue only where these were stored, which is rarely the end of a segment. So a
-*checkpoint* has everything else that such a request needs: the states of each worker, and for each shard its windows and the
-blocks since the start of the last segment. Segments and checkpoints share their layout and their number of parts, of which
-they may use only the first ones. So one claim can wait for the segments of a prompt and then for its checkpoint.
+A prompt rarely ends with a segment. So a *checkpoint* has everything else that a request needs to continue at one position: for
+each shard the blocks since the start of the last segment, of which the last may be partly filled, and its windows, and the
+states of each worker. Segments and checkpoints share their layout and their number of parts, of which they may use only the
+first ones. So one claim can wait for the segments of a prompt and then for its checkpoint.
 """
 
 from collections.abc import Sequence
@@ -14,11 +14,12 @@ from dataclasses import dataclass, replace
 
 from ...client import PARTS_MAX, AdapterClient
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, SegmentTransfer, WorkerPart
+from ...engine.interface import UnsupportedError
 from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
-from ...errors import ConfigError
 from ...layout import Layout
 from ..layout import WorkerRank, WorkerRegistration, with_weights
+from .scheduling.geometry import BlockGeometry
 
 CHECKPOINT_PREFIX = b"c"
 """Distinguishes the key of a checkpoint from that of a segment with the same end."""
@@ -32,8 +33,7 @@ class SegmentFormat:
     """The format of one engine, without its weights. The scheduler derives it from the registrations of all workers."""
 
     layout: Layout
-    segment_blocks: int
-    """Number of the engine's blocks in a segment."""
+    geometry: BlockGeometry
     segment_parts: int
     """Number of the parts that a segment uses."""
     window_and_state_parts: int
@@ -42,13 +42,14 @@ class SegmentFormat:
     """The part of each cache of each worker."""
 
     @classmethod
-    def of_workers(cls, workers: Sequence[WorkerRegistration]) -> "SegmentFormat":
-        """Derives the format from the registrations of all workers, which are sorted by rank.
+    def of_workers(cls, workers: Sequence[WorkerRegistration], hash_tokens: int, match_tokens: int) -> "SegmentFormat":
+        """Derives the format from the registrations of all workers, which are sorted by rank, and from two lengths of
+        `BlockGeometry`.
 
         Each cache of a worker becomes a part. Workers with equal data share that part, and take turns to write it.
 
         Raises:
-            ConfigError: There are too many parts.
+            UnsupportedError: There are too many parts.
         """
         in_segments: RanksByPart = {}
         in_checkpoints: RanksByPart = {}
@@ -62,31 +63,24 @@ class SegmentFormat:
             for cache in worker.state_caches:
                 in_checkpoints[worker.rank, cache] = [worker.rank]
         if len(in_segments) + len(in_checkpoints) > PARTS_MAX:
-            raise ConfigError(f"the workers have more than {PARTS_MAX} shards, windows and states; use fewer ranks")
+            raise UnsupportedError(f"the workers have more than {PARTS_MAX} shards, windows and states", "use fewer ranks")
         parts = _number_parts(in_segments) | _number_parts(in_checkpoints)
 
         # Pipeline stages may differ in their number of layers, and a segment must not be too long for any of them. A stage
         # without layers in segments sets no limit.
         segment_blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
         # All parts share one layout, which therefore has to identify the layouts of all workers.
-        workers_digest = digest_of([(worker.layout.id.hex(), worker.replicas) for worker in workers])
+        # Workers with equal data have equal layouts, and their number does not matter.
+        workers_digest = digest_of(sorted({worker.layout.id.hex() for worker in workers}))
         first_layout = workers[0].layout
         layout = replace(first_layout, block_tokens=segment_blocks * first_layout.block_tokens, page_order=workers_digest)
-        return cls(
-            layout, segment_blocks, segment_parts=len(in_segments), window_and_state_parts=len(in_checkpoints), parts=parts
-        )
-
-    @property
-    def has_tails(self) -> bool:
-        """Whether a checkpoint also has the blocks since the start of its last segment, because that segment may be
-        incomplete.
-        """
-        return self.segment_blocks > 1
+        geometry = BlockGeometry(hash_tokens, match_tokens, first_layout.block_tokens, layout.block_tokens)
+        return cls(layout, geometry, segment_parts=len(in_segments), window_and_state_parts=len(in_checkpoints), parts=parts)
 
     @property
     def checkpoint_parts(self) -> int:
-        """Number of the parts that a checkpoint uses."""
-        if self.has_tails:
+        """Number of the parts that a checkpoint uses; 0 if segments have everything."""
+        if self.geometry.has_tails:
             return self.window_and_state_parts + self.segment_parts
         return self.window_and_state_parts
 
@@ -122,14 +116,14 @@ class SegmentFormat:
         """
         layout_id = with_weights(self.layout, weights).id.hex()
         segments = KeySeries(layout_id, self.layout.block_tokens, parts=self.part_count, stored_parts=self.segment_parts)
-        if not self.window_and_state_parts:
+        if not self.checkpoint_parts:
             return [segments]
         checkpoints = replace(
             segments,
-            # A checkpoint may follow any block, and not only the last one of a segment.
-            tokens=segments.tokens // self.segment_blocks,
+            tokens=self.geometry.match_tokens,
             stored_parts=self.checkpoint_parts,
             is_checkpoint=True,
+            is_optional=not self.window_and_state_parts,
             key_prefix=CHECKPOINT_PREFIX.hex(),
         )
         return [segments, checkpoints]

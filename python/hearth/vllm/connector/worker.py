@@ -15,10 +15,12 @@ from ...engine.device.loader import LoadResult
 from ...engine.device.pages import CachePages, memory_order
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, PlannedLoad, SegmentTransfer, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pinned_size
+from ...engine.reports.causes import EngineProblem
 from ...engine.segments import count_segment_blocks
 from ...engine.weights import digest_of
+from ..identity import engine_id_of
 from ..internals import has_all_pages, window_of
-from ..layout import WorkerRegistration, engine_id_of, worker_registration
+from ..layout import WorkerRegistration, worker_registration
 from ..settings import Settings
 from .caches import LayerGroups, divide_layers
 from .metrics import HearthStats
@@ -29,10 +31,6 @@ from .segment_format import SegmentFormat
 
 STEPS_IN_FLIGHT = 3
 """The staging memory has space for the blocks of this many steps: one is queued, one is computed, and one is stored."""
-DEVICE_BUFFER_DIVISOR = 64
-"""The size of the cache divided by this is the limit of the buffer in which the device gathers the blocks of a step. The
-buffer is small, because the engine uses nearly all memory of the device. A larger step takes several copies, between which the
-engine's stream waits for the bus."""
 
 LayerCaches = dict[str, torch.Tensor | list[torch.Tensor]]
 
@@ -72,6 +70,8 @@ class Worker:
         caches = divide_layers(groups, tensors)
         device = next(iter(caches.values())).device
 
+        # Only layers with attention can be equal on several ranks. Each worker stores its own states.
+        attention_groups = [group for group in (*groups.in_segments, *groups.windows) if tensors[group]]
         shapes = [_page_shapes(group_tensors) for group_tensors in tensors.values()]
         self.registration: WorkerRegistration = worker_registration(
             self._config,
@@ -82,15 +82,13 @@ class Worker:
             order=digest_of([pages.order for pages in caches.values()]),
             windows=list(groups.windows.values()),
             has_states=bool(groups.states),
+            replicas=count_replicas(self._config, self._cache, attention_groups),
         )
         self._describe_caches(groups, caches)
-
-        # The groups share the engine's pages, so the largest page determines the size of its cache.
-        page_bytes = max(_page_bytes(group_tensors) for group_tensors in tensors.values())
-        self._start_transfers(groups, caches, cache_bytes=self._cache.num_blocks * page_bytes)
+        self._start_transfers(groups, caches)
 
     def _describe_caches(self, groups: LayerGroups, caches: dict[CacheId, CachePages]) -> None:
-        """Completes `registration` with the parts of this worker, their sizes, and the number of ranks with the same data."""
+        """Completes `registration` with the parts of this worker and their sizes."""
         registration = self.registration
         for cache, pages in caches.items():
             if cache.group == SEGMENT_GROUPS:
@@ -103,17 +101,10 @@ class Worker:
                 registration.state_caches.append(cache)
         if registration.segment_caches:
             registration.segment_blocks = self._count_segment_blocks(groups)
-        # Only layers with attention can be equal on several ranks. Each worker stores its own states.
-        if registration.segment_caches or registration.window_caches:
-            registration.replicas = count_replicas(self._config, self._cache, [*groups.in_segments, *groups.windows])
 
     def _count_segment_blocks(self, groups: LayerGroups) -> int:
         """Returns the greatest number of blocks in a segment that this worker's block size and windows allow."""
-        # Only models with states get longer segments. A model with only windows also saves a checkpoint where a prompt leaves the
-        # stored segments, so longer segments would cost it hits.
-        blocks = count_segment_blocks(
-            groups.block_tokens, self.registration.block_bytes, self._settings.segment_tokens, has_checkpoints=bool(groups.states)
-        )
+        blocks = count_segment_blocks(groups.block_tokens, self.registration.block_bytes, self._settings.segment_tokens)
 
         windows = []
         for group in groups.in_segments:
@@ -140,11 +131,8 @@ class Worker:
                 tensors.append(layer)
         return [tensor.unflatten(0, (self._cache.num_blocks, -1)) for tensor in tensors]
 
-    def _start_transfers(self, groups: LayerGroups, caches: dict[CacheId, CachePages], cache_bytes: int) -> None:
-        """Allocates the staging memory, tests the GPU transport on the caches, and starts the loader and the saver.
-
-        `cache_bytes` is the size of the worker's whole KV cache.
-        """
+    def _start_transfers(self, groups: LayerGroups, caches: dict[CacheId, CachePages]) -> None:
+        """Allocates the staging memory, tests the GPU transport on the caches, and starts the loader and the saver."""
         # Each cache with the greatest number of its blocks under one key.
         parts = []
         for cache, pages in caches.items():
@@ -154,11 +142,12 @@ class Worker:
                 parts.append((pages, groups.checkpoint_pages_max(cache.group)))
         part_sizes = [pages.block_bytes * key_blocks for pages, key_blocks in parts]
         sizes = StagingSizes.of_parts(self._settings, part_sizes)
-        sizes = self._fit_saves_to_steps(sizes, groups.block_tokens, cache_bytes)
 
         device = next(iter(caches.values())).device
-        transport = take_transport(self._config, self._settings, device)
+        reserved = take_transport(self._config, self._settings, device)
+        transport = reserved.release()
         transport.register(parts, self._cache.num_blocks)
+        sizes = self._fit_saves_to_steps(sizes, groups.block_tokens, reserved.save_batch_bytes)
         self._transfers = WorkerTransfers(transport, caches, sizes, self._settings)
         # `close` takes this attribute as the sign that `_transfers` exists, so it is set afterwards.
         self._caches = caches
@@ -168,11 +157,11 @@ class Worker:
         rank = self._config.parallel_config.data_parallel_index
         self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
 
-    def _fit_saves_to_steps(self, sizes: StagingSizes, block_tokens: int, cache_bytes: int) -> StagingSizes:
+    def _fit_saves_to_steps(self, sizes: StagingSizes, block_tokens: int, batch_bytes_max: int) -> StagingSizes:
         """Returns `sizes` with the memory for saves fitted to the engine's longest step.
 
         The staging memory shrinks to what `STEPS_IN_FLIGHT` steps need. One copy from the device holds a whole step, as far as
-        `DEVICE_BUFFER_DIVISOR` allows for a cache of `cache_bytes`.
+        `batch_bytes_max` allows. A larger step takes several copies, between which the engine's stream waits for the bus.
         """
         limits = self._config.scheduler_config
         step_blocks = ceil(limits.max_num_batched_tokens / block_tokens)
@@ -182,7 +171,7 @@ class Worker:
         save_bytes = min(sizes.save_bytes, pinned_size(needed_bytes))
         # The worker saves only its share of a step.
         own_step_bytes = step_bytes // self.registration.replicas + sizes.segment_and_checkpoint_bytes
-        batch_bytes = min(own_step_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)
+        batch_bytes = min(own_step_bytes, batch_bytes_max, save_bytes)
         # A part is never divided between two copies, so a copy must hold the largest part, whatever the other limits are.
         return replace(sizes, save_bytes=save_bytes, save_batch_bytes=max(sizes.part_bytes_max, batch_bytes))
 
@@ -324,6 +313,11 @@ class Worker:
         # Ranks with equal data take turns, so this worker stores only one in `replicas` blocks.
         return own_blocks * self.registration.replicas
 
+    @property
+    def path_problem(self) -> EngineProblem | None:
+        """Why the transfers of this worker take a slower path than they could."""
+        return self._transfers.transport.problem
+
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""
         self._stats.count(**self._transfers.saver.take_counts())
@@ -342,17 +336,14 @@ def _page_shapes(layers: list[torch.Tensor]) -> list[tuple[tuple[int, ...], torc
     return [(tuple(layer.shape[1:]), layer.dtype, memory_order(layer)) for layer in layers]
 
 
-def _page_bytes(layers: list[torch.Tensor]) -> int:
-    """Returns the size of one page in all of these layers together."""
-    return sum(layer[0].nbytes for layer in layers)
-
-
-def _missing_pages(result: LoadResult) -> list[int]:
+def _missing_pages(result: LoadResult) -> set[int]:
     """Returns the pages that an incomplete load has not written in all layers. The model has one group of layers."""
-    # The pieces of the layers are loaded one after the other, so the last one has the fewest segments.
-    last_piece = result.planned.transfers[-1]
-    missing_keys = result.planned.key_count - result.keys
-    first_missing = max(0, len(last_piece.keys) - missing_keys)
-    missing_segments = last_piece.cut(first_missing, len(last_piece.keys))
+    missing_pages: set[int] = set()
+    arrived_keys = result.keys
+    for transfer in result.planned.transfers:
+        key_count = len(transfer.keys)
+        if arrived_keys < key_count:
+            missing_pages.update(transfer.cut(arrived_keys, key_count).pages[0])
+        arrived_keys = max(0, arrived_keys - key_count)
     # Page 0 stands for a block that was not to be loaded.
-    return [page for page in missing_segments.pages[0] if page != 0]
+    return missing_pages - {0}

@@ -47,9 +47,11 @@ def served(model: Path | None = None, role: str = "kv_both", **flags: Any) -> Vl
     return arguments.create_engine_config()
 
 
-def attention(heads: int = 1, head_size: int = 64, *, is_latent: bool = False, window: int | None = None) -> Layer:
-    """Returns a layer with attention and pages of 16 tokens."""
-    shape = {"block_size": 16, "num_kv_heads": heads, "head_size": head_size, "dtype": torch.bfloat16}
+def attention(
+    heads: int = 1, head_size: int = 64, *, is_latent: bool = False, window: int | None = None, page_tokens: int = 16
+) -> Layer:
+    """Returns a layer with attention."""
+    shape = {"block_size": page_tokens, "num_kv_heads": heads, "head_size": head_size, "dtype": torch.bfloat16}
     if is_latent:
         return _latent_attention(window, **shape)
     if HAS_GROUP_MANAGERS:
@@ -98,12 +100,17 @@ def _with_manager(spec: specs.KVCacheSpec, window: int | None) -> Layer:
     return managers.FullAttentionManager.layer_config(spec)
 
 
-def state() -> Layer:
-    """Returns a layer with a state, which vLLM keeps at the ends of blocks of 16 tokens."""
-    shape = {"block_size": 16, "shapes": ((2_048,),), "dtypes": (torch.bfloat16,)}
+def state(page_tokens: int = 16) -> Layer:
+    """Returns a layer with a state, which vLLM keeps at the ends of pages."""
+    shape = {"block_size": page_tokens, "shapes": ((128 * page_tokens,),), "dtypes": (torch.bfloat16,)}
     if HAS_GROUP_MANAGERS:
         return managers.MambaManager.layer_config(specs.MambaSpec(**shape), enable_prefix_caching=True)
     return specs.MambaSpec(**shape, mamba_cache_mode="align")
+
+
+def is_state(layer: Layer) -> bool:
+    """Returns whether a layer has a state instead of attention."""
+    return isinstance(spec_of(layer), specs.MambaSpec)
 
 
 def spec_of(layer: Layer) -> specs.KVCacheSpec:

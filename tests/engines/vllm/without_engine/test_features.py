@@ -22,6 +22,7 @@ import test_segments
 import torch
 import vllm
 from configuration import attention, served, spec_of
+from slow_weights import slow_digests
 from test_layouts import START_METHODS
 from test_segments import ANSWER_SECONDS_MAX, OTHER_MODELS, PAGE_TOKENS, Engine, engine, prompt
 from vllm import PoolingParams, SamplingParams
@@ -36,8 +37,9 @@ from vllm.v1.engine import EngineCoreRequest, core
 from vllm.v1.request import Request, RequestStatus
 
 from hearth.engine.device.saver import SegmentSaver
+from hearth.engine.weight_versions import STILL_READING
 from hearth.vllm.connector.connector import StepFailures
-from hearth.vllm.internals import HAS_GROUP_MANAGERS, RELEASE
+from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth.vllm.weight_changes import HARMLESS_METHODS, PARAMETERS
 from hearth_testkit import until
 
@@ -49,7 +51,7 @@ SAMPLED_TOKEN = 5
 IMAGE_POSITION = PlaceholderRange(offset=300, length=400)
 ENCODER_TOKENS = 2_048
 
-since_0_36 = pytest.mark.skipif(RELEASE < (0, 36), reason="earlier releases of vLLM lack this feature")
+since_0_36 = pytest.mark.skipif(not HAS_GROUP_MANAGERS, reason="earlier releases of vLLM lack this feature")
 
 
 def new_request(tokens: list[int] | None, name: str | None = None, lookahead_tokens: int = 0, **fields: Any) -> Request:
@@ -90,7 +92,7 @@ def test_only_requests_with_the_same_salt_share_blocks(engine: Engines):
     serve(engine(ranks=1), new_request(tokens, cache_salt="ours"))
     assert serve(second, new_request(tokens)) == 0
     assert serve(second, new_request(tokens, cache_salt="theirs")) == 0
-    assert serve(second, new_request(tokens, cache_salt="ours")) == 512
+    assert serve(second, new_request(tokens, cache_salt="ours")) == 592
 
 
 def test_a_prompt_of_embeddings_is_loaded_up_to_the_first_one_that_differs(engine: Engines):
@@ -98,7 +100,7 @@ def test_a_prompt_of_embeddings_is_loaded_up_to_the_first_one_that_differs(engin
     changed = embeddings.clone()
     changed[300, 0] += 1
     serve(engine(ranks=1), new_request(None, prompt_embeds=embeddings))
-    assert serve(engine(ranks=1), new_request(None, prompt_embeds=embeddings)) == 512
+    assert serve(engine(ranks=1), new_request(None, prompt_embeds=embeddings)) == 592
     assert serve(engine(ranks=1), new_request(None, prompt_embeds=changed)) == 256
 
 
@@ -115,12 +117,12 @@ def serve_with_image(ours: Engine, tokens: list[int], image: str) -> tuple[int, 
 def test_an_image_is_encoded_unless_all_of_its_tokens_are_loaded(engine: Engines):
     tokens = prompt(900)
     assert serve_with_image(engine(ranks=1), tokens[:710], "cat") == (0, True)
-    assert serve_with_image(engine(ranks=1), tokens, "cat") == (512, True), "the load ends inside the image"
-    assert serve_with_image(engine(ranks=1), tokens, "cat") == (768, False)
+    assert serve_with_image(engine(ranks=1), tokens, "cat") == (688, True), "the load ends inside the image"
+    assert serve_with_image(engine(ranks=1), tokens, "cat") == (880, False)
     assert serve_with_image(engine(ranks=1), tokens, "dog") == (256, True)
 
 
-@pytest.mark.parametrize(("model", "loaded"), [("two KV heads", 768), ("sliding window", 848), ("states", 848)])
+@pytest.mark.parametrize(("model", "loaded"), [("two KV heads", 832), ("sliding window", 848), ("states", 848)])
 def test_streamed_input_is_stored_without_the_token_that_it_replaces(engine: Engines, model: str, loaded: int):
     """The sampled token completes a segment, which therefore has a hash until the next input replaces that token."""
     ours, start, rest = engine(model, ranks=1), prompt(255), [SAMPLED_TOKEN + 1, *prompt(599)]
@@ -159,8 +161,8 @@ def test_a_window_that_vllm_replays_is_not_stored_and_is_computed_after_a_load(e
     monkeypatch.setattr(test_segments, "first_attended", lambda layer, token: token if layer is replayed else 0)
     first, tokens = engine("replay", ranks=1), prompt(600)
     first.serve(tokens)
-    assert first.counters["saved_bytes"] == 512 // PAGE_TOKENS * spec_of(full).page_size_bytes
-    assert engine("replay", ranks=1).serve(tokens) == 512 - 96
+    assert first.counters["saved_bytes"] == 592 // PAGE_TOKENS * spec_of(full).page_size_bytes
+    assert engine("replay", ranks=1).serve(tokens) == 592 - 96
 
 
 @since_0_36
@@ -183,7 +185,6 @@ def test_a_load_leaves_two_tokens_if_states_must_be_reproducible(engine: Engines
     aligned = managers.MambaManager.layer_config(
         spec_of(test_segments.STATE), enable_prefix_caching=True, prefill_chunk_alignment=PAGE_TOKENS
     )
-    monkeypatch.setattr(test_segments, "STATE", aligned)
     monkeypatch.setitem(OTHER_MODELS, "states", ({"a": attention(), "b": aligned, "c": aligned}, 2))
     # vLLM can compute with this alignment only if the kernels export states within a step. So these requests only load.
     monkeypatch.setattr(test_segments.Scheduler, "_validate_prefill_chunk_alignment", lambda _: None)
@@ -208,7 +209,7 @@ def test_blocks_are_saved_after_the_draft_model_has_written_its_layers(engine: E
 
     calls.post_forward = post_forward_and_draft
     ours.serve(tokens)
-    assert engine(ranks=1).serve(tokens) == 512
+    assert engine(ranks=1).serve(tokens) == 592
 
 
 @since_0_36
@@ -216,7 +217,7 @@ def test_a_segment_is_a_miss_if_the_draft_model_has_read_another_token_after_it(
     tokens = prompt(600)
     branch = [*tokens[:512], tokens[512] + 1, *tokens[513:]]
     serve(engine(ranks=1), new_request(tokens, lookahead_tokens=1))
-    assert serve(engine(ranks=1), new_request(tokens, lookahead_tokens=1)) == 512
+    assert serve(engine(ranks=1), new_request(tokens, lookahead_tokens=1)) == 592
     assert serve(engine(ranks=1), new_request(branch, lookahead_tokens=1)) == 256
 
 
@@ -245,7 +246,7 @@ def test_a_step_that_was_queued_behind_a_failed_one_saves_nothing(engine: Engine
     # With fault tolerance, vLLM now aborts the request and continues.
     ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     ours.serve(prompt(300))
-    assert ours.counters["saved_blocks"] == 256 // PAGE_TOKENS, "only the segment of the later prompt is saved"
+    assert ours.counters["saved_blocks"] == 288 // PAGE_TOKENS, "only the later prompt is saved"
 
 
 def test_a_step_without_the_experts_of_a_failed_rank_saves_nothing(engine: Engines, monkeypatch):
@@ -266,7 +267,7 @@ def test_a_step_without_the_experts_of_a_failed_rank_saves_nothing(engine: Engin
     ours.serve(tokens[:300])
     Exchange.has_fault = torch.tensor(data=True)
     ours.serve(tokens)
-    assert engine(ranks=1).serve(tokens) == 256
+    assert engine(ranks=1).serve(tokens) == 288
 
 
 # Calls of the workers
@@ -289,14 +290,14 @@ def test_a_save_in_flight_does_not_read_the_memory_that_sleep_releases(engine: E
     is_asleep.set()
     ours.core.model_executor.wake_up()
     ours.finish_saves()
-    assert ours.serve(tokens) == 512
+    assert ours.serve(tokens) == 592
 
 
 def test_an_engine_does_not_release_its_memory_during_a_load(engine: Engines):
     ours, tokens = engine(ranks=1), prompt(600)
     engine(ranks=1).serve(tokens)
     start_load(ours, tokens)
-    if RELEASE >= (0, 36):
+    if hasattr(core, "CheckpointState"):
         ours.core._checkpoint_state = core.CheckpointState.RUNNING
     with pytest.raises(RuntimeError, match="Failed to reset KV cache"):
         ours.core.sleep(level=1)
@@ -320,7 +321,7 @@ def test_a_call_of_the_workers_ends_hits_unless_it_is_harmless(engine: Engines):
     ours.serve(tokens)
     for method in HARMLESS_METHODS - PARAMETERS.keys():
         ours.core.collective_rpc(method)
-    assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 256
+    assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 288
     for method in [*CHANGING_METHODS, "of_a_later_release"]:
         ours.core.collective_rpc(method)
         # A reset through the core would give unknown weights a new id by itself.
@@ -375,6 +376,60 @@ def test_every_field_of_a_request_is_classified():
         fields |= {name for name in struct.__struct_fields__ if not name.startswith("_")}
     assert {"cache_salt", "data_parallel_rank", "prompt_logprobs", "task"} < fields
     assert fields - set(" ".join(FIELDS.values()).split()) == set(), "check that a hit gives the same answer, and add them"
+
+
+# The start of an engine
+
+
+def test_an_engine_that_runs_within_an_except_block_saves(engine: Engines):
+    tokens = prompt(513)
+    try:
+        int("a first attempt that fails")
+    except ValueError:
+        engine(ranks=1).serve(tokens)
+    assert engine(ranks=1).serve(tokens) == 592
+
+
+@pytest.mark.parametrize(
+    ("model", "saving_ranks", "loading_ranks", "loaded"),
+    [
+        ("latent attention", 2, 4, 1_024),
+        ("latent attention", 4, 1, 1_024),
+        ("DeepSeek-V4", 1, 4, 1_024),
+        ("two KV heads", 4, 2, 1_024),
+        # The pages of these models have equal shapes with both numbers of ranks, but other content.
+        ("a head for each rank", 4, 2, 0),
+        ("states", 4, 2, 0),
+    ],
+)
+def test_tensor_parallel_sizes_share_only_equal_shards(
+    engine: Engines, model: str, saving_ranks: int, loading_ranks: int, loaded: int
+):
+    tokens = prompt(1_025)
+    engine(model, ranks=saving_ranks).serve(tokens)
+    assert engine(model, ranks=loading_ranks).serve(tokens) == loaded
+
+
+def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engine: Engines):
+    stored, early = prompt(513), prompt(513)
+    other = engine(ranks=1)
+    other.serve(stored)
+    with slow_digests():
+        ours = engine(ranks=1)
+        assert ours.serve(early) == 0
+        assert not ours.counters.get("saved_bytes")
+        reporter = ours.scheduler.connector._scheduler._reporter
+        assert list(reporter._problems.values()) == [STILL_READING]
+        running = ours.add(prompt(1_500))
+        ours.step()
+    assert not reporter._problems
+    waiting = ours.add(prompt(10))
+    until(lambda: ours.step() or (running.is_finished() and waiting.is_finished()))
+    assert ours.serve(stored) == 592
+    # The early prompt is not stale, so its next turn saves all of it.
+    continued = early + prompt(512)
+    ours.serve(continued, new_tokens=20)
+    assert other.serve(continued) == 1_024
 
 
 # The plugin

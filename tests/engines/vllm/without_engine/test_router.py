@@ -16,7 +16,7 @@ from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
-from hearth.vllm.internals import RELEASE
+from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, until
 
 __all__ = ["engine", "own_node"]
@@ -37,7 +37,7 @@ def test_the_router_predicts_the_tokens_that_an_engine_loads(engine: Callable[..
     tokens = prompt(1_500)
     first.serve(tokens)
     longer = tokens + prompt(300)
-    until(lambda: (own_node.stored_tokens(first.model, longer) or 0) >= 1_280)
+    until(lambda: (own_node.stored_tokens(first.model, longer) or 0) == 1_488)
     predicted = own_node.stored_tokens(first.model, longer)
     assert second.serve(longer) == predicted
     assert own_node.stored_tokens(first.model, [4, *longer]) == 0
@@ -64,14 +64,14 @@ def test_the_tokens_of_a_failed_load_count_as_computed(engine: Callable[..., Eng
 def test_the_router_follows_a_change_of_the_weights(engine: Callable[..., Engine], own_node: Node):
     ours, tokens = engine(addr=own_node.addr, run="run"), prompt(600)
     ours.serve(tokens)
-    until(lambda: own_node.stored_tokens(ours.model, tokens) == 512)
+    until(lambda: own_node.stored_tokens(ours.model, tokens) == 592)
     ours.core.set_weight_version("2")
     until(lambda: own_node.stored_tokens(ours.model, tokens) == 0)
     assert len(own_node.models()[ours.model]["purge_tags"]) == 2
 
 
 @pytest.mark.parametrize("seed", [None, "0"])
-@pytest.mark.parametrize("lookahead", [0, 1, 2] if RELEASE >= (0, 35) else [0])
+@pytest.mark.parametrize("lookahead", [0, 1, 2] if HAS_GROUP_MANAGERS else [0])
 def test_the_router_repeats_the_hashes_of_vllm(
     own_node: Node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: str | None, lookahead: int
 ):

@@ -28,7 +28,7 @@ from hearth_testkit import Node, until
 BLOCKS, STAGED_BLOCKS = 12, 5
 CPU = torch.device("cpu")
 REGISTRATION = WorkerRegistration(hearth.Layout("saves"), {}, (0,), UNIT_BYTES, segment_caches=[CacheId()])
-FORMAT = SegmentFormat.of_workers([REGISTRATION])
+FORMAT = SegmentFormat.of_workers([REGISTRATION], hash_tokens=1, match_tokens=1)
 
 
 def caches() -> list[torch.Tensor]:

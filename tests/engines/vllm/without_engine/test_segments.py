@@ -24,6 +24,7 @@ from configuration import (
     chunked_attention,
     deepseek_v4_layers,
     first_attended,
+    is_state,
     served,
     spec_of,
     state,
@@ -113,25 +114,29 @@ class Engine:
         pages: int = 600,
         ranks: int = RANKS,
         step_tokens: int = 600,
+        match_tokens: int | None = None,
         **settings: Any,
     ) -> None:
         self._layers, self._shards = (MODELS | WINDOW_MODELS | OTHER_MODELS)[model]
         page_sizes = [spec_of(layer).block_size for layer in self._layers.values()]
-        self.block_tokens, self._hash_tokens = lcm(*page_sizes), gcd(*page_sizes)
+        self.block_tokens, self._hash_tokens = lcm(*page_sizes), match_tokens or gcd(*page_sizes)
         use_own_layers(patch)
         config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=step_tokens, max_num_seqs=16)
         if self.block_tokens != PAGE_TOKENS:
             # vLLM packs pages of different sizes into one block only in this order.
             config.cache_config.kv_cache_layout = "BLHNC"
+        config.cache_config.block_size = max(PAGE_TOKENS, min(page_sizes))
+        config.cache_config.prefix_match_unit = match_tokens
         config.cache_config.prefix_caching_hash_algo = "sha256_cbor"
         self.model = config.model_config.served_model_name
         config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = ranks, False
         if not HAS_GROUP_MANAGERS:
-            config.cache_config.mamba_cache_mode = "align" if STATE in self._layers.values() else "none"
+            config.cache_config.mamba_cache_mode = "align" if any(map(is_state, self._layers.values())) else "none"
         timeouts = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
         config.kv_transfer_config.kv_connector_extra_config = {"addr": node.addr, **timeouts, **settings}
         cache, self._cache = caches_of(config, self._layers, pages)
         cache.hash_block_size = self._cache.hash_block_size = self._hash_tokens
+        cache.cache_hit_alignment_tokens = match_tokens or self.block_tokens
         self.workers, self._runners, self._tensors, self.dead_ranks = [], [], [], set()
         patch.setattr(parallel_state, "_PP", SimpleNamespace(rank_in_group=0, world_size=1))
         for rank in range(ranks):
@@ -194,7 +199,7 @@ class Engine:
             if rank in self.dead_ranks:
                 self.workers[rank].wait_for_save = lambda: None
             model = SimpleNamespace(
-                has_drafter=False, prepare_pages=partial(self._zero_pages, rank), forward=partial(self._forward, rank)
+                has_drafter=False, prepare_pages=partial(self._prepare_pages, rank), forward=partial(self._forward, rank)
             )
             report = runner.execute(output, model)
             stats, report.kv_connector_stats = report.kv_connector_stats, None
@@ -205,10 +210,13 @@ class Engine:
             outputs.append(ModelRunnerOutput(names, **indices, sampled_token_ids=sampled, kv_connector_output=report))
         self.scheduler.update_from_output(output, self._aggregator.aggregate(outputs))
 
-    def _zero_pages(self, rank: int, output: SchedulerOutput) -> None:
+    def _prepare_pages(self, rank: int, output: SchedulerOutput) -> None:
         for name, cache in self._tensors[rank].items():
-            if output.new_block_ids_to_zero and self._layers[name] is not STATE:
+            if output.new_block_ids_to_zero and not is_state(self._layers[name]):
                 cache[output.new_block_ids_to_zero] = 0
+        for cache in self._tensors[rank].values():
+            for copy in output.kv_cache_block_copies or ():
+                cache[copy.dst_block_id] = cache[copy.src_block_id]
 
     def _forward(self, rank: int, output: SchedulerOutput) -> None:
         for name, tokens in output.num_scheduled_tokens.items():
@@ -222,16 +230,19 @@ class Engine:
         for group, table in zip(self._cache.kv_cache_groups, tables, strict=True):
             for name in group.layer_names:
                 layer, spec = self._layers[name], spec_of(self._layers[name])
-                shard = rank if layer is STATE else rank * self._shards // RANKS
+                shard = rank if is_state(layer) else rank * self._shards // len(self.workers)
                 numbers = (sums * 31 + zlib.crc32(name.encode()) + shard).to(torch.int16)
                 cache, pages = self._tensors[rank][name].view(torch.int16), torch.tensor(table)
-                if layer is STATE:
-                    earlier = cache[pages[(first - 1) // PAGE_TOKENS]]
+                if is_state(layer):
+                    earlier = cache[pages[(first - 1) // spec.block_size]]
                     assert not first or (earlier == numbers[first - 1]).all(), f"state {name} at {first}"
-                    cache[pages[(end - 1) // PAGE_TOKENS]] = numbers[-1]
+                    cache[pages[(end - 1) // spec.block_size]] = numbers[-1]
                     continue
                 # A layer that compresses tokens has an entry only for the last one of each run.
                 tokens = torch.arange(spec.tokens_per_state - 1, max(end, spec.tokens_per_state - 1), spec.tokens_per_state)
+                if HAS_GROUP_MANAGERS and group.manager_cls.__name__ == "DFlashSlidingWindowManager":
+                    # This draft model attends only from the end of a step.
+                    tokens = tokens[first_attended(layer, end) :]
                 read, written = tokens[(tokens >= first_attended(layer, first)) & (tokens < first)], tokens[tokens >= first]
                 found = cache[pages[read // spec.block_size], :, read % spec.block_size // spec.tokens_per_state]
                 assert (found == numbers[read, None, None]).all(), f"layer {name} of rank {rank} before {first}"
@@ -249,7 +260,7 @@ class Engine:
         request, ours = self.add(tokens), self.scheduler.connector._scheduler
         self.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
         client = ours._format.client_for(ours._client, ours._weights.name, is_checkpoint=False, part=part)
-        return client, ours._geometry.hashes(request, 0, len(tokens), ours._segment_blocks)
+        return client, ours._geometry.segment_hashes(request, 0, len(tokens))
 
 
 @pytest.fixture
@@ -277,15 +288,16 @@ def own_node(tmp_path: Path) -> Iterator[Node]:
     node.kill()
 
 
-@pytest.mark.parametrize(("model", "loaded"), list(zip(MODELS, [1_280, 1_280, 1_280, 1_488, 1_488], strict=True)))
-def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str, loaded: int):
+@pytest.mark.parametrize("model", MODELS)
+def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str):
     """A checkpoint has the blocks behind the last segment."""
     first, tokens, (layers, shards) = engine(model), prompt(1_500), MODELS[model]
+    loaded = 1_488
     assert first.serve(tokens) == 0
     assert engine(model).serve(tokens) == loaded
     expected_bytes = 0
     for layer in layers.values():
-        if layer is STATE:
+        if is_state(layer):
             expected_bytes += RANKS * spec_of(layer).page_size_bytes
         else:
             pages = loaded // PAGE_TOKENS - first_attended(layer, loaded) // PAGE_TOKENS
@@ -321,7 +333,7 @@ def test_a_segment_without_one_part_is_a_miss_and_is_stored_again(engine: Callab
     dying.serve(tokens[:600])
     dying.dead_ranks.add(2)
     dying.serve(tokens)
-    assert [engine("a head for each rank").serve(tokens) for _ in range(2)] == [512, 1_024]
+    assert [engine("a head for each rank").serve(tokens) for _ in range(2)] == [592, 1_088]
 
 
 def test_a_checkpoint_without_one_state_falls_back_to_an_earlier_one(engine: Callable[..., Engine]):
@@ -336,8 +348,8 @@ def test_a_checkpoint_at_the_end_of_a_lost_segment_leaves_no_gap(engine: Callabl
     first, tokens = engine("states"), prompt(1_300)
     first.serve(tokens[:1_030])
     client, keys = first.stored_segments(tokens)
-    assert client.remove(keys, deadline_ms=10_000) == [True]
-    until(lambda: not any(client.exists(keys)))
+    assert client.remove(keys[3:4], deadline_ms=10_000) == [True]
+    until(lambda: not any(client.exists(keys[3:4])))
     assert [engine("states").serve(tokens) for _ in range(2)] == [0, 1_296]
 
 
@@ -366,13 +378,14 @@ def test_requests_that_are_aborted_during_their_loads_release_all_pages(engine: 
     until(lambda: ours.step() or request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
     ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     until(lambda: ours.step() or not ours.used_pages)
-    assert ours.serve(tokens) >= 1_280
+    assert ours.serve(tokens) == 1_488
 
 
 def test_a_preempted_request_loads_what_it_had_computed(engine: Callable[..., Engine]):
     ours = engine()
     request = ours.add(prompt(760), new_tokens=200)
-    until(lambda: ours.step() or ours.counters.get("saved_blocks") == 2 * 768 // PAGE_TOKENS, 120)
+    end_tokens = 752 - 2 * SEGMENT_TOKENS
+    until(lambda: ours.step() or ours.counters.get("saved_blocks") == 2 * (768 + end_tokens) // PAGE_TOKENS, 120)
     assert ours.scheduler.reset_prefix_cache(reset_running_requests=True)
     until(lambda: ours.step() or request.is_finished(), 120)
     assert (ours.counters["loaded_blocks"], ours.used_pages) == (RANKS * 768 // PAGE_TOKENS, 0)
@@ -418,7 +431,7 @@ def test_an_engine_continues_after_its_gpu_transport_has_failed(engine, monkeypa
     for worker in ours.workers:
         worker._worker._transfers.saver._stream._gpu = Mock(**{"snapshot.side_effect": hearth.DeviceError("the GPU is gone")})
     fake_gpu.inject("FlippedBit")
-    assert ours.serve(tokens + prompt(600)) < 512
+    assert ours.serve(tokens + prompt(600)) < 592
     assert ours.counters["load_failed_blocks"] and ours.counters["save_failed_blocks"] and "the GPU is gone" in caplog.text
 
 
@@ -483,7 +496,7 @@ def test_a_pin_waits_for_the_checkpoint_and_names_only_existing_ones(engine: Cal
     monkeypatch.setattr(hearth.Client, "submit_pin", lambda *given, **named: jobs.append(pin(*given, **named)) or jobs[-1])
     monkeypatch.setattr(SegmentSaver, "_send", lambda *given: time.sleep(0.3) or send(*given))
     action = {"action_type": "kv.pin", "action_version": "1.0", "payload": {"duration_ms": 1_000}}
-    ours.serve(prompt(500), extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
+    ours.serve(prompt(200), extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
     until(lambda: jobs)
     assert jobs[0].result().statuses == ["pinned"]
 
@@ -505,7 +518,7 @@ def test_each_way_to_change_weights_passes_a_hook(engine: Callable[..., Engine],
     ours.serve(tokens)
     ours.core.model_executor.sleep(1)
     ours.core.model_executor.wake_up()
-    assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 256
+    assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 288
     CHANGES_OF_WEIGHTS[change](ours.core)
     assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 0
 

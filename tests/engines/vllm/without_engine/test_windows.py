@@ -3,7 +3,6 @@
 The stand-in for the model verifies every page that a model would read.
 """
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -20,7 +19,7 @@ from hearth.engine.settings import DeviceSettings
 from hearth.vllm import internals
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling import steps
-from hearth.vllm.connector.scheduling.checkpoint_queue import CheckpointQueue, is_branch
+from hearth.vllm.connector.scheduling.checkpoints import CheckpointQueue, is_branch
 from hearth_testkit import until
 
 __all__ = ["engine"]
@@ -53,8 +52,9 @@ def remove(ours: Engine, tokens: list[int], *, segment: int | None = None, check
         client, keys = ours.stored_segments(tokens)
         keys = keys[segment : segment + 1]
     else:
-        request, end = ours.add(tokens), checkpoint_tokens // ours.block_tokens
-        client, keys = scheduler._checkpoints, scheduler._transfers.checkpoint_keys(scheduler._tracked(request), end - 1, end)
+        request = ours.add(tokens)
+        client = scheduler._checkpoints
+        keys = scheduler._transfers.checkpoint_keys(scheduler._tracked(request), [checkpoint_tokens])
         ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     assert client.remove(keys, deadline_ms=10_000) == [True]
     until(lambda: not any(client.exists(keys)))
@@ -89,25 +89,15 @@ def test_a_conversation_with_windows_moves_between_two_engines(engine: MakeEngin
 def test_a_model_with_only_a_window_loads_the_segments_within_it(engine: MakeEngine):
     tokens, ours = prompt(1_900), engine("only a window", ranks=1)
     engine("only a window", ranks=1).serve(tokens)
-    assert ours.serve(tokens) == 7 * SEGMENT_TOKENS
-    assert ours.counters["loaded_blocks"] == 2 * SEGMENT_TOKENS // PAGE_TOKENS
+    assert ours.serve(tokens) == 1_888
+    assert ours.counters["loaded_blocks"] == (1_888 - 6 * SEGMENT_TOKENS) // PAGE_TOKENS
 
 
-def test_a_prompt_that_branches_between_checkpoints_saves_one_for_the_next(engine: MakeEngine):
+@pytest.mark.parametrize("model", ["sliding window", "states", "window and states"])
+def test_a_prompt_that_branches_between_checkpoints_saves_one_for_the_next(engine: MakeEngine, model: str):
     system = prompt(600)
-    loaded = [engine("sliding window").serve(system + prompt(300)) for _ in range(3)]
+    loaded = [engine(model).serve(system + prompt(300)) for _ in range(3)]
     assert loaded == [0, 0, 2 * SEGMENT_TOKENS]
-
-
-@pytest.mark.parametrize("model", ["sliding window", "states"])
-def test_an_engine_logs_once_that_stored_tokens_lack_a_checkpoint(engine: MakeEngine, caplog, model: str):
-    first, ours = engine(model, step_tokens=2_000), engine(model)
-    with caplog.at_level(logging.INFO, "hearth"):
-        for _ in range(2):
-            system = prompt(1_100)
-            first.serve(system + prompt(300))
-            assert ours.serve(system + prompt(300)) == 0
-    assert caplog.text.count("Hearth has 1024 tokens of a prompt, but their last checkpoint is after 0") == 1
 
 
 def test_a_prompt_that_branches_late_loads_a_periodic_checkpoint(engine: MakeEngine):
@@ -117,11 +107,12 @@ def test_a_prompt_that_branches_late_loads_a_periodic_checkpoint(engine: MakeEng
     assert engine("sliding window").serve(tokens[:1_700] + prompt(100)) == 6 * SEGMENT_TOKENS
 
 
-def test_the_end_of_a_retained_range_gets_a_checkpoint(engine: MakeEngine):
+@pytest.mark.parametrize("model", ["sliding window", "states"])
+def test_the_end_of_a_retained_range_gets_a_checkpoint(engine: MakeEngine, model: str):
     system = prompt(600)
     action = {"action_type": "kv.retain", "action_version": "1.0", "payload": {"token_end": 600, "priority": 80}}
-    engine("sliding window").serve(system + prompt(300), extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
-    assert engine("sliding window").serve(system + prompt(300)) == 592
+    engine(model).serve(system + prompt(300), extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
+    assert engine(model).serve(system + prompt(300)) == 592
 
 
 def test_a_checkpoint_that_was_evicted_before_its_segments_is_saved_again(engine: MakeEngine):
@@ -170,7 +161,7 @@ def test_layers_that_are_too_large_for_a_part_are_divided(engine: MakeEngine, mo
     first, tokens = engine(model, pages=1_500), prompt(1_100)
     first.serve(tokens)
     assert len(first.workers[0]._worker._caches) == len(first._layers)
-    assert engine(model, pages=1_500).serve(tokens) >= 1_024
+    assert engine(model, pages=1_500).serve(tokens) == last_block_end(first, tokens)
 
 
 @pytest.mark.parametrize(("part", "loaded"), [(0, 0), (1, 512)])
@@ -224,8 +215,8 @@ def test_checkpoints_are_taken_once_and_the_last_one_first():
 
 
 def test_the_end_of_the_previous_answer_is_no_branch():
-    assert is_branch(0, 16, PAGE_TOKENS) and is_branch(1_000, 1_064, PAGE_TOKENS)
-    assert not is_branch(1_000, 1_024, PAGE_TOKENS) and not is_branch(0, 0, PAGE_TOKENS)
+    assert is_branch(0, 256) and is_branch(16_000, 17_024)
+    assert not is_branch(16_000, 16_384) and not is_branch(0, 0)
 
 
 def before_next_load(ours: Engine, action: Callable[[], Any]) -> None:

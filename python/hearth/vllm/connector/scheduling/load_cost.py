@@ -1,7 +1,7 @@
 """Decides which part of a prompt to load, from the speeds that this engine has measured. Pure.
 
 The time to compute tokens grows with their position in the prompt, because each one attends to all before it. The time to
-load a block depends on the slowest tier that has a part of the load.
+load a token depends on the slowest tier that has a part of the load.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,8 +22,8 @@ RETRY_SHARE = 0.1
 """Part of a prompt with which a tier that was too slow is tried again."""
 LOAD_DECAY = 0.45
 """Factor by which each measured load reduces the weight of the earlier ones."""
-LOAD_BLOCKS_MIN = 64
-"""Smaller loads measure the latency of the store and not its bandwidth, and count as this many blocks."""
+LOAD_TOKENS_MIN = 1_024
+"""Smaller loads measure the latency of the store and not its bandwidth, and count as this many tokens."""
 BACKOFF_SECONDS_MIN = 0.25
 """The first time for which an engine avoids an operation that was too slow. A short stall thus has a short effect."""
 BACKOFF_SECONDS_MAX = 30
@@ -104,36 +104,35 @@ def count_pairs(first: int, last: int) -> int:
 
 @dataclass
 class TierSpeed:
-    """The time to load blocks from a tier: decayed sums of the durations of loads and of their blocks."""
+    """The time to load tokens from a tier: decayed sums of the durations of loads and of their tokens."""
 
     seconds: float = 0
-    blocks: float = 0
+    tokens: float = 0
     late_at: float | None = None
     """The end of the first load that was slower than computing since the last fast one; `None` if the last load was fast."""
     retries: Backoff = field(default_factory=Backoff)
     """The pause after which the tier is tried again while it is too slow."""
 
     @property
-    def block_seconds(self) -> float:
-        """The time for a block; 0 if it is unknown."""
+    def token_seconds(self) -> float:
+        """The time for a token; 0 if it is unknown."""
         # A tier that seems to cost no time is chosen for loads, and these measure it.
-        return self.seconds / self.blocks if self.blocks else 0
+        return self.seconds / self.tokens if self.tokens else 0
 
 
 @dataclass
 class LoadCost:
-    """Compares the time to load the blocks of a prompt with the time to compute them."""
+    """Compares the time to load the tokens of a prompt with the time to compute them."""
 
-    block_tokens: int
     compute: ComputeSpeed = field(default_factory=ComputeSpeed)
     _slow_lookups: Backoff = field(default_factory=Backoff)
     _was_lookup_slow: bool = False
     _tiers: dict[str, TierSpeed] = field(default_factory=dict)
 
-    def record_load(self, tier: str, blocks: int, seconds: float, compute_block_seconds: float | None, now: float) -> None:
-        """Updates the measured speed of a tier with a load that has delivered `blocks` blocks in `seconds`.
+    def record_load(self, tier: str, tokens: int, seconds: float, compute_token_seconds: float | None, now: float) -> None:
+        """Updates the measured speed of a tier with a load that has delivered `tokens` tokens in `seconds`.
 
-        `tier` is the slowest tier that had one of the blocks. `compute_block_seconds` is the time to compute one block instead,
+        `tier` is the slowest tier that had one of the tokens. `compute_token_seconds` is the time to compute one token instead,
         if it is known. A load is *late* if it was slower than computing, or if that time is unknown.
 
         One stall must not make a tier seem slow. So a late load counts only if it began after the end of an earlier late load,
@@ -141,8 +140,8 @@ class LoadCost:
         """
         speed = self._tiers.setdefault(tier, TierSpeed())
         # The duration of a small load shows the latency of the store, and would understate its bandwidth.
-        blocks = max(blocks, LOAD_BLOCKS_MIN)
-        is_late = compute_block_seconds is None or seconds > compute_block_seconds * blocks
+        tokens = max(tokens, LOAD_TOKENS_MIN)
+        is_late = compute_token_seconds is None or seconds > compute_token_seconds * tokens
         if is_late:
             if speed.late_at is None:
                 speed.late_at = now
@@ -153,13 +152,13 @@ class LoadCost:
         elif speed.late_at is not None:
             # The tier has recovered. Its slow measurements would keep further loads away from it.
             speed.seconds = 0
-            speed.blocks = 0
+            speed.tokens = 0
             speed.late_at = None
         speed.seconds = LOAD_DECAY * speed.seconds + seconds
-        speed.blocks = LOAD_DECAY * speed.blocks + blocks
+        speed.tokens = LOAD_DECAY * speed.tokens + tokens
 
     def record_lookup(self, seconds: float, first: int, last: int, now: float) -> None:
-        """Records that a request has waited `seconds` for the lookup of its blocks from `first` to `last`.
+        """Records that a request has waited `seconds` for the lookup of its tokens from `first` to `last`.
 
         Two slow lookups in a row start a period in which `is_lookup_late` limits the waits. A fast lookup ends that period.
         """
@@ -172,7 +171,7 @@ class LoadCost:
         self._was_lookup_slow = is_slow
 
     def is_lookup_late(self, seconds: float, first: int, last: int, now: float) -> bool:
-        """Returns whether a request should compute its blocks from `first` to `last`, rather than wait `seconds` for their
+        """Returns whether a request should compute its tokens from `first` to `last`, rather than wait `seconds` for their
         lookup.
 
         That is the case only while recent lookups were slow, and only if the wait is long compared with the computation.
@@ -180,43 +179,43 @@ class LoadCost:
         return now < self._slow_lookups.until and seconds > self._lookup_seconds_max(first, last)
 
     def _lookup_seconds_max(self, first: int, last: int) -> float:
-        """Returns the longest worthwhile wait for the lookup of the blocks from `first` to `last`.
+        """Returns the longest worthwhile wait for the lookup of the tokens from `first` to `last`.
 
         That is `LOOKUP_SHARE` of the time to compute them, and unlimited until the engine has measured its speed.
         """
-        compute_seconds = self._compute_seconds(first, last)
+        compute_seconds = self.compute.seconds(first, last)
         if compute_seconds is None:
             return inf
         return LOOKUP_SHARE * compute_seconds
 
     def choose_load_end(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
-        """Returns the block at which a load from block `first` on should end to save the most time; `first` if no load saves any.
+        """Returns the token at which a load from token `first` on should end to save the most time; `first` if no load saves any.
 
-        `runs` describes the stored blocks, as the end and the tier of each run of blocks on one tier. `ends` are the positions at
+        `runs` describes the stored tokens, as the end and the tier of each run of tokens on one tier. `ends` are the positions at
         which the request can continue after a load, in ascending order, up to the end of the last run. Later tokens take longer
         to compute, so only the last of `ends` within a run can be the best.
 
         If a tier that was too slow is due for another measurement, the result is later than the best end, so that the load
-        includes some of the blocks that it would otherwise leave out.
+        includes some of the tokens that it would otherwise leave out.
         """
         best_end = first
         best_saved_seconds = 0.0
         run_start = first
         earlier_runs_seconds = 0.0
         for run_end, tier in runs:
-            # A tier without a measurement costs no time, so its blocks are loaded, which measures it.
-            block_seconds = self._tiers[tier].block_seconds if tier in self._tiers else 0
+            # A tier without a measurement costs no time, so its tokens are loaded, which measures it.
+            token_seconds = self._tiers[tier].token_seconds if tier in self._tiers else 0
             end = _last_end_within(ends, run_start, run_end)
             if end is not None:
-                compute_seconds = self._compute_seconds(first, end)
+                compute_seconds = self.compute.seconds(first, end)
                 if compute_seconds is None:
                     # Until the engine has measured its speed, it loads everything.
                     return ends[-1]
-                saved_seconds = compute_seconds - earlier_runs_seconds - block_seconds * (end - run_start)
+                saved_seconds = compute_seconds - earlier_runs_seconds - token_seconds * (end - run_start)
                 if saved_seconds >= best_saved_seconds:
                     best_end = end
                     best_saved_seconds = saved_seconds
-            earlier_runs_seconds += block_seconds * (run_end - run_start)
+            earlier_runs_seconds += token_seconds * (run_end - run_start)
             run_start = run_end
         # If this extends the load, it also starts the tier's next pause, so that only one request pays for the measurement.
         return self._extend_for_retry(best_end, runs, ends, now)
@@ -224,35 +223,31 @@ class LoadCost:
     def _extend_for_retry(self, best_end: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
         """Returns `best_end`, or a later one of `ends` if a tier that was too slow is due for another measurement.
 
-        Only a load can show that the tier is fast again. So after each pause, one load also takes `RETRY_SHARE` of the blocks
+        Only a load can show that the tier is fast again. So after each pause, one load also takes `RETRY_SHARE` of the tokens
         that it would otherwise leave out.
         """
         omitted_tiers = [self._tiers[tier] for run_end, tier in runs if run_end > best_end and tier in self._tiers]
         if not omitted_tiers:
             return best_end
-        slowest = max(omitted_tiers, key=lambda speed: speed.block_seconds)
+        slowest = max(omitted_tiers, key=lambda speed: speed.token_seconds)
         if now < slowest.retries.until:
             return best_end
 
         # The next pause starts now. It has no effect if the tier turns out to be fast.
         slowest.retries.record_failure(now)
-        retried_blocks = max(1, int(RETRY_SHARE * (ends[-1] - best_end)))
-        return ends[bisect_left(ends, best_end + retried_blocks)]
+        retried_tokens = max(1, int(RETRY_SHARE * (ends[-1] - best_end)))
+        return ends[bisect_left(ends, best_end + retried_tokens)]
 
-    def is_store_faster(self, first: int, blocks: int) -> bool:
-        """Returns whether loading `blocks` blocks from a node's memory is faster than computing them from block `first` on.
+    def is_store_faster(self, first: int, tokens: int) -> bool:
+        """Returns whether loading `tokens` tokens from a node's memory is faster than computing them from token `first` on.
 
         The result is true as long as either speed is unknown.
         """
         host_speed = self._tiers.get("host")
-        compute_seconds = self._compute_seconds(first, first + blocks)
+        compute_seconds = self.compute.seconds(first, first + tokens)
         if host_speed is None or compute_seconds is None:
             return True
-        return host_speed.block_seconds * blocks < compute_seconds
-
-    def _compute_seconds(self, first: int, end: int) -> float | None:
-        """Returns the time to compute the blocks from `first` to `end` of a prompt; `None` before the first step."""
-        return self.compute.seconds(first * self.block_tokens, end * self.block_tokens)
+        return host_speed.token_seconds * tokens < compute_seconds
 
 
 def _last_end_within(ends: Sequence[int], run_start: int, run_end: int) -> int | None:

@@ -2,7 +2,6 @@
 
 from collections import deque
 
-from ....engine.reports.causes import CauseEnds
 from ....engine.reports.reporter import EngineReporter
 from .load_cost import STEP_TOKENS_MIN, ComputeSpeed
 from .request_state import TrackedRequest
@@ -21,17 +20,18 @@ class PromptCounter:
         # The first and the last token of each load whose saved time is not counted yet.
         self._unestimated: deque[tuple[int, int]] = deque(maxlen=UNESTIMATED_LOADS_MAX)
 
-    def count_prompt(self, tracked: TrackedRequest, first_token: int, causes: CauseEnds = ()) -> None:
+    def count_prompt(self, tracked: TrackedRequest) -> None:
         """Reports how many tokens of a request's prompt came from vLLM's own cache, came from Hearth, and are computed.
 
-        The request's first step begins at `first_token`. After a failed load, that is before the planned end of the load, and
-        only the tokens up to it count as loaded. Computed tokens to which none of `causes` applies count as not stored.
+        The request's first step begins at its `first_token`. After a failed load, that is before the planned end of the load, and
+        only the tokens up to it count as loaded. Computed tokens to which none of its `causes` applies count as not stored.
         """
+        first_token = tracked.first_token
         loaded_end_token = min(first_token, tracked.loaded_end_token)
         loaded_tokens = max(0, loaded_end_token - tracked.cached_tokens)
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
         self._reporter.count_prompt(
-            engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens, causes=causes
+            engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens, causes=tracked.causes
         )
         if loaded_tokens:
             # The time that the load has saved is reported too. That has to wait if the engine has not measured its speed yet.

@@ -1,15 +1,18 @@
-"""What the scheduler part of the connector knows about one request."""
+"""What the scheduler part of the connector knows about one request. Positions count tokens."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
+from ....engine.device.transfer import SegmentTransfer
 from ....engine.hints import Hints
+from ....engine.reports.causes import CauseEnds
 from ....engine.tiers import TIERS_FASTEST_FIRST
 from ...lookup import ChainLookup, RetryingLookup
 from ..plan import LoadMeasurement
-from .checkpoint_queue import CheckpointQueue
+from .checkpoints import CheckpointPlaces, CheckpointQueue
+from .geometry import round_down
 from .save_queue import SaveQueue
 from .shared_prefill import PrefillTurn
 
@@ -17,8 +20,8 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 
-class BlockRun(NamedTuple):
-    """Consecutive blocks with the same result of a lookup. They start at the end of the previous run."""
+class TokenRun(NamedTuple):
+    """Consecutive tokens with the same result of a lookup. They start at the end of the previous run."""
 
     end: int
     outcome: str
@@ -27,22 +30,22 @@ class BlockRun(NamedTuple):
 
 @dataclass
 class RequestLookup:
-    """The lookup of a request's blocks from `first` to `last`, and its results."""
+    """The lookup of a request's tokens from `first` to `last`, and its results."""
 
     first: int
     last: int
-    segment_blocks: int
+    places: CheckpointPlaces
     segments: ChainLookup
-    """The lookup of the segments, starting with the one that has block `first`."""
+    """The lookup of the segments, starting with the one that has token `first`."""
     checkpoints: ChainLookup | None = None
-    """For a model with checkpoints: at first, the lookup of one part of the checkpoint after each block. Then that of all parts
-    at `checkpoint_ends`."""
-    checkpoint_ends: list[int] | None = None
+    checkpoint_ends: Sequence[int] = ()
+    """The positions whose keys `checkpoints` has, in ascending order."""
+    is_first_round: bool = True
     began: float = 0
     planned_steps: int | None = None
     """Number of steps that the engine had planned when the lookup began; `None` once the lookup's duration is recorded."""
     chosen_end: int | None = None
-    """The end of the blocks to load, once it is known."""
+    """The end of the tokens to load, once it is known."""
 
     def calls(self) -> list[RetryingLookup]:
         """Returns the client's calls for the segments and for the checkpoints, so that the caller can wait for or cancel them."""
@@ -57,62 +60,68 @@ class RequestLookup:
         """
         return all(call.results() is not None for call in self.calls())
 
-    def runs(self) -> list[BlockRun]:
-        """Returns the results for the segments, combined into runs of consecutive blocks with the same status."""
+    def runs(self) -> list[TokenRun]:
+        """Returns the results for the segments, combined into runs of consecutive tokens with the same status."""
         runs = []
         end = self._segments_start()
         for status, segments in groupby(self.segments.statuses()):
-            end += len(list(segments)) * self.segment_blocks
-            runs.append(BlockRun(end, status))
+            end += len(list(segments)) * self._segment_tokens
+            runs.append(TokenRun(end, status))
         return runs
 
-    def stored_runs(self) -> list[BlockRun]:
+    def stored_runs(self) -> list[TokenRun]:
         """Returns the runs before the first missing segment. Their statuses are tiers."""
         return list(takewhile(lambda run: run.outcome in TIERS_FASTEST_FIRST, self.runs()))
 
     def stored_end(self) -> int:
-        """Returns the position of the block at which the first missing segment begins, or else the end of the last segment."""
+        """Returns the position at which the first missing segment begins, or else the end of the last segment."""
         runs = self.stored_runs()
         return runs[-1].end if runs else self._segments_start()
 
-    def ends(self, dropped_blocks: int) -> Sequence[int]:
-        """Returns the positions at which a load could end, in ascending order and counted in blocks.
+    def has_failed(self) -> bool:
+        """Returns whether the store may have more of the prompt than the lookup has found, because a call has failed."""
+        statuses = set(self.segments.statuses()) | set(self._checkpoint_statuses())
+        return not statuses.issubset([*TIERS_FASTEST_FIRST, "not_stored"])
 
-        A model with windows or states can continue only at a stored checkpoint. Any other model can continue after each stored
-        segment. `dropped_blocks` at the end of the stored segments cannot be used, because of speculative decoding.
-        """
-        stored_end = self.stored_end()
-        if self.checkpoints is None:
-            # The request can continue after each segment, and after the last block that it can use.
-            usable_end = min(stored_end - dropped_blocks, self.last)
-            if usable_end <= self.first:
-                return []
-            first_segment_end = self._segments_start() + self.segment_blocks
-            return [*range(first_segment_end, usable_end, self.segment_blocks), usable_end]
+    def positions_in_segment(self, token: int) -> range:
+        """Returns the possible ends of the load that lie within the segment of `token`, and after that token."""
+        segment_end = round_down(token, self._segment_tokens) + self._segment_tokens
+        return self.places.geometry.matches(token, min(segment_end - 1, self.last))
 
-        if self.segment_blocks > 1:
+    def ends(self) -> list[int]:
+        """Returns the positions at which a load could end, in ascending order."""
+        segments_end = self.end_without_checkpoint()
+        ends = []
+        if segments_end > self.first:
+            ends = [*range(self._segments_start() + self._segment_tokens, segments_end, self._segment_tokens), segments_end]
+
+        if self.places.geometry.has_tails:
             # A checkpoint has the blocks of its own segment, so it may lie within the first missing segment. One at the end
             # of that segment is not used, so that the request computes and stores the segment.
-            usable_end = stored_end + self.segment_blocks - 1
+            usable_end = self.stored_end() + self._segment_tokens - 1
         else:
-            usable_end = stored_end - dropped_blocks
-        # The first round of the lookup has a result for every block, and the second round only for its candidates.
-        positions = range(self.first + 1, self.last + 1) if self.checkpoint_ends is None else self.checkpoint_ends
-        results = zip(positions, self.checkpoints.statuses(), strict=True)
-        return [end for end, status in results if status in TIERS_FASTEST_FIRST and end <= usable_end]
+            usable_end = self.stored_end() - self.places.dropped_tokens
+        results = zip(self.checkpoint_ends, self._checkpoint_statuses(), strict=True)
+        return ends + [end for end, status in results if status in TIERS_FASTEST_FIRST and segments_end < end <= usable_end]
 
-    def tiers(self, end: int) -> list[BlockRun]:
-        """Returns from which tiers a load up to block `end` would come, as runs of blocks.
+    def end_without_checkpoint(self) -> int:
+        """Returns how far the request can load from segments alone."""
+        if self.places.groups.needs_checkpoints:
+            return self.first
+        return min(self.stored_end() - self.places.dropped_tokens, self.last)
 
-        Blocks after the stored segments come from a checkpoint, and are assumed to be in host memory.
+    def tiers(self, end: int) -> list[TokenRun]:
+        """Returns from which tiers a load up to `end` would come, as runs of tokens.
+
+        Tokens after the stored segments come from a checkpoint, and are assumed to be in host memory.
         """
         runs = []
         covered_end = self.first
-        for run in [*self.stored_runs(), BlockRun(end, "host")]:
+        for run in [*self.stored_runs(), TokenRun(end, "host")]:
             if covered_end >= end:
                 break
             covered_end = min(run.end, end)
-            runs.append(BlockRun(covered_end, run.outcome))
+            runs.append(TokenRun(covered_end, run.outcome))
         return runs
 
     def missing_segments(self) -> list[range]:
@@ -125,34 +134,43 @@ class RequestLookup:
         for run in self.runs():
             # After a failed lookup, the segments may well be stored, so they are not saved again.
             if run.outcome == "not_stored":
-                missing.append(range(start // self.segment_blocks, run.end // self.segment_blocks))
+                missing.append(range(start // self._segment_tokens, run.end // self._segment_tokens))
             start = run.end
         return missing
 
     def missing_checkpoints(self) -> list[int]:
         """Returns those of `checkpoint_ends` at which the store is known to lack a checkpoint."""
-        if self.checkpoints is None or self.checkpoint_ends is None:
-            return []
-        results = zip(self.checkpoint_ends, self.checkpoints.statuses(), strict=True)
+        results = zip(self.checkpoint_ends, self._checkpoint_statuses(), strict=True)
         return [end for end, status in results if status == "not_stored"]
 
+    @property
+    def _segment_tokens(self) -> int:
+        return self.places.geometry.segment_tokens
+
+    def _checkpoint_statuses(self) -> list[str]:
+        return self.checkpoints.statuses() if self.checkpoints else []
+
     def _segments_start(self) -> int:
-        """Returns the start of the segment that has block `first`."""
-        return self.first - self.first % self.segment_blocks
+        """Returns the start of the segment that has token `first`."""
+        return round_down(self.first, self._segment_tokens)
 
 
 @dataclass
 class RequestLoad:
     """A load that has not ended in all workers."""
 
-    pages: Sequence[int]
-    """The pages of its first group of layers."""
+    transfers: list[SegmentTransfer]
+    tokens: int
     tier: str
     """The slowest tier that has one of its blocks."""
-    compute_block_seconds: float | None
-    """The time to compute one of its blocks instead, if it is known."""
+    compute_token_seconds: float | None
+    """The time to compute one of its tokens instead, if it is known."""
     measured: list[LoadMeasurement] = field(default_factory=list)
     """The results of the workers in which it has ended."""
+
+    def writes_any(self, pages: set[int]) -> bool:
+        """Returns whether the load has one of `pages`, for a model with one group of layers."""
+        return any(not pages.isdisjoint(transfer.pages[0]) for transfer in self.transfers)
 
 
 @dataclass(frozen=True)
@@ -185,6 +203,10 @@ class TrackedRequest:
     loaded_end_token: int = 0
     """End of the tokens that were loaded."""
     load: RequestLoad | None = None
+    causes: CauseEnds = ()
+    """Why it computes tokens that may be stored."""
+    first_token: int = 0
+    """The token at which its first step has begun."""
     is_counted: bool = False
     """Whether the tokens of its prompt are counted. A request that is preempted starts again, and counts only once."""
     has_failed: bool = False
@@ -193,13 +215,15 @@ class TrackedRequest:
     """Its claim to compute the missing blocks, or its wait for the engine that has claimed them."""
     awaited_checkpoint: int = 0
     """The position of the checkpoint whose key is the last one of `turn`; 0 if the turn has no checkpoint."""
-    saved_checkpoint: list[bytes] = field(default_factory=list)
-    """The key of the last checkpoint that it has saved, if any."""
+    saved_checkpoint: int = 0
+    """The position of the last checkpoint that it has saved; 0 if there is none."""
     save_queue: SaveQueue | None = None
     """The segments to save, once the request runs."""
     checkpoint_queue: CheckpointQueue | None = None
-    """For a model with windows and no states: the checkpoints to save, once the request runs."""
+    """The checkpoints to save or to request from vLLM, once the request runs."""
     branch: int = 0
     """The position at which its prompt leaves the stored segments, if it is to save a checkpoint there; otherwise 0."""
+    cached_branch: int | None = None
+    """For a model with states: the position at which its prompt leaves the engine's own cache, or 0."""
     awaited_load: SharedLoad | None = None
     """The load of another request for which it has waited last."""

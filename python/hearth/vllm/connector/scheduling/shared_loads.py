@@ -2,13 +2,13 @@
 
 vLLM shares the pages of a prefix only after its load has ended. Until then, each further request would get pages of its own,
 and load the same blocks. So it waits for the first load, and then finds the prefix in the engine's own cache.
-Positions count the engine's blocks.
+Positions count tokens.
 """
 
 from ....engine.device.transfer import SHARED_LENGTH_FACTOR
 from ....engine.hints import Urgency
 from ...internals import is_loading, keep_checkpoint
-from .geometry import BlockGeometry
+from .checkpoints import CheckpointPlaces
 from .request_state import SharedLoad, TrackedRequest
 
 MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")
@@ -17,19 +17,19 @@ MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")
 class SharedLoads:
     """The loads in flight. A load has a deadline, so a wait for one has too."""
 
-    def __init__(self, geometry: BlockGeometry, *, has_checkpoints: bool) -> None:
-        self._geometry = geometry
-        self._has_checkpoints = has_checkpoints
+    def __init__(self, places: CheckpointPlaces) -> None:
+        self._places = places
+        self._geometry = places.geometry
         # The loads by the hash of their first block, and then by their request.
         self._loads: dict[bytes, dict[str, SharedLoad]] = {}
         self._first_hashes: dict[str, bytes] = {}
 
     def add(self, owner: TrackedRequest, first: int, end: int) -> None:
-        """Records that a request loads the blocks from `first` to `end`."""
+        """Records that a request loads the tokens from `first` to `end`."""
         # A request that was preempted may still have the entry of its earlier load.
         self.remove(owner)
         name = owner.request.request_id
-        first_hash = self._hash_before(owner, first + 1)
+        first_hash = self._hash_before(owner, first + self._geometry.match_tokens)
         self._first_hashes[name] = first_hash
         self._loads.setdefault(first_hash, {})[name] = SharedLoad(owner, first, end)
 
@@ -44,14 +44,14 @@ class SharedLoads:
             del self._loads[first_hash]
 
     def find(self, tracked: TrackedRequest, first: int, end: int) -> SharedLoad | None:
-        """Returns another request's running load for which `tracked` should wait, rather than load the blocks from `first` to
+        """Returns another request's running load for which `tracked` should wait, rather than load the tokens from `first` to
         `end`.
 
         That load must begin with the same block, be at least as urgent, and not be much longer. Returns `None` without one.
         """
         if self._has_waited_without_result(tracked, first):
             return None
-        first_hash = self._hash_before(tracked, first + 1)
+        first_hash = self._hash_before(tracked, first + self._geometry.match_tokens)
         for load in self._loads.get(first_hash, {}).values():
             # A much longer or less urgent load would end later than a load of the request's own.
             is_short = load.end - load.first <= SHARED_LENGTH_FACTOR * (end - first)
@@ -66,45 +66,46 @@ class SharedLoads:
 
         vLLM caches loaded pages by itself, but keeps the windows and states at the end of the load only if it is asked to.
         """
-        if self._has_checkpoints:
-            keep_checkpoint(load.owner.request, load.end * self._geometry.block_tokens)
+        if self._places.groups.needs_checkpoints:
+            keep_checkpoint(load.owner.request, load.end)
 
     def has_missed(self, load: SharedLoad, tracked: TrackedRequest, first: int) -> bool:
-        """Returns whether another request's `load` has failed, and should have delivered the block `first` that `tracked`
+        """Returns whether another request's `load` has failed, and should have delivered the token `first` that `tracked`
         needs.
         """
         if not load.owner.has_failed or first >= load.end:
             return False
-        return self._have_same_prefix(load, tracked, first + 1)
+        return self._have_same_prefix(load, tracked, first + self._geometry.match_tokens)
 
     def _has_waited_without_result(self, tracked: TrackedRequest, first: int) -> bool:
         """Returns whether a request has waited for another load, which has ended without giving it any cached block.
 
-        `first` is the first block that the request still lacks. Such a request does not wait again, because all loads would then
+        `first` is the first token that the request still lacks. Such a request does not wait again, because all loads would then
         run one after the other.
         """
         awaited = tracked.awaited_load
         return awaited is not None and not is_loading(awaited.owner.request) and first <= awaited.first
 
     def _is_useful(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
-        """Returns whether another request's `load` has enough blocks in common with `tracked`, which would load up to block
+        """Returns whether another request's `load` has enough blocks in common with `tracked`, which would load up to
         `end`.
         """
-        if self._has_checkpoints:
+        if self._places.groups.needs_checkpoints:
             # The load has windows and states only for its own end.
-            return load.end <= end and self._have_same_prefix(load, tracked, load.end)
+            # Within a block, vLLM keeps these only if that is the end of the prompt.
+            is_kept = load.end % self._geometry.block_tokens == 0 or load.end == self._places.prompt_end(load.owner.request)
+            return is_kept and load.end <= end and self._have_same_prefix(load, tracked, load.end)
         # The two requests must have one segment's length of the load in common, or all blocks of the shorter load.
-        needed_end = min(load.first + self._geometry.segment_blocks, load.end, end)
+        needed_end = min(load.first + self._geometry.segment_tokens, load.end, end)
         return self._have_same_prefix(load, tracked, needed_end)
 
     def _have_same_prefix(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
-        """Returns whether a request and the owner of a load have the same blocks up to `end`."""
+        """Returns whether a request and the owner of a load have the same tokens up to `end`."""
         return self._hash_before(load.owner, end) == self._hash_before(tracked, end)
 
     def _hash_before(self, tracked: TrackedRequest, end: int) -> bytes:
-        """Returns the hash of a request's blocks up to `end`."""
-        (block_hash,) = self._geometry.hashes(tracked.request, end - 1, end)
-        return block_hash
+        """Returns the hash of a request's tokens up to `end`."""
+        return self._geometry.hash_before(tracked.request, end)
 
 
 def _urgency_rank(tracked: TrackedRequest) -> int:

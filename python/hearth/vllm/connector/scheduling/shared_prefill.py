@@ -68,15 +68,14 @@ class PrefillTurn:
 class SharedPrefill:
     """Claims the missing blocks of prompts. No method waits."""
 
-    def __init__(self, cost: LoadCost, step_tokens: int, timeout_ms: int, segment_blocks: int = 1) -> None:
+    def __init__(self, cost: LoadCost, step_tokens: int, timeout_ms: int, segment_tokens: int) -> None:
         """Creates the claims of one engine.
 
         `step_tokens` is the greatest number of tokens in a step. `timeout_ms` is the time that the cluster gets at least to
-        answer a claim. `cost` counts the engine's own blocks, of which a segment has `segment_blocks`.
+        answer a claim.
         """
         self._cost = cost
-        self._segment_blocks = segment_blocks
-        self._segment_tokens = segment_blocks * cost.block_tokens
+        self._segment_tokens = segment_tokens
         self._step_tokens = step_tokens
         self._timeout_ms = timeout_ms
         self._engine = os.urandom(16)
@@ -96,7 +95,7 @@ class SharedPrefill:
         turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, began=now)
 
         compute_seconds = self._compute_seconds(first, len(keys))
-        is_store_faster = self._cost.is_store_faster(first * self._segment_blocks, len(keys) * self._segment_blocks)
+        is_store_faster = self._cost.is_store_faster(first * self._segment_tokens, len(keys) * self._segment_tokens)
         if compute_seconds >= SHARED_SECONDS_MIN and now >= self._backoff.until and is_store_faster:
             # The longer the blocks take to compute, the longer a wait for the cluster's answer is worthwhile.
             deadline_ms = max(self._timeout_ms, int(1_000 * CLAIM_SHARE * compute_seconds))

@@ -1,8 +1,9 @@
 """The keys and the page numbers of a request's segments and checkpoints. The scheduler decides which to transfer."""
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from math import ceil
 
 from ....engine.device.transfer import CacheId, SegmentTransfer
 from ...internals import PageNumbers
@@ -18,7 +19,6 @@ class TransferBuilder:
 
     def __init__(self, geometry: BlockGeometry, groups: LayerGroups, weights: EngineWeights) -> None:
         self._geometry = geometry
-        self._segment_blocks = geometry.segment_blocks
         self._groups = groups
         self._weights = weights
 
@@ -27,52 +27,80 @@ class TransferBuilder:
 
         A key is the hash of the segment's last block, preceded by the id of the request's LoRA adapter if it has one.
         """
-        hashes = self._geometry.hashes(tracked.request, first_segment, end_segment, self._segment_blocks)
+        hashes = self._geometry.segment_hashes(tracked.request, first_segment, end_segment)
         if not tracked.adapter:
             return hashes
         return [tracked.adapter + segment_hash for segment_hash in hashes]
 
-    def checkpoint_keys(self, tracked: TrackedRequest, first: int, end: int) -> list[bytes]:
-        """Returns the keys of the checkpoints after each of the blocks from `first` to `end`."""
+    def checkpoint_keys(self, tracked: TrackedRequest, ends: Iterable[int]) -> list[bytes]:
+        """Returns the keys of the checkpoints after these numbers of tokens, which vLLM must have hashed."""
         prefix = CHECKPOINT_PREFIX + tracked.adapter
-        return [prefix + block_hash for block_hash in self._geometry.hashes(tracked.request, first, end)]
+        hashes = tracked.request.block_hashes
+        hash_tokens = self._geometry.hash_tokens
+        return [prefix + hashes[end // hash_tokens - 1] for end in ends]
 
     def segments(
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
     ) -> SegmentTransfer:
         """Returns the transfer that loads or saves a request's segments at the positions `segments`.
 
-        `pages` are the request's page numbers by group of layers. With `wanted`, all blocks outside that range get page 0, which
-        a load does not write.
+        With `wanted`, the pages outside that range of tokens get the number 0, which a load does not write.
         """
-        blocks = range(segments.start * self._segment_blocks, segments.stop * self._segment_blocks)
+        segment_tokens = self._geometry.segment_tokens
+        tokens = range(segments.start * segment_tokens, segments.stop * segment_tokens)
         return SegmentTransfer(
             tracked.request.request_id,
             self.segment_keys(tracked, segments.start, segments.stop),
-            self._page_numbers(pages, blocks, wanted or blocks),
-            key_blocks=self._segment_blocks,
+            [self._select(pages, group, self._positions(group, tokens), wanted or tokens) for group in self._groups.in_segments],
+            key_blocks=self._geometry.segment_blocks,
             depth=segments.start,
             weights=self._weights.name,
             traceparent=tracked.traceparent,
         )
 
-    def checkpoint(
-        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
+    def load(
+        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], wanted: range, *, has_checkpoint: bool
     ) -> list[SegmentTransfer]:
-        """Returns the transfers that load or save a request's checkpoint at the end of the blocks `wanted`.
+        """Returns the transfers that load the tokens `wanted`: their segments, and the checkpoint at their end if there is one.
 
-        There is one transfer for each group with a state, one for each group with a window, and one for the blocks of the last
-        segment if segments have several blocks. `states` has the page of each group with a state. Blocks before `wanted` get page
-        0, which a load does not write.
+        Only the pages of these tokens are written. Other requests may be reading the earlier ones.
         """
-        end = wanted.stop
-        # A checkpoint has the depth and the retention of its last block.
-        last_segment = (end - 1) // self._segment_blocks
-        _, _, retention = next(tracked.hints.retentions(end - 1, end, self._geometry.block_tokens))
+        segments = range(wanted.start // self._geometry.segment_tokens, ceil(wanted.stop / self._geometry.segment_tokens))
+        checkpoint = []
+        if has_checkpoint:
+            states = {}
+            for group in self._groups.states:
+                # The engine continues from the state in the page of the last token.
+                (states[group],) = self._select(pages, group, self._positions(group, wanted[-1:]), wanted)
+            checkpoint = self._checkpoint(tracked, states, wanted.stop, partial(self._select, pages, wanted=wanted))
+            if self._geometry.has_tails:
+                segments = segments[:-1]
+        if not segments:
+            return checkpoint
+        return [_without_unneeded_start(self.segments(tracked, pages, segments, wanted)), *checkpoint]
+
+    def saved_checkpoint(
+        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], end: int
+    ) -> list[SegmentTransfer]:
+        """Returns the transfers that save a checkpoint after `end` tokens. `states` has the page of each group with a state."""
+        return self._checkpoint(tracked, states, end, partial(self._select_to_save, pages, end=end))
+
+    def _checkpoint(
+        self, tracked: TrackedRequest, states: dict[int, int], end: int, select: Callable[[int, range], Sequence[int]]
+    ) -> list[SegmentTransfer]:
+        """Returns the transfers of the checkpoint after `end` tokens: one for each state, for each window, and for the tail.
+
+        `select` returns the page numbers of a group at some positions in the request's list of pages.
+        """
+        geometry = self._geometry
+        # A checkpoint has the depth and the retention of its last tokens.
+        last_segment = (end - 1) // geometry.segment_tokens
+        end_match = end // geometry.match_tokens
+        _, _, retention = next(tracked.hints.retentions(end_match - 1, end_match, geometry.match_tokens))
         new_transfer = partial(
             SegmentTransfer,
             request=tracked.request.request_id,
-            keys=self.checkpoint_keys(tracked, end - 1, end),
+            keys=self.checkpoint_keys(tracked, [end]),
             depth=last_segment,
             retention=retention,
             is_checkpoint=True,
@@ -85,36 +113,55 @@ class TransferBuilder:
             transfers.append(new_transfer(pages=[[page]], cache=CacheId(group)))
         for group in self._groups.windows:
             window = self._groups.window_pages(group, end)
-            first_wanted_page = wanted.start * self._groups.pages_per_block(group)
-            numbers = _select(pages[group], window, first_wanted_page, window.stop)
-            transfers.append(new_transfer(pages=[numbers], key_blocks=len(window), cache=CacheId(group)))
-        if self._segment_blocks > 1:
-            # The last segment may be incomplete, so the checkpoint has its blocks too.
-            tail = range(last_segment * self._segment_blocks, end)
-            transfers.append(new_transfer(pages=self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
+            transfers.append(new_transfer(pages=[select(group, window)], key_blocks=len(window), cache=CacheId(group)))
+        if geometry.has_tails:
+            # The tail has whole blocks, because only the attention backend knows where a token is within a page.
+            tail = range(last_segment * geometry.segment_tokens, ceil(end / geometry.block_tokens) * geometry.block_tokens)
+            numbers = [select(group, self._positions(group, tail)) for group in self._groups.in_segments]
+            transfers.append(new_transfer(pages=numbers, key_blocks=len(tail) // geometry.block_tokens))
         return transfers
 
-    def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[Sequence[int]]:
-        """Returns the page numbers of `blocks` for each group of layers that is stored in segments.
+    def _positions(self, group: int, tokens: range) -> range:
+        """Returns the positions of the pages with `tokens` in a request's list of a group's pages."""
+        page_tokens = self._groups.page_tokens[group]
+        return range(tokens.start // page_tokens, ceil(tokens.stop / page_tokens))
 
-        Blocks that are not `wanted` get page 0, which a load does not write.
+    def _select(self, pages: Sequence[PageNumbers], group: int, positions: range, wanted: range) -> Sequence[int]:
+        """Returns a group's page numbers at `positions`. A page with none of the tokens `wanted` gets the number 0."""
+        wanted_positions = self._positions(group, wanted)
+        first = max(positions.start, wanted_positions.start)
+        end = min(positions.stop, wanted_positions.stop)
+        before = [0] * (first - positions.start)
+        after = [0] * (positions.stop - end)
+        # Unlike a list, an array reaches the workers without an object for each number.
+        return array("i", before + pages[group][first:end] + after)
+
+    def _select_to_save(self, pages: Sequence[PageNumbers], group: int, positions: range, end: int) -> Sequence[int]:
+        """Returns a group's page numbers at `positions` for the checkpoint after `end` tokens.
+
+        The size of a part follows from `end`, so another page of the request takes the place of one that vLLM has not allocated.
         """
-        numbers = []
-        for group in self._groups.in_segments:
-            per_block = self._groups.pages_per_block(group)
-            positions = range(blocks.start * per_block, blocks.stop * per_block)
-            numbers.append(_select(pages[group], positions, wanted.start * per_block, wanted.stop * per_block))
-        return numbers
+        numbers = pages[group][positions.start : self._positions(group, range(end)).stop]
+        if group in self._groups.draft_windows:
+            # The missing pages are behind the window of this prompt and of all longer ones. A shorter prompt gets worse drafts,
+            # which the model rejects.
+            allocated_page = next(filter(None, pages[group][positions.start :]), 0)
+            numbers = [number or allocated_page for number in numbers]
+        # No load writes the pages after `end`.
+        return array("i", numbers + numbers[-1:] * (len(positions) - len(numbers)))
 
 
-def _select(pages: PageNumbers, positions: range, first_wanted: int, end_wanted: int) -> Sequence[int]:
-    """Returns the page numbers at `positions` in a request's list `pages`.
+def _without_unneeded_start(load: SegmentTransfer) -> SegmentTransfer:
+    """Returns a load without the leading segments for which the request has no pages.
 
-    Positions before `first_wanted` and from `end_wanted` on get page 0, which a load does not write.
+    vLLM allocates no pages for tokens that are behind the sliding windows of all layers, so these need not be loaded.
     """
-    first = max(positions.start, first_wanted)
-    end = min(positions.stop, end_wanted)
-    before = [0] * (first - positions.start)
-    after = [0] * (positions.stop - end)
-    # Unlike a list, an array reaches the workers without an object for each number.
-    return array("i", before + pages[first:end] + after)
+    first = 0
+    # The last segment always stays.
+    while first < len(load.keys) - 1:
+        segment = load.cut(first, first + 1)
+        has_a_page = any(any(numbers) for numbers in segment.pages)
+        if has_a_page:
+            break
+        first += 1
+    return load.cut(first, len(load.keys))

@@ -1,6 +1,6 @@
 """Tests of the decision whether to load or to compute."""
 
-from itertools import accumulate, groupby
+from itertools import groupby
 
 import pytest
 
@@ -8,6 +8,7 @@ from hearth.engine.device.load_deadline import SLACK_SECONDS_MIN, LoadDeadline
 from hearth.vllm.connector.scheduling.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs
 
 BLOCK_TOKENS, BLOCKS = 16, 200
+TOKENS = BLOCKS * BLOCK_TOKENS
 TOKEN_SECONDS, PAIR_SECONDS = 1e-4, 1e-7
 NOW = 1_000
 
@@ -19,7 +20,7 @@ def compute_seconds(first: int, last: int) -> float:
 @pytest.fixture
 def cost() -> LoadCost:
     """An engine that has measured its own speed."""
-    cost = LoadCost(BLOCK_TOKENS)
+    cost = LoadCost()
     for first in range(0, 16_384, 2_048):
         cost.compute.record(2_048, count_pairs(first, first + 2_048), compute_seconds(first, first + 2_048))
     return cost
@@ -39,7 +40,7 @@ def test_equal_steps_give_the_time_of_a_token():
 
 
 def record(cost: LoadCost, tier: str, blocks: int, seconds: float, now: float) -> None:
-    cost.record_load(tier, blocks, seconds, compute_seconds(0, BLOCKS * BLOCK_TOKENS) / BLOCKS, now)
+    cost.record_load(tier, blocks * BLOCK_TOKENS, seconds, compute_seconds(0, TOKENS) / TOKENS, now)
 
 
 def make_slow(cost: LoadCost, tier: str) -> None:
@@ -50,16 +51,18 @@ def make_slow(cost: LoadCost, tier: str) -> None:
 
 
 def chosen(cost: LoadCost, tiers: list[str], now: float = NOW) -> int:
-    runs = [(len(list(alike)), tier) for tier, alike in groupby(tiers)]
-    ends = accumulate(length for length, _ in runs)
-    return cost.choose_load_end(
-        0, [(end, tier) for end, (_, tier) in zip(ends, runs, strict=True)], range(1, len(tiers) + 1), now
-    )
+    """Returns the number of blocks to load, given the tier of each."""
+    runs = []
+    end = 0
+    for tier, alike in groupby(tiers):
+        end += len(list(alike)) * BLOCK_TOKENS
+        runs.append((end, tier))
+    return cost.choose_load_end(0, runs, range(BLOCK_TOKENS, end + 1, BLOCK_TOKENS), now) // BLOCK_TOKENS
 
 
 def test_everything_is_loaded_until_loads_were_slow(cost):
     tiers = ["host"] * BLOCKS
-    assert chosen(LoadCost(BLOCK_TOKENS), tiers) == chosen(cost, tiers) == BLOCKS
+    assert chosen(LoadCost(), tiers) == chosen(cost, tiers) == BLOCKS
     record(cost, "host", 100, 0.01, 0)
     assert chosen(cost, tiers) == BLOCKS
     make_slow(cost, "nvme")
@@ -98,17 +101,17 @@ def test_a_slow_tier_is_tried_again_with_few_blocks_and_ever_less_often(cost):
 
 def test_a_model_with_states_tries_a_slow_tier_up_to_the_next_state(cost):
     make_slow(cost, "host")
-    ends = [BLOCKS // 2, BLOCKS]
-    assert [cost.choose_load_end(0, [(BLOCKS, "host")], ends, NOW + 1) for _ in range(2)] == [BLOCKS // 2, 0]
+    ends = [TOKENS // 2, TOKENS]
+    assert [cost.choose_load_end(0, [(TOKENS, "host")], ends, NOW + 1) for _ in range(2)] == [TOKENS // 2, 0]
 
 
 def test_after_slow_lookups_requests_wait_only_for_a_part_of_their_own_time(cost):
-    short, seconds = 4, compute_seconds(0, BLOCKS * BLOCK_TOKENS)
+    short, seconds = 64, compute_seconds(0, TOKENS)
     cost.record_lookup(0.08, 0, short, NOW)
     assert not cost.is_lookup_late(0.05, 0, short, NOW), "a single one may have been noticed late"
     cost.record_lookup(0.08, 0, short, NOW)
-    assert cost.is_lookup_late(0.005, 0, short, NOW) and cost.is_lookup_late(0.1 * seconds, 0, BLOCKS, NOW)
-    assert not cost.is_lookup_late(0.02 * seconds, 0, BLOCKS, NOW)
+    assert cost.is_lookup_late(0.005, 0, short, NOW) and cost.is_lookup_late(0.1 * seconds, 0, TOKENS, NOW)
+    assert not cost.is_lookup_late(0.02 * seconds, 0, TOKENS, NOW)
     assert not cost.is_lookup_late(0.05, 0, short, NOW + BACKOFF_SECONDS_MIN), "a short stall has a short effect"
 
 

@@ -36,7 +36,11 @@ STEP_TOKENS = 4 * BLOCK_TOKENS
 PROMPT = list(range(BLOCKS * BLOCK_TOKENS + 1))
 REGISTRATIONS = [
     WorkerRegistration(
-        hearth.Layout("scheduler", tensor_parallel=(rank, 2)), {}, (rank,), RETRIED_BYTES_MIN // BATCH, segment_caches=[CacheId()]
+        hearth.Layout("scheduler", block_tokens=BLOCK_TOKENS, tensor_parallel=(rank, 2)),
+        {},
+        (rank,),
+        RETRIED_BYTES_MIN // BATCH,
+        segment_caches=[CacheId()],
     )
     for rank in range(2)
 ]
@@ -54,7 +58,13 @@ def make_cache(config: VllmConfig, pages: int = 1_000, *, is_divided: bool = Fal
     spec.page_size_bytes = 1
     spec.max_memory_usage_bytes = group.max_allocated_blocks_per_request = lambda _: 1 << 20
     hash_tokens = BLOCK_TOKENS * (config.parallel_config.decode_context_parallel_size if is_divided else 1)
-    return SimpleNamespace(prefix_cacheable_group_ids=[0], kv_cache_groups=[group], hash_block_size=hash_tokens, num_blocks=pages)
+    return SimpleNamespace(
+        prefix_cacheable_group_ids=[0],
+        kv_cache_groups=[group],
+        hash_block_size=hash_tokens,
+        cache_hit_alignment_tokens=hash_tokens,
+        num_blocks=pages,
+    )
 
 
 def make_scheduler(
@@ -81,7 +91,8 @@ def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **s
     """Returns a client for the format of some workers with the weights of the tests."""
     weights = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).name
     client = AdapterClient(node.addr, deadline_ms=10_000)
-    return SegmentFormat.of_workers(workers).client_for(client, weights, **{"is_checkpoint": False} | selected)
+    segment_format = SegmentFormat.of_workers(workers, BLOCK_TOKENS, BLOCK_TOKENS)
+    return segment_format.client_for(client, weights, **{"is_checkpoint": False} | selected)
 
 
 @pytest.fixture
@@ -256,7 +267,7 @@ def test_a_late_load_on_eight_ranks_counts_once(cluster, scheduler, asked):
     for rank in range(8):
         report(scheduler, loads=[LoadMeasurement(asked.request_id, BLOCKS - rank, rank)])
     scheduler.take_output(KVConnectorOutput(finished_recving={asked.request_id}))
-    assert [call.args[1:3] for call in record.call_args_list] == [(BLOCKS - 7, 7)]
+    assert [call.args[1:3] for call in record.call_args_list] == [((BLOCKS - 7) * BLOCK_TOKENS, 7)]
 
 
 def test_a_load_waits_until_all_loads_could_be_computed_instead(cluster, asked):
@@ -275,7 +286,9 @@ def test_a_load_waits_until_all_loads_could_be_computed_instead(cluster, asked):
 def test_with_context_parallelism_a_page_number_covers_the_tokens_of_all_ranks(cluster):
     config, keys = served(), [os.urandom(32) for _ in range(BLOCKS // 2)]
     config.parallel_config.decode_context_parallel_size = 2
-    scheduler = make_scheduler(cluster[0], 10_000, config, is_divided=True)
+    scheduler = make_scheduler(cluster[0], 10_000, config, is_registered=False, is_divided=True)
+    workers = [replace(worker, layout=replace(worker.layout, block_tokens=2 * BLOCK_TOKENS)) for worker in REGISTRATIONS]
+    report(scheduler, registrations=workers)
     request = Request("request", PROMPT, SamplingParams(), None, block_hasher=lambda _: keys)
     loadable(scheduler, request)
     (move,) = step(scheduler, request, 0, len(PROMPT) - 2)

@@ -1,0 +1,164 @@
+"""The positions at which a request saves checkpoints (ADR 52, ADR 57). Pure. Positions count tokens.
+
+Every model has a checkpoint at the end of a prompt, where the next turn continues (INV-REUSE). A model with windows or states
+can continue nowhere else, so it also has one where a prompt leaves a stored prompt, and at the end of each range that the caller
+has marked. Checkpoints of windows at a fixed interval limit the loss of a prompt that branches anywhere else.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import ceil, inf, lcm
+from typing import TYPE_CHECKING
+
+from ....engine.hints import Hints
+from ..caches import LayerGroups
+from .geometry import BlockGeometry, round_down
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+INTERVAL_BYTES_FACTOR = 4
+"""The segments between two periodic checkpoints have this many times the bytes of one checkpoint."""
+BRANCH_TOKENS_MIN = 1_024
+"""The distance from the previous checkpoint from which a prompt always gets a checkpoint where it leaves the stored segments.
+A closer position gets one only if that doubles the loaded tokens. Most close positions are the end of the previous answer,
+where no other prompt continues."""
+LOST_TOKENS_MAX = 64
+"""Limit of the tokens of a prompt that its engine would reuse in the next turn, and that another engine cannot load."""
+GENERATION_PROMPT_TOKENS = 8
+"""The next turn may lack this many of a prompt's last tokens, because chat templates remove the start of the reasoning."""
+SUPERSEDED_POSITIONS_MAX = 512
+"""Limit of the positions at which a finished request looks for the ends of earlier turns."""
+
+
+@dataclass(frozen=True)
+class CheckpointPlaces:
+    """Chooses the positions of the checkpoints of one engine."""
+
+    geometry: BlockGeometry
+    groups: LayerGroups
+    dropped_tokens: int
+    """The tokens at the end of a prefix that the engine computes again because of speculative decoding."""
+    interval_tokens: int
+    """Distance between the periodic checkpoints of windows."""
+
+    def prompt_end(self, request: "Request") -> int:
+        """Returns the position from which both a repetition of a request's prompt and its next turn can continue."""
+        # The last token is always computed. vLLM keeps windows and states only directly before it.
+        omitted_tokens = 1 if self.groups.needs_checkpoints else GENERATION_PROMPT_TOKENS
+        return self.geometry.last_match(request, request.num_tokens - max(omitted_tokens, self.dropped_tokens))
+
+    def is_useful(self, position: int) -> bool:
+        """Returns whether a load needs a checkpoint to end at `position`."""
+        if self.groups.needs_checkpoints:
+            return position > 0
+        return position % self.geometry.segment_tokens != 0
+
+    def choose(self, request: "Request", start: int, hints: Hints, branches: Iterable[int]) -> "CheckpointQueue":
+        """Returns the checkpoints of a request that computes its tokens from `start` on.
+
+        `branches` are the positions at which its prompt leaves other prompts. For a model with states, the queue has the
+        positions at which vLLM is to keep a state. It lacks the end of the prompt, whose state vLLM always keeps.
+        """
+        ends = self._prompt_ends(request)
+        if not self.groups.needs_checkpoints:
+            return CheckpointQueue(start, filter(self.is_useful, ends))
+
+        shared = [*branches, *self._marked_ends(hints)]
+        if self.groups.states:
+            # Periodic states would shorten the engine's steps, and displace other pages from its cache.
+            return CheckpointQueue(start, shared + [end for end in ends if end > request.num_tokens])
+        return CheckpointQueue(start, shared + ends, self.interval_tokens)
+
+    def superseded_ends(self, start: int, hints: Hints) -> list[int]:
+        """Returns where earlier turns may have left checkpoints that the conversation no longer needs, once a request that has
+        continued at `start` has saved its own. Positions at which other conversations may continue are left out.
+        """
+        # A model with windows or states needs the end of the previous turn for a prompt whose last message is edited.
+        last = start - 1 if self.groups.needs_checkpoints else start
+        positions = self.geometry.matches(0, last)[-SUPERSEDED_POSITIONS_MAX:]
+        branch_tokens = self._whole_page_tokens if self.groups.states else self.geometry.segment_tokens
+        marked_ends = self._marked_ends(hints) if self.groups.needs_checkpoints else []
+        return [position for position in positions if position % branch_tokens != 0 and position not in marked_ends]
+
+    def _prompt_ends(self, request: "Request") -> list[int]:
+        """Returns `prompt_end`, and the later positions without which long blocks would lose more than `LOST_TOKENS_MAX`."""
+        tokens = request.num_tokens - self.dropped_tokens
+        later_ends = [round_down(tokens, self.geometry.match_tokens)]
+        if not self.groups.windows:
+            # vLLM also reuses the prompt's last block if the answer completes it, but keeps no windows there.
+            later_ends.append(ceil(tokens / self.geometry.block_tokens) * self.geometry.block_tokens)
+
+        ends = [self.prompt_end(request)]
+        for end in later_ends:
+            if min(end, tokens) - ends[-1] > LOST_TOKENS_MAX:
+                ends.append(end)
+        return ends
+
+    def _marked_ends(self, hints: Hints) -> list[int]:
+        """Returns the ends of the ranges that are retained or pinned."""
+        marks = [hint.token_end for hint in hints if hint.action in ("retain", "pin")]
+        return [round_down(end, self._whole_page_tokens) for end in marks if end is not None]
+
+    @property
+    def _whole_page_tokens(self) -> int:
+        """The distance between possible checkpoints within a prompt. There, vLLM keeps a state only at the end of its page."""
+        return lcm(self.geometry.match_tokens, *(self.groups.page_tokens[group] for group in self.groups.states))
+
+
+class CheckpointQueue:
+    """The checkpoints that a request has not reached yet."""
+
+    def __init__(self, start: int, positions: Iterable[int], interval: float = inf) -> None:
+        """Creates the queue of a request that computes the tokens from `start` on. The queue has all `positions` and all
+        multiples of `interval` that are greater than `start`.
+        """
+        self._interval = interval
+        self._next_periodic = (start // interval + 1) * interval
+        self._positions = {position for position in positions if position > start}
+
+    @property
+    def next_position(self) -> float:
+        """The first position that has not been taken; infinite if there is none."""
+        return min([*self._positions, self._next_periodic])
+
+    def add(self, position: int) -> None:
+        """Adds a checkpoint after `position` tokens, which may be among those that the request has found in the cache."""
+        self._positions.add(position)
+
+    def take(self, end: int) -> list[int]:
+        """Removes the positions up to and including `end`, and returns them in descending order.
+
+        The latest checkpoint covers the most tokens. It comes first, because saves are skipped once the staging memory is
+        full.
+        """
+        due = {position for position in self._positions if position <= end}
+        self._positions -= due
+        while self._next_periodic <= end:
+            due.add(int(self._next_periodic))
+            self._next_periodic += self._interval
+        return sorted(due, reverse=True)
+
+
+def count_interval_tokens(window_bytes: int, block_bytes: int, geometry: BlockGeometry) -> int:
+    """Returns the distance between periodic checkpoints, which is a whole number of segments.
+
+    The distance makes the segments between two checkpoints `INTERVAL_BYTES_FACTOR` times as large as one checkpoint.
+    `window_bytes` is the size of all windows in a checkpoint, and `block_bytes` that of one block in a segment.
+    """
+    segment_bytes = geometry.segment_blocks * block_bytes
+    checkpoint_bytes = window_bytes
+    if geometry.has_tails:
+        checkpoint_bytes += segment_bytes
+    return ceil(INTERVAL_BYTES_FACTOR * checkpoint_bytes / segment_bytes) * geometry.segment_tokens
+
+
+def is_branch(checkpoint_end: int, stored_end: int) -> bool:
+    """Returns whether a request should save an additional checkpoint at `stored_end`.
+
+    Hearth has the segments of the prompt up to `stored_end`, but its last checkpoint is at `checkpoint_end`, so the tokens in
+    between cannot be loaded. The new checkpoint is worth its size if it doubles the loadable tokens, or adds at least
+    `BRANCH_TOKENS_MIN`.
+    """
+    gained_tokens = stored_end - checkpoint_end
+    return gained_tokens > 0 and gained_tokens >= min(checkpoint_end, BRANCH_TOKENS_MIN)
