@@ -140,6 +140,13 @@ groups:
 
   - name: hearth-routing
     rules:
+      - alert: HearthEnginesNotSharing
+        expr: max by (job, code) (hearth_finding{code=~"engine_off|engine_alone|engine_limited|prompts_unusable|loads_failing"}) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Engines gain less from Hearth than they could ({{ $labels.code }})."
+          runbook_url: docs/operations/troubleshooting.md#hearthenginesnotsharing
       - alert: HearthEngineEventsDisconnected
         expr: max by (job) (hearth_finding{code="engine_events_disconnected"}) == 1
         for: 15m

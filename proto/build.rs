@@ -17,7 +17,7 @@ const JSON_ENUM: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde
     #[cfg_attr(feature = \"openapi\", derive(utoipa::ToSchema))]";
 /// Fields whose JSON form differs from their protobuf type: field, module of `crate::json`, type in the schema, and
 /// default value.
-const JSON_FIELDS: [(&str, &str, &str, &str); 20] = [
+const JSON_FIELDS: [(&str, &str, &str, &str); 21] = [
     ("Chain.seq_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("Chain.block_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("StoredChain.layout_id", "hex_bytes", "String", "\"\""),
@@ -30,6 +30,7 @@ const JSON_FIELDS: [(&str, &str, &str, &str); 20] = [
     ("KeySeries.key_prefix", "hex_bytes", "String", "\"\""),
     ("KeySeries.key_suffix", "hex_bytes", "String", "\"\""),
     ("EngineAdapter.id", "hex_bytes", "String", "\"\""),
+    ("EngineProblem.state", "sharing_state", "SharingState", "\"sharing\""),
     ("ServedModel.purge_tags", "hex_list", "Vec<String>", "json!([])"),
     ("Miss.reason", "miss_reason", "MissReason", "\"unspecified\""),
     ("Miss.tier", "tier", "Tier", "\"unspecified\""),

@@ -92,12 +92,28 @@ impl router::PromptTokens {
         Some(1.0 - self.computed as f64 / total as f64)
     }
 
+    /// Returns the computed tokens of each cause, with the name of the cause in metrics and in JSON.
+    pub fn computed_by_cause(&self) -> [(&'static str, u64); 5] {
+        [
+            ("not_stored", self.not_stored),
+            ("unusable", self.unusable),
+            ("cheaper_to_compute", self.cheaper_to_compute),
+            ("late_or_failed", self.late_or_failed),
+            ("not_allowed", self.not_allowed),
+        ]
+    }
+
     /// Adds the token counts and the saved time of `other` to this value.
     pub fn add(&mut self, other: &Self) {
         self.engine = self.engine.saturating_add(other.engine);
         self.hearth = self.hearth.saturating_add(other.hearth);
         self.computed = self.computed.saturating_add(other.computed);
         self.saved_ms = self.saved_ms.saturating_add(other.saved_ms);
+        self.not_stored = self.not_stored.saturating_add(other.not_stored);
+        self.unusable = self.unusable.saturating_add(other.unusable);
+        self.cheaper_to_compute = self.cheaper_to_compute.saturating_add(other.cheaper_to_compute);
+        self.late_or_failed = self.late_or_failed.saturating_add(other.late_or_failed);
+        self.not_allowed = self.not_allowed.saturating_add(other.not_allowed);
     }
 }
 

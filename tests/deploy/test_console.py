@@ -152,7 +152,7 @@ def used(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[li
             engine.place(prompt(5_000, 2))
             for turn in range(3):
                 engine.place(prompt(0, 6) + prompt(1_000 * (turn + 1), 2), session)
-            engine.report(engine=1_000, hearth=2_500, computed=500, saved_ms=1_500)
+            engine.report(engine=1_000, hearth=2_500, computed=500, not_stored=400, unusable=100, saved_ms=1_500)
         yield nodes
 
 
@@ -224,6 +224,7 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
         assert node.metric("hearth_router_prompt_tokens_total", f'source="{source}"') == tokens
         expect(page.locator(f"#tokens-{source} .figure")).to_have_text(f"{tokens:,} tokens")
     expect(page.locator("#time-saved")).to_contain_text(re.compile(r"3 s estimated.*87\.5%"))
+    expect(cells(page, "causes", "Stored but unusable")).to_have_text([re.compile("checkpoint"), "200", re.compile("^20")])
     # An engine counts as running only shortly after a report.
     expect(cells(page, "models", "llama")).to_have_text([re.compile("[01]"), "4,000", "2,500", "87.5%"])
     for reason, title in [("evicted", "Evicted"), ("never_stored", "Never stored")]:

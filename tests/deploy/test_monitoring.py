@@ -333,10 +333,22 @@ def test_reports_of_engines_count_the_saved_tokens(deployment: Deployment) -> No
         # An engine reports from its start. The metrics count what it adds to its first report.
         for prompts in [0, 1, 2]:
             tokens = {"engine": 10 * prompts, "hearth": 70 * prompts, "computed": 20 * prompts, "saved_ms": 5 * prompts}
+            tokens |= {"not_stored": 17 * prompts, "unusable": 3 * prompts}
             until(lambda tokens=tokens: client.report_engine(report | {"tokens": tokens}))
             for source in ["engine", "hearth", "computed"]:
                 deployment.wait(f'hearth_router_prompt_tokens_total{{model="counted", source="{source}"}} == {tokens[source]}')
     deployment.wait('hearth_router_saved_prefill_milliseconds_total{model="counted"} == 10')
+    deployment.wait('hearth_router_computed_tokens_total{model="counted", cause="unusable"} == 6')
+
+
+@provokes("HearthEnginesNotSharing")
+def test_an_engine_serves_without_the_store(deployment: Deployment, alerts: ExpectedAlerts) -> None:
+    report = {"process": "off", "models": ["off"], "problems": [{"state": "off", "cause": "a hook is missing", "fix": "upgrade"}]}
+    with AdapterClient(deployment.nodes[1].addr, deadline_ms=10_000) as client:
+        with repeating(lambda: client.report_engine(report)):
+            alerts.wait_firing()
+            deployment.wait('hearth_router_engines{state="off"} == 1')
+        until(lambda: client.report_engine(report | {"is_stopping": True}))
 
 
 def test_placements_count_the_reasons_of_misses(deployment: Deployment) -> None:

@@ -242,6 +242,7 @@ enum_by_name!(transport, crate::router::Transport);
 enum_by_name!(urgency, crate::router::Urgency);
 enum_by_name!(stage, crate::router::Stage);
 enum_by_name!(miss_reason, crate::router::MissReason);
+enum_by_name!(sharing_state, crate::router::SharingState);
 enum_by_name!(hash_function, crate::router::HashFunction);
 
 #[cfg(test)]

@@ -85,6 +85,7 @@ use self::forwarding::{Forwarder, RouterNodesService, forward_http};
 use self::http::limit_bodies;
 pub use self::http::local_http_routes;
 pub use self::http::openapi::openapi_document;
+pub use self::ingest::RunningEngine;
 use self::ingest::{EngineReports, Registry};
 use self::metrics::RouterMetrics;
 pub use self::metrics::describe_metrics;
@@ -271,15 +272,20 @@ impl Routing {
         self.registry.close().await;
     }
 
-    /// Copies the current values of the catalog and the fleet into the exporter.
+    /// Copies the current values of the catalog, the fleet and the engines into the exporter.
     pub fn refresh_metrics(&self) {
-        self.metrics.refresh(&self.catalog, &self.fleet);
+        self.metrics.refresh(&self.catalog, &self.fleet, &self.running_engines());
         self.registry.refresh_metrics();
     }
 
     /// Returns the served models of all namespaces. Only the router knows their numbers of engines and tokens.
     pub fn served_models(&self) -> Vec<ServedModel> {
         self.api.reports.served_models()
+    }
+
+    /// Returns the running engines of all namespaces, with their problems. Only the router knows any.
+    pub fn running_engines(&self) -> Vec<RunningEngine> {
+        self.api.reports.running_engines()
     }
 
     /// Returns a message for each model whose running engines hash prompts in a way that the router cannot repeat.

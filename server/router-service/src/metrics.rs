@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::router::{Miss, PromptTokens};
+use hearth_proto::router::{Miss, PromptTokens, SharingState};
 use hearth_router::catalog::{Catalog, EvictionCounts, PartitionKey, PartitionStats};
 use hearth_router::workers::Fleet;
 use hearth_service_common::metrics::latency::{
@@ -13,6 +13,7 @@ use hearth_service_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
+use crate::ingest::RunningEngine;
 use crate::partition_names::served_name;
 
 /// Records lookups and placements.
@@ -53,6 +54,10 @@ impl RouterMetrics {
             counter!("hearth_router_prompt_tokens_total", "model" => Arc::clone(&model), "source" => source)
                 .increment(count);
         }
+        for (cause, count) in tokens.computed_by_cause() {
+            counter!("hearth_router_computed_tokens_total", "model" => Arc::clone(&model), "cause" => cause)
+                .increment(count);
+        }
         counter!("hearth_router_saved_prefill_milliseconds_total", "model" => model)
             .increment(tokens.saved_ms);
     }
@@ -65,8 +70,8 @@ impl RouterMetrics {
         counter!("hearth_router_misses_total", "model" => model, "reason" => reason).increment(1);
     }
 
-    /// Copies the current values of the catalog and the fleet into the exporter.
-    pub(crate) fn refresh(&self, catalog: &Catalog, fleet: &Mutex<Fleet>) {
+    /// Copies the current values of the catalog, the fleet and the engines into the exporter.
+    pub(crate) fn refresh(&self, catalog: &Catalog, fleet: &Mutex<Fleet>, engines: &[RunningEngine]) {
         let mut exported = self.exported_partitions.lock();
         for key in exported.drain(..) {
             // The exporter keeps the last value of a gauge, so a former router would still report its index.
@@ -84,6 +89,13 @@ impl RouterMetrics {
         counter!("hearth_router_evicted_blocks_total").absolute(copies);
         gauge!("hearth_router_reserved_requests").set(fleet.lock().reservation_count() as f64);
         set_budget("router", catalog.bytes(), self.catalog_bytes_max);
+
+        let states =
+            [(SharingState::Sharing, "sharing"), (SharingState::Alone, "alone"), (SharingState::Off, "off")];
+        for (state, label) in states {
+            let count = engines.iter().filter(|engine| engine.state() == state).count();
+            gauge!("hearth_router_engines", "state" => label).set(count as f64);
+        }
     }
 
     /// Returns the value of the label `model` in metrics. The number of distinct values is bounded.
@@ -143,6 +155,12 @@ pub fn describe_metrics() {
         "hearth_router_prompt_tokens_total",
         "Prompt tokens that engines have reported, by served model and source: engine for its own cache, hearth, or computed"
     );
+    describe_counter!(
+        "hearth_router_computed_tokens_total",
+        "Prompt tokens that engines have computed, by served model and cause: not_stored, unusable, cheaper_to_compute, \
+         late_or_failed or not_allowed"
+    );
+    describe_gauge!("hearth_router_engines", "Running engines, by state: sharing, alone or off");
     describe_counter!(
         "hearth_router_saved_prefill_milliseconds_total",
         "Estimate of the time in which engines would have computed the tokens that they loaded from Hearth, by served model"

@@ -21,7 +21,8 @@ pub(crate) struct FindingKind {
 pub(crate) enum FindingScope {
     /// Each node reports the finding about itself.
     Node,
-    /// Every directory node reports the finding, from the replicated state of the cluster.
+    /// Every directory node reports the finding, from the replicated state of the cluster. Only the router reports
+    /// those about engines.
     Cluster,
     /// Only a program that calls the nodes can observe the finding.
     Caller,
@@ -80,6 +81,12 @@ pub(crate) const KINDS: &[FindingKind] = &[
     FEW_NODES,
     UPGRADE_UNFINISHED,
     PIN_QUOTA_NEARLY_FULL,
+    ENGINE_OFF,
+    ENGINE_ALONE,
+    ENGINE_LIMITED,
+    PROMPTS_UNUSABLE,
+    LOADS_FAILING,
+    LOADS_NOT_ALLOWED,
     NO_ANSWER,
     MIXED_VERSIONS,
     ROUTER_SILENT,
@@ -374,6 +381,64 @@ pub(super) const PIN_QUOTA_NEARLY_FULL: FindingKind = FindingKind {
     scope: FindingScope::Cluster,
     title: "Pin quotas are nearly used up",
     fix: "remove pins (`hearth pins`), or raise the quota with `hearth namespace put NAME --pin-quota`",
+};
+
+pub(super) const ENGINE_OFF: FindingKind = FindingKind {
+    code: "engine_off",
+    check: "engines",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Engines serve without Hearth",
+    fix: "depends on the cause, such as an unsupported release or a lack of GPU memory; the finding states it",
+};
+
+pub(super) const ENGINE_ALONE: FindingKind = FindingKind {
+    code: "engine_alone",
+    check: "engines",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Engines share no blocks with others",
+    fix: "depends on the cause, such as unknown weights or different settings; the finding states it",
+};
+
+pub(super) const ENGINE_LIMITED: FindingKind = FindingKind {
+    code: "engine_limited",
+    check: "engines",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Engines use Hearth only in part",
+    fix: "depends on the cause, such as a slower path or saves that fail; the finding states it",
+};
+
+pub(super) const PROMPTS_UNUSABLE: FindingKind = FindingKind {
+    code: "prompts_unusable",
+    check: "engines",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Engines compute prompts that are stored",
+    fix: "these prompts lack a checkpoint of the model's windows or states. If the eviction age in `hearth \
+          status` is short, add capacity. If the engines skip saves, raise their `staging_bytes`. Otherwise \
+          report the model and the flags of the engine as a bug",
+};
+
+pub(super) const LOADS_FAILING: FindingKind = FindingKind {
+    code: "loads_failing",
+    check: "engines",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Lookups or loads of engines are late or fail",
+    fix: "run `hearth fabric probe` on the hosts of the engines, whose logs name the failed loads. On a slow \
+          network, raise their `lookup_timeout_ms` and `load_timeout_ms`",
+};
+
+pub(super) const LOADS_NOT_ALLOWED: FindingKind = FindingKind {
+    code: "loads_not_allowed",
+    check: "engines",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Many requests are not allowed to load",
+    fix: "reset the engines' own caches after each update of the weights. Requests for the log probabilities \
+          or the routed experts of a prompt never load, because blocks lack them",
 };
 
 pub(super) const NO_ANSWER: FindingKind = FindingKind {

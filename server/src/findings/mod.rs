@@ -6,12 +6,14 @@
 //! | module | content |
 //! |---|---|
 //! | `catalog` | every kind of finding, with its level and its fix |
+//! | `engines` | pure functions from the reports of engines to findings |
 //! | `observer` | reads the facts from the parts of a running node |
 //! | `rules` | pure functions from these facts to findings |
 //! | `summary` | merges the answers of several nodes for display |
 //! | `wear` | drive writes per day, from the history of the written bytes |
 
 mod catalog;
+mod engines;
 mod observer;
 mod rules;
 mod summary;

@@ -14,6 +14,7 @@ use metrics::{describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use super::catalog::{FindingScope, KINDS};
+use super::engines;
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
 use crate::pool::{Pool, ReplicationCounters};
@@ -90,6 +91,7 @@ impl NodeObserver {
         let mut findings = node.findings();
         if node.holds_directory {
             findings.extend(self.cluster_facts(node.groups).findings());
+            findings.extend(engines::findings(&self.routing.running_engines()));
         }
         findings
     }

@@ -50,7 +50,7 @@ pub(crate) fn engine_layout(number: u8) -> EngineLayout {
 /// Returns the keys of a prompt's segments.
 pub(crate) fn segments_of(layout: &EngineLayout, tokens: &[u32]) -> Chain {
     let layout = StoredLayout::parse(layout).expect("the layout is valid");
-    let keys = layout.keys(&HashedPrompt { tokens, ..HashedPrompt::default() }).remove(0);
+    let keys = layout.keys(&HashedPrompt { tokens, ..HashedPrompt::default() }).segments();
     Chain::from_keys(keys).expect("the prompt is short")
 }
 
@@ -210,7 +210,17 @@ async fn status_has_the_tokens_of_all_engines_and_reports_hashes_that_cannot_be_
     let cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
     let pickle = EngineLayout { hashing: None, hashing_problem: "it uses pickle".into(), ..engine_layout(1) };
-    let tokens = Some(PromptTokens { engine: 100, hearth: 200, computed: 100, saved_ms: 500 });
+    let tokens = Some(PromptTokens {
+        engine: 100,
+        hearth: 200,
+        computed: 100,
+        saved_ms: 500,
+        not_stored: 90,
+        unusable: 1,
+        cheaper_to_compute: 2,
+        late_or_failed: 3,
+        not_allowed: 4,
+    });
     let mut clients = Vec::new();
     for node in 0..3 {
         clients.push(cluster.client(node).await.expect("it answers"));
@@ -231,8 +241,11 @@ async fn status_has_the_tokens_of_all_engines_and_reports_hashes_that_cannot_be_
 
     let status = hearth_ok(&address, &["status", "-o", "json"]).json();
     let expected = json!([{
-        "name": "m", "namespace": "default", "engines": 3, "hit_rate": 0.75,
+        "name": "m", "namespace": "default", "engines": 3, "alone_engines": 0, "off_engines": 0, "hit_rate": 0.75,
         "engine_tokens": 300, "hearth_tokens": 600, "computed_tokens": 300, "estimated_saved_ms": 1_500,
+        "computed_tokens_by_cause": {
+            "not_stored": 270, "unusable": 3, "cheaper_to_compute": 6, "late_or_failed": 9, "not_allowed": 12,
+        },
     }]);
     assert_eq!(status["models"], expected);
     let text = hearth_ok(&address, &["status"]).out;

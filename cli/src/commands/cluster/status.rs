@@ -160,7 +160,7 @@ impl<'a> NodeRow<'a> {
 }
 
 /// Prints the table of models: how many prompt tokens came from the engines' own caches, were loaded from Hearth, or were
-/// computed. With several models, a last row has the sums.
+/// computed. A second table has the causes of the computed ones. With several models, a last row has the sums.
 fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
     let models = match models {
         Ok(models) => models,
@@ -175,19 +175,20 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
     }
 
     let mut rows = Vec::new();
-    let mut all_tokens = PromptTokens::default();
+    let mut all = ServedModel::default();
     for model in models {
-        let tokens = model.tokens.unwrap_or_default();
         let name = match model.namespace.as_str() {
             "default" => model.name.escape_debug().to_string(),
             tenant => format!("{} ({tenant})", model.name.escape_debug()),
         };
-        rows.push(model_cells(name, model.engines, &tokens));
-        all_tokens.add(&tokens);
+        rows.push((name, model));
+        all.engines += model.engines;
+        all.alone_engines += model.alone_engines;
+        all.off_engines += model.off_engines;
+        all.tokens.get_or_insert_default().add(&model.tokens.unwrap_or_default());
     }
     if models.len() > 1 {
-        let all_engines = models.iter().map(|model| model.engines).sum();
-        rows.push(model_cells("all".into(), all_engines, &all_tokens));
+        rows.push(("all".into(), &all));
     }
 
     let header = [
@@ -199,23 +200,55 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
         "COMPUTED",
         "PREFILL SAVED (ESTIMATE)",
     ];
-    output::print_table(&header, rows);
+    output::print_table(&header, rows.iter().map(|(name, model)| model_cells(name, model)));
+
+    let header = [
+        "WHY COMPUTED",
+        "NOT STORED",
+        "STORED BUT UNUSABLE",
+        "CHEAPER TO COMPUTE",
+        "LATE OR FAILED",
+        "NOT ALLOWED TO LOAD",
+    ];
+    output::print_table(&header, rows.iter().map(|(name, model)| cause_cells(name, model)));
 }
 
-fn model_cells(name: String, engines: u32, tokens: &PromptTokens) -> Vec<String> {
+fn cause_cells(name: &str, model: &ServedModel) -> Vec<String> {
+    let tokens = model.tokens.unwrap_or_default();
+    let mut cells = vec![name.to_owned()];
+    cells.extend(tokens.computed_by_cause().map(|(_, count)| format_token_share(count, tokens.computed)));
+    cells
+}
+
+fn model_cells(name: &str, model: &ServedModel) -> Vec<String> {
+    let tokens = model.tokens.unwrap_or_default();
     let hit_rate = match tokens.hit_rate() {
         Some(share) => percent(share),
         None => "-".into(),
     };
     vec![
-        name,
-        engines.to_string(),
+        name.to_owned(),
+        format_engines(model),
         hit_rate,
         format_token_share(tokens.engine, tokens.total()),
         format_token_share(tokens.hearth, tokens.total()),
         format_token_share(tokens.computed, tokens.total()),
-        format_saved_time(tokens),
+        format_saved_time(&tokens),
     ]
+}
+
+/// Formats the number of a model's engines in each state, such as "3 sharing, 1 off".
+fn format_engines(model: &ServedModel) -> String {
+    let sharing_engines = model.engines.saturating_sub(model.alone_engines).saturating_sub(model.off_engines);
+    let mut parts = Vec::new();
+    for (count, state) in
+        [(sharing_engines, "sharing"), (model.alone_engines, "alone"), (model.off_engines, "off")]
+    {
+        if count > 0 {
+            parts.push(format!("{count} {state}"));
+        }
+    }
+    if parts.is_empty() { "0".into() } else { parts.join(", ") }
 }
 
 /// Formats a number of tokens with its share of all tokens.
@@ -243,10 +276,13 @@ fn model_json(model: &ServedModel) -> serde_json::Value {
         "name": model.name,
         "namespace": model.namespace,
         "engines": model.engines,
+        "alone_engines": model.alone_engines,
+        "off_engines": model.off_engines,
         "hit_rate": tokens.hit_rate(),
         "engine_tokens": tokens.engine,
         "hearth_tokens": tokens.hearth,
         "computed_tokens": tokens.computed,
+        "computed_tokens_by_cause": BTreeMap::from(tokens.computed_by_cause()),
         "estimated_saved_ms": tokens.saved_ms,
     })
 }

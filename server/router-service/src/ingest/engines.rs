@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hearth_proto::router::{EngineAdapter, PromptTokens, ReportEngineRequest};
+use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEngineRequest};
 use hearth_proto::{NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
+use super::sharing::SharedLayout;
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
 /// Interval of the reports while a namespace has few engines. A new router knows all engines after this time.
@@ -23,6 +24,8 @@ const REMEMBERED_MS: u64 = 3_600_000;
 const ENGINES_MAX: usize = ROUTER_PUBLISHERS_MAX;
 /// Limit of the models of a namespace whose tokens are counted.
 const MODELS_MAX: usize = 1_024;
+/// Length of a period of [`RecentTokens`]. It spans the pauses between the turns of a conversation.
+const PERIOD_MS: u64 = 300_000;
 
 const _: () = {
     let interval_ms_max = ENGINES_MAX as u64 * REPORT_INTERVAL_MS_PER_ENGINE as u64;
@@ -45,12 +48,28 @@ pub(crate) struct ReportingEngine {
     /// `None` until the engine knows its layout.
     pub(crate) layout: Option<RegistrationId>,
     pub(crate) adapters: Vec<EngineAdapter>,
-    engine_id: String,
-    dp_rank: u32,
+    pub(super) shared_layout: Option<SharedLayout>,
+    pub(super) problems: Vec<EngineProblem>,
+    /// Whether the process is a worker, or an adapter that is off. Placements ignore such a process.
+    pub(super) has_only_problems: bool,
+    pub(super) recent_tokens: RecentTokens,
+    pub(super) engine_id: String,
+    pub(super) dp_rank: u32,
+    instance: String,
+    host: String,
+    pid: u32,
     tokens: PromptTokens,
     first_report_ms: u64,
     last_report_ms: u64,
     has_stopped: bool,
+}
+
+/// The prompt tokens of an engine in the current period of [`PERIOD_MS`], and in the one before it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RecentTokens {
+    period: u64,
+    current: PromptTokens,
+    previous: PromptTokens,
 }
 
 /// The engines of all namespaces.
@@ -70,7 +89,7 @@ struct NamespaceEngines {
 pub(crate) struct RecordedReport {
     pub(crate) engine: Arc<ReportingEngine>,
     /// The tokens since the engine's previous report. Those in its first report may be of any age, and are omitted.
-    pub(crate) recent_tokens: PromptTokens,
+    pub(crate) new_tokens: PromptTokens,
     pub(crate) interval_ms: u32,
 }
 
@@ -88,6 +107,35 @@ impl ReportingEngine {
     pub(crate) fn serves(&self, model: &str) -> bool {
         self.models.iter().any(|name| name == model)
     }
+
+    /// Returns the name by which an operator finds the engine: its instance name, or else its process.
+    pub(super) fn name(&self) -> String {
+        let instance = self.worker.as_ref().map_or(self.instance.as_str(), WorkerKey::instance);
+        match (instance, self.dp_rank) {
+            ("", _) => format!("process {} on {}", self.pid, self.host),
+            (_, 0) => instance.to_owned(),
+            (_, rank) => format!("{instance} rank {rank}"),
+        }
+    }
+}
+
+impl RecentTokens {
+    /// Returns the tokens of both periods.
+    pub(super) fn sum(self, now_ms: u64) -> PromptTokens {
+        let Self { mut current, previous, .. } = self.at(now_ms);
+        current.add(&previous);
+        current
+    }
+
+    /// Returns the counts with the period of `now_ms` as the current one.
+    fn at(self, now_ms: u64) -> Self {
+        let period = now_ms / PERIOD_MS;
+        match period.saturating_sub(self.period) {
+            0 => self,
+            1 => Self { period, previous: self.current, ..Self::default() },
+            _ => Self { period, ..Self::default() },
+        }
+    }
 }
 
 impl EngineTable {
@@ -104,7 +152,7 @@ impl EngineTable {
         let table = self.0.entry(namespace).or_default();
         let previous = table.engines.get(&report.process).cloned();
         if previous.is_none() {
-            table.make_space(now_ms)?;
+            table.make_space(report, now_ms)?;
         }
 
         // A report that was retried through another node may arrive after a newer one, so the counts never decrease.
@@ -112,6 +160,10 @@ impl EngineTable {
         let added = tokens_since(&tokens, &report.tokens.unwrap_or_default());
         tokens.add(&added);
         table.add_to_total(&report.models[0], &added);
+        let new_tokens = if previous.is_some() { added } else { PromptTokens::default() };
+        let mut recent_tokens =
+            previous.as_ref().map(|engine| engine.recent_tokens).unwrap_or_default().at(now_ms);
+        recent_tokens.current.add(&new_tokens);
 
         let engine = ReportingEngine {
             models: report.models.clone(),
@@ -120,8 +172,15 @@ impl EngineTable {
             layout,
             // The router looks up only blocks of the default namespace.
             adapters: if namespace == NamespaceId::DEFAULT { report.adapters.clone() } else { Vec::new() },
+            shared_layout: report.layout.as_ref().map(SharedLayout::of),
+            problems: report.problems.clone(),
+            has_only_problems: report.has_only_problems,
+            recent_tokens,
             engine_id: report.engine_id.clone(),
             dp_rank: report.dp_rank,
+            instance: report.instance.clone(),
+            host: report.host.clone(),
+            pid: report.pid,
             tokens,
             first_report_ms: previous.as_ref().map_or(now_ms, |engine| engine.first_report_ms),
             last_report_ms: now_ms,
@@ -131,6 +190,7 @@ impl EngineTable {
         // Only the first report of a process sets its name, so that a late report of a replaced process does not take
         // the name back.
         if previous.is_none()
+            && !report.has_only_problems
             && let Ok(worker) = WorkerKey::new(&report.instance, report.dp_rank)
         {
             table.give_name(&report.process, worker);
@@ -139,7 +199,7 @@ impl EngineTable {
         let engine_count = table.engines.len() as u32;
         Ok(RecordedReport {
             engine: Arc::clone(&table.engines[&report.process]),
-            recent_tokens: if previous.is_some() { added } else { PromptTokens::default() },
+            new_tokens,
             interval_ms: REPORT_INTERVAL_MS_MIN.max(REPORT_INTERVAL_MS_PER_ENGINE * engine_count),
         })
     }
@@ -190,13 +250,16 @@ impl EngineTable {
 }
 
 impl NamespaceEngines {
-    /// Makes space for one more engine. In a full table, it removes the stopped engine with the oldest report.
-    fn make_space(&mut self, now_ms: u64) -> Result<(), ApiError> {
+    /// Makes space for the process of a first report. In a full table, it removes the stopped process with the oldest
+    /// report. An engine may also replace a process with only problems, because one fault can make all workers report.
+    fn make_space(&mut self, report: &ReportEngineRequest, now_ms: u64) -> Result<(), ApiError> {
         if self.engines.len() < ENGINES_MAX {
             return Ok(());
         }
-        let stopped = self.engines.iter().filter(|(_, engine)| !engine.is_running(now_ms));
-        let Some((oldest_process, _)) = stopped.min_by_key(|(_, engine)| engine.last_report_ms) else {
+        let replaceable = self.engines.iter().filter(|(_, engine)| {
+            !engine.is_running(now_ms) || (engine.has_only_problems && !report.has_only_problems)
+        });
+        let Some((oldest_process, _)) = replaceable.min_by_key(|(_, engine)| engine.last_report_ms) else {
             return Err(ApiError::TooManyEngines);
         };
         let oldest_process = oldest_process.clone();
@@ -222,7 +285,8 @@ impl NamespaceEngines {
             return None;
         }
         let matching = self.engines.iter().filter(|(_, engine)| {
-            engine.engine_id == engine_id && engine.dp_rank == dp_rank && engine.is_running(now_ms)
+            let has_id = engine.engine_id == engine_id && engine.dp_rank == dp_rank;
+            has_id && !engine.has_only_problems && engine.is_running(now_ms)
         });
         // An id that the operator has set is the same after a restart, so the newest process has it.
         matching.max_by_key(|(_, engine)| engine.first_report_ms)
@@ -249,6 +313,11 @@ fn tokens_since(earlier: &PromptTokens, later: &PromptTokens) -> PromptTokens {
         hearth: later.hearth.saturating_sub(earlier.hearth),
         computed: later.computed.saturating_sub(earlier.computed),
         saved_ms: later.saved_ms.saturating_sub(earlier.saved_ms),
+        not_stored: later.not_stored.saturating_sub(earlier.not_stored),
+        unusable: later.unusable.saturating_sub(earlier.unusable),
+        cheaper_to_compute: later.cheaper_to_compute.saturating_sub(earlier.cheaper_to_compute),
+        late_or_failed: later.late_or_failed.saturating_sub(earlier.late_or_failed),
+        not_allowed: later.not_allowed.saturating_sub(earlier.not_allowed),
     }
 }
 
@@ -277,8 +346,7 @@ mod tests {
         let mut table = EngineTable::default();
         let mut recent = Vec::new();
         for (process, hearth) in [("a", 10), ("a", 30), ("a", 30), ("a", 20), ("a", 35), ("b", 7)] {
-            recent
-                .push(table.record(DEFAULT, &report(process, hearth), None, 0).unwrap().recent_tokens.hearth);
+            recent.push(table.record(DEFAULT, &report(process, hearth), None, 0).unwrap().new_tokens.hearth);
         }
         assert_eq!(recent, [0, 20, 0, 0, 5, 0]);
         assert_eq!(table.expire(REMEMBERED_MS).len(), 2);
@@ -303,6 +371,39 @@ mod tests {
             .record(DEFAULT, &ReportEngineRequest { instance: "e".into(), ..report("c", 0) }, None, 3)
             .unwrap();
         assert_eq!(names(&table), [None, None, Some("e")]);
+    }
+
+    #[test]
+    fn a_worker_with_a_problem_does_not_take_the_name_of_its_engine() {
+        let mut table = EngineTable::default();
+        table.record(DEFAULT, &report("a", 0), None, 0).unwrap();
+        let worker = ReportEngineRequest { instance: "e".into(), has_only_problems: true, ..report("b", 0) };
+        table.record(DEFAULT, &worker, None, 1).unwrap();
+        assert_eq!(names(&table), [None, None]);
+        table.name_engine("id", &WorkerKey::new("e", 0).unwrap(), 1);
+        assert_eq!(names(&table), [Some("e"), None]);
+    }
+
+    #[test]
+    fn tokens_stay_recent_until_the_end_of_the_next_period() {
+        let mut table = EngineTable::default();
+        let mut sums = Vec::new();
+        for (period, hearth) in [(0, 1_000), (0, 1_001), (1, 1_011), (2, 1_111), (4, 1_111)] {
+            let now_ms = period * PERIOD_MS;
+            let recorded = table.record(DEFAULT, &report("a", hearth), None, now_ms).unwrap();
+            sums.push(recorded.engine.recent_tokens.sum(now_ms).hearth);
+        }
+        assert_eq!(sums, [0, 1, 11, 110, 0]);
+    }
+
+    #[test]
+    fn workers_with_problems_do_not_keep_an_engine_out_of_the_table() {
+        let mut table = EngineTable::default();
+        for process in 0..=ENGINES_MAX {
+            let worker = ReportEngineRequest { has_only_problems: true, ..report(&process.to_string(), 0) };
+            assert_eq!(table.record(DEFAULT, &worker, None, 0).is_ok(), process < ENGINES_MAX);
+        }
+        table.record(DEFAULT, &report("engine", 0), None, 0).unwrap();
     }
 
     #[test]

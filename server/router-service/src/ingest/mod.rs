@@ -5,6 +5,7 @@ mod engines;
 mod registry;
 mod report_format;
 mod reports;
+mod sharing;
 mod status;
 mod zmq_subscriber;
 
@@ -26,6 +27,7 @@ pub(super) use self::engines::{REPORT_INTERVAL_MS_MIN, ReportingEngine};
 pub(super) use self::registry::{EngineKey, REGISTER_TIMEOUT, Registration, Registry, WorkerView};
 pub(super) use self::report_format::{check_report, decode_layout, registration_id};
 pub(super) use self::reports::EngineReports;
+pub use self::sharing::RunningEngine;
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the
 /// model, and one for each adapter.

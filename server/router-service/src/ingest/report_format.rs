@@ -15,6 +15,8 @@ const SERVED_NAMES_MAX: usize = 16;
 const LAYOUT_BYTES_MAX: usize = 8 << 10;
 /// Limit of the encoded adapters of an engine.
 const ADAPTERS_BYTES_MAX: usize = 128 << 10;
+/// Limit of the memory for the problems of an engine.
+const PROBLEMS_BYTES_MAX: usize = 8 << 10;
 
 /// Checks that a report has its required fields, and is within the limits.
 pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
@@ -22,7 +24,7 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
         return Err(ApiError::Missing("`process`"));
     }
     check_served_names(&report.models)?;
-    let names = [&report.process, &report.engine_id, &report.instance];
+    let names = [&report.process, &report.engine_id, &report.instance, &report.host];
     if names.iter().any(|name| name.len() > PARTITION_NAME_BYTES_MAX) {
         return Err(ApiError::TooLarge {
             what: "the name or the id of an engine",
@@ -32,6 +34,11 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
     let adapters_bytes: usize = report.adapters.iter().map(Message::encoded_len).sum();
     if adapters_bytes > ADAPTERS_BYTES_MAX {
         return Err(ApiError::TooLarge { what: "the list of adapters", bytes_max: ADAPTERS_BYTES_MAX });
+    }
+    let problems_bytes: usize =
+        report.problems.iter().map(|problem| size_of_val(problem) + problem.encoded_len()).sum();
+    if problems_bytes > PROBLEMS_BYTES_MAX {
+        return Err(ApiError::TooLarge { what: "the list of problems", bytes_max: PROBLEMS_BYTES_MAX });
     }
     if report.prefills.len() > ROUTER_MEASURES_MAX {
         return Err(ApiError::TooManyMeasurements);

@@ -7,7 +7,7 @@ use hearth_cluster::Cluster;
 use hearth_proto::limits::ROUTER_MEASURES_MAX;
 use hearth_proto::router::{
     self, ReportEngineRequest, ReportEngineResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
-    ServedModel,
+    ServedModel, SharingState,
 };
 use hearth_proto::{NamespaceId, NodeId, Tier};
 use hearth_router::catalog::{Catalog, PartitionKey, WorkerKey};
@@ -16,8 +16,9 @@ use hearth_router::workers::{FamilyId, Fleet, ReportedLoad, SourceTier, WorkerRe
 use metrics::counter;
 use parking_lot::Mutex;
 
-use super::engines::{EngineTable, ReportingEngine};
+use super::engines::{EngineTable, RegistrationId, ReportingEngine};
 use super::report_format::{check_report, decode_layout, registration_id};
+use super::sharing::{self, RunningEngine};
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
 use crate::node::OwnNode;
@@ -66,7 +67,7 @@ impl EngineReports {
         let recorded = self.table.lock().record(namespace, report, layout, self.node.clock.now_ms())?;
 
         let label = if namespace == NamespaceId::DEFAULT { &report.models[0] } else { TENANTS_LABEL };
-        self.metrics.count_prompt_tokens(label, &recorded.recent_tokens);
+        self.metrics.count_prompt_tokens(label, &recorded.new_tokens);
         if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
             let worker = match &recorded.engine.worker {
                 Some(worker) => worker.clone(),
@@ -108,22 +109,51 @@ impl EngineReports {
     /// because only the router records the reports of engines.
     pub(crate) fn served_models(&self) -> Vec<ServedModel> {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
-        let mut namespaces = BTreeMap::from([(NamespaceId::DEFAULT, DEFAULT_TENANT.to_owned())]);
-        for spec in cluster.namespaces().into_iter().filter_map(|usage| usage.spec) {
-            namespaces.insert(NamespaceId(spec.namespace_id), spec.name);
-        }
-
         let mut models = Vec::new();
-        for (id, namespace) in namespaces {
-            for (name, model) in self.models_of(cluster, id) {
+        for (id, namespace) in namespace_names(cluster) {
+            for (name, model) in self.models_of(cluster, id, &namespace) {
                 models.push(ServedModel { name, namespace: namespace.clone(), ..model });
             }
         }
         models
     }
 
+    /// Returns the running engines of all namespaces. Only the router knows any.
+    pub(crate) fn running_engines(&self) -> Vec<RunningEngine> {
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
+        namespace_names(cluster)
+            .into_iter()
+            .flat_map(|(id, name)| self.engines_of(cluster, id, &name))
+            .collect()
+    }
+
+    /// Returns the running engines of a namespace.
+    fn engines_of(
+        &self,
+        cluster: &Cluster,
+        namespace: NamespaceId,
+        namespace_name: &str,
+    ) -> Vec<RunningEngine> {
+        let now_ms = self.node.clock.now_ms();
+        let processes = self
+            .table
+            .lock()
+            .engines(namespace)
+            .filter(|engine| engine.is_running(now_ms))
+            .cloned()
+            .collect();
+        let traits_of =
+            |id: &RegistrationId| cluster.layout(namespace, id).map(|record| record.traits.clone());
+        sharing::running_engines(namespace_name, processes, traits_of, now_ms)
+    }
+
     /// Returns the models of a namespace by their served names. The fields `name` and `namespace` are left empty.
-    fn models_of(&self, cluster: &Cluster, namespace: NamespaceId) -> BTreeMap<String, ServedModel> {
+    fn models_of(
+        &self,
+        cluster: &Cluster,
+        namespace: NamespaceId,
+        namespace_name: &str,
+    ) -> BTreeMap<String, ServedModel> {
         let mut models = BTreeMap::<String, ServedModel>::new();
         // A name is an alias unless it is the first served name of some layout or engine.
         let mut first_names = BTreeSet::new();
@@ -137,13 +167,19 @@ impl EngineReports {
             }
         }
 
-        let table = self.table.lock();
-        for (name, tokens) in table.totals(namespace) {
+        let totals = self.table.lock().totals(namespace);
+        for (name, tokens) in totals {
             first_names.insert(name.clone());
             models.entry(name).or_default().tokens = Some(tokens);
         }
-        for engine in table.engines(namespace).filter(|engine| engine.is_running(self.node.clock.now_ms())) {
-            models.entry(engine.models[0].clone()).or_default().engines += 1;
+        for engine in self.engines_of(cluster, namespace, namespace_name) {
+            let model = models.entry(engine.model.clone()).or_default();
+            model.engines += 1;
+            match engine.state() {
+                SharingState::Sharing => {}
+                SharingState::Alone => model.alone_engines += 1,
+                SharingState::Off => model.off_engines += 1,
+            }
         }
 
         for (name, model) in &mut models {
@@ -181,7 +217,8 @@ impl EngineReports {
     /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
     pub(crate) fn engines_serving(&self, model: &str) -> Vec<Arc<ReportingEngine>> {
         let table = self.table.lock();
-        table.engines(NamespaceId::DEFAULT).filter(|engine| engine.serves(model)).cloned().collect()
+        let engines = table.engines(NamespaceId::DEFAULT);
+        engines.filter(|engine| engine.serves(model) && !engine.has_only_problems).cloned().collect()
     }
 
     /// Answers `ReportMeasurements`: passes the measured prefills and transfers of a worker, its load and its capacity
@@ -261,6 +298,15 @@ impl EngineReports {
         }
         family
     }
+}
+
+/// Returns the names of all namespaces by their ids.
+fn namespace_names(cluster: &Cluster) -> BTreeMap<NamespaceId, String> {
+    let mut names = BTreeMap::from([(NamespaceId::DEFAULT, DEFAULT_TENANT.to_owned())]);
+    for spec in cluster.namespaces().into_iter().filter_map(|usage| usage.spec) {
+        names.insert(NamespaceId(spec.namespace_id), spec.name);
+    }
+    names
 }
 
 /// Counts the bytes that a worker loaded.

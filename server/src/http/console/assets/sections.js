@@ -41,6 +41,15 @@ const REASONS = {
   deleted: { title: "Deleted", advice: "A client removed the block, or an engine cleared its cache." },
 };
 
+/** The causes of computed tokens: the field that counts each, its title, and what it means. */
+const CAUSES = [
+  { field: "not_stored", title: "Not stored", meaning: "New text, or evicted blocks." },
+  { field: "unusable", title: "Stored but unusable", meaning: "A checkpoint of the windows or states is missing." },
+  { field: "cheaper_to_compute", title: "Cheaper to compute", meaning: "A load would have taken longer." },
+  { field: "late_or_failed", title: "Late or failed", meaning: "A lookup or a load did not succeed in time." },
+  { field: "not_allowed", title: "Not allowed to load", meaning: "Stored blocks could have changed the answer." },
+];
+
 export function reasonTitle(reason) {
   return REASONS[reason]?.title ?? reason;
 }
@@ -68,6 +77,7 @@ export function sections(status, history, rates, nowMs) {
   cards.push(hitRate(history, nowMs), throughput(history, nowMs));
   cards.push(hasRouting ? models(servedModels, router) : withoutRouting());
   cards.push(misses(router, history));
+  if (promptTokens(servedModels).computed > 0) cards.push(causes(servedModels));
   if (hasRouting) cards.push(prefixes(router), sessions(router));
   return cards;
 }
@@ -460,7 +470,7 @@ function models(servedModels, router) {
 
   const columns = [
     { title: "Model", cell: modelNameCell },
-    { title: "Engines", classes: ".number.optional", cell: ({ engines }) => count(engines) },
+    { title: "Engines", classes: ".number.optional", cell: enginesCell },
     { title: "Prompt tokens", classes: ".number", cell: ({ total }) => count(total) },
     { title: "From Hearth", classes: ".number.optional", cell: ({ hearth }) => count(hearth) },
     { title: "Hit rate", classes: ".number", cell: ({ total, computed }) => hitGauge(total - computed, computed) },
@@ -473,6 +483,31 @@ function models(servedModels, router) {
       note: "As the engines have counted since their start.",
     },
     table({ label: "Models", rows, columns }),
+  );
+}
+
+/** The number of a model's engines, and how many of them do not share blocks. */
+function enginesCell(model) {
+  const states = [];
+  if (model.alone_engines > 0) states.push(`${count(model.alone_engines)} alone`);
+  if (model.off_engines > 0) states.push(`${count(model.off_engines)} off`);
+  if (states.length === 0) return count(model.engines);
+  return [count(model.engines), " ", small(`(${states.join(", ")})`)];
+}
+
+/** The computed tokens of all models, by cause. */
+function causes(models) {
+  const { computed } = promptTokens(models);
+  const rows = CAUSES.map((cause) => ({ ...cause, tokens: sum(models, ({ tokens }) => tokens?.[cause.field] ?? 0) }));
+  const columns = [
+    { title: "Cause", cell: ({ title }) => title },
+    { title: "Meaning", classes: ".optional", cell: ({ meaning }) => meaning },
+    { title: "Tokens", classes: ".number", cell: ({ tokens }) => count(tokens) },
+    { title: "Share", classes: ".number", cell: ({ tokens }) => gauge(tokens / computed, percent(tokens / computed)) },
+  ];
+  return card(
+    { id: "causes", title: "Why engines compute tokens", scope: ALL_ENGINES, isWide: true },
+    table({ label: "Causes of computed tokens", rows, columns }),
   );
 }
 

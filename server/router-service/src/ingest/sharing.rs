@@ -1,0 +1,157 @@
+//! Whether each running engine shares its blocks, is alone or is off, and why (INV-VISIBLE). Pure.
+//!
+//! Engines report the problems that they can observe. This module adds the one that only the router can observe: no
+//! other engine of the model has the same layout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hearth_proto::router::{EngineLayout, EngineProblem, PromptTokens, SharingState};
+
+use super::engines::{RegistrationId, ReportingEngine};
+use super::report_format::registration_id;
+
+/// Limit of the engines of a namespace whose traits are compared. Traits are long, and each status repeats the work.
+const COMPARED_ENGINES_MAX: usize = 8;
+/// Limit of the characters with which a cause names the differing traits.
+const DIFFERENCES_CHARS_MAX: usize = 200;
+
+/// A running engine with the problems of all its processes. Its texts come from the engine, and are not escaped.
+#[derive(Clone, Debug, Default)]
+pub struct RunningEngine {
+    /// The name of its namespace.
+    pub namespace: String,
+    /// Its first served name.
+    pub model: String,
+    /// The name by which an operator finds it.
+    pub name: String,
+    /// Why it gains less from Hearth than it could.
+    pub problems: Vec<EngineProblem>,
+    /// Its prompt tokens of the last 5 to 10 minutes.
+    pub recent_tokens: PromptTokens,
+}
+
+/// The part of a layout that decides whether two engines find each other's blocks.
+#[derive(Clone, Debug)]
+pub(super) struct SharedLayout {
+    /// The integration. Engines of different kinds are not expected to share blocks.
+    kind: String,
+    id: Vec<u8>,
+}
+
+impl RunningEngine {
+    /// Returns the state that results from its worst problem.
+    pub fn state(&self) -> SharingState {
+        self.problems.iter().map(EngineProblem::state).max().unwrap_or(SharingState::Sharing)
+    }
+}
+
+impl SharedLayout {
+    pub(super) fn of(layout: &EngineLayout) -> Self {
+        // Engines with the same keys may differ in other fields, such as their further served names.
+        let mut id = match layout.series.first() {
+            Some(segments) => segments.layout_id.to_vec(),
+            None => registration_id(layout).to_vec(),
+        };
+        if let Some(hashing) = &layout.hashing {
+            id.extend_from_slice(&hashing.root);
+        }
+        Self { kind: layout.kind.clone(), id }
+    }
+}
+
+/// Returns the engines that the running `processes` of a namespace belong to. `traits_of` returns the traits of a
+/// registered layout.
+pub(super) fn running_engines(
+    namespace: &str,
+    mut processes: Vec<Arc<ReportingEngine>>,
+    traits_of: impl Fn(&RegistrationId) -> Option<String>,
+    now_ms: u64,
+) -> Vec<RunningEngine> {
+    // The main process of an engine comes first, so that its workers find it.
+    processes.sort_by_key(|process| process.has_only_problems);
+    let mut engines: Vec<RunningEngine> = Vec::new();
+    let mut main_processes: Vec<&ReportingEngine> = Vec::new();
+    let mut index_by_id: BTreeMap<(&str, u32), usize> = BTreeMap::new();
+    for process in &processes {
+        let id = (process.engine_id.as_str(), process.dp_rank);
+        if process.has_only_problems
+            && let Some(&index) = index_by_id.get(&id)
+        {
+            engines[index].problems.extend_from_slice(&process.problems);
+            continue;
+        }
+        if process.has_only_problems && process.problems.is_empty() {
+            continue;
+        }
+        if !process.engine_id.is_empty() {
+            index_by_id.insert(id, engines.len());
+        }
+        main_processes.push(process);
+        engines.push(RunningEngine {
+            namespace: namespace.to_owned(),
+            model: process.models[0].clone(),
+            name: process.name(),
+            problems: process.problems.clone(),
+            recent_tokens: process.recent_tokens.sum(now_ms),
+        });
+    }
+
+    let traits_at = |index: usize| traits_of(&main_processes[index].layout?);
+    for (position, (lone, other)) in find_lone_engines(&engines, &main_processes).into_iter().enumerate() {
+        let mut differences = None;
+        if position < COMPARED_ENGINES_MAX
+            && let (Some(own_traits), Some(other_traits)) = (traits_at(lone), traits_at(other))
+        {
+            differences = differing_traits(&own_traits, &other_traits);
+        }
+        let differences = differences.as_deref().unwrap_or("weights or settings");
+        let problem = EngineProblem {
+            state: SharingState::Alone.into(),
+            cause: format!("it differs from {} in {differences}", engines[other].name),
+            fix: "give all engines of the model the same release, weights and settings".into(),
+        };
+        engines[lone].problems.push(problem);
+    }
+    engines
+}
+
+/// Returns the index of each engine whose layout differs from those of all other engines of its model, with the index of
+/// an engine that has the commonest other layout. The only engine of a model is not alone, because the next one can
+/// load its blocks. `processes` has the main process of each engine.
+fn find_lone_engines(engines: &[RunningEngine], processes: &[&ReportingEngine]) -> Vec<(usize, usize)> {
+    type IndicesByLayout<'a> = BTreeMap<&'a [u8], Vec<usize>>;
+    let mut by_model_and_kind: BTreeMap<(&str, &str), IndicesByLayout<'_>> = BTreeMap::new();
+    for (index, (engine, process)) in engines.iter().zip(processes).enumerate() {
+        if let Some(layout) = &process.shared_layout
+            && engine.state() == SharingState::Sharing
+        {
+            let layouts = by_model_and_kind.entry((engine.model.as_str(), layout.kind.as_str())).or_default();
+            layouts.entry(layout.id.as_slice()).or_default().push(index);
+        }
+    }
+
+    let mut pairs = Vec::new();
+    for layouts in by_model_and_kind.into_values() {
+        let mut groups: Vec<Vec<usize>> = layouts.into_values().collect();
+        groups.sort_by_key(Vec::len);
+        for group in groups.iter().filter(|group| group.len() == 1) {
+            if let Some(other) = groups.iter().rfind(|other| other[0] != group[0]) {
+                pairs.push((group[0], other[0]));
+            }
+        }
+    }
+    pairs
+}
+
+/// Names the traits in which two JSON objects differ; `None` if there are none, or if an object is invalid.
+fn differing_traits(own: &str, other: &str) -> Option<String> {
+    let own: BTreeMap<String, String> = serde_json::from_str(own).ok()?;
+    let other: BTreeMap<String, String> = serde_json::from_str(other).ok()?;
+    let names: BTreeSet<&str> = own.keys().chain(other.keys()).map(String::as_str).collect();
+    let differing: Vec<&str> = names.into_iter().filter(|name| own.get(*name) != other.get(*name)).collect();
+    if differing.is_empty() {
+        return None;
+    }
+    Some(differing.join(", ").chars().take(DIFFERENCES_CHARS_MAX).collect())
+}
