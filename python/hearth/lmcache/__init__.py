@@ -26,7 +26,8 @@ def __getattr__(name: str) -> type:
     """
     if name != "HearthL2Adapter":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    with Guard("LMCache"):
+    guard = Guard("LMCache")
+    with guard:
         from .adapter import HearthL2Adapter, require_interface
 
         require_interface()
@@ -34,4 +35,5 @@ def __getattr__(name: str) -> type:
     # This is reached only if the guard has suppressed an error.
     from .no_store import NoStoreAdapter
 
+    NoStoreAdapter.problem = guard.problem
     return NoStoreAdapter

@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 from .. import BlockResults, CompletionQueue, Error, Job
 from ..client import AdapterClient, key_batches
+from ..engine.reports.causes import EngineProblem, LostSaves
 from ..engine.reports.compatibility import report_untested
 from ..engine.reports.layouts import LAYOUT_TAG_BYTES, EngineLayout
 from ..engine.reports.reporter import EngineReporter
@@ -118,7 +119,10 @@ class ChunkClient:
         log.info("`hearth purge --layout %s` erases the chunks of this revision", layout.id.hex())
         self._client = AdapterClient(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
         self._used = UsedBlocks()
-        self._is_shared = True
+        # The reporter for each model, kind and format of chunks.
+        self._reporters: dict[str, EngineReporter] = {}
+        self._problems: dict[str, EngineProblem | None] = {}
+        self._lost_saves = LostSaves(self._set_problem)
         # Without a revision, servers with different weights would have the same keys.
         if not self._settings.revision:
             self.stop_sharing('LMCache does not report the weights and settings of its engines, and "revision" is not set')
@@ -130,9 +134,6 @@ class ChunkClient:
         self._thread_local = threading.local()
         # A removal always includes the format of serialized chunks, even before this server has used it.
         self._known_formats = {UNKNOWN_FORMAT}
-        # The reporter for each model, kind and format of chunks.
-        self._reporters: dict[str, EngineReporter] = {}
-        self._has_logged_refusal = False
 
     @property
     def is_unavailable(self) -> bool:
@@ -148,10 +149,10 @@ class ChunkClient:
         # The demotion comes first, because it needs the client with the former layout.
         self._used.demote([self._client])
         self._client = self._client.with_layout(layout_of(f"unknown {os.urandom(16).hex()}"))
-        if self._is_shared:
-            self._is_shared = False
+        if "weights" not in self._problems:
             fix = 'start the server with a "revision" that names the weights and settings of its engines'
             log.warning("%s; this server shares no chunks with others: %s", cause, fix)
+            self._set_problem("weights", EngineProblem("alone", cause, fix))
 
     @contextmanager
     def with_formats(self, formats: Sequence[str]) -> Iterator[None]:
@@ -231,7 +232,17 @@ class ChunkClient:
             batch.call.record_job(batch.first_key, job.result())
             if batch.call.pending_jobs == 0:
                 completions.append(batch.call.completion())
+                self._record_save(batch.call)
         return completions
+
+    def _record_save(self, call: ChunkCall) -> None:
+        """Records whether a finished call has stored any chunk, if it was a save. Only saves are atomic."""
+        if not call.is_atomic:
+            return
+        if any(call.key_results):
+            self._lost_saves.record_success()
+        else:
+            self._lost_saves.record_loss()
 
     def close(self) -> None:
         """Waits until no call uses LMCache's memory, which is the case after the last deadline, and closes the
@@ -273,11 +284,20 @@ class ChunkClient:
             if len(self._reporters) >= REPORTERS_MAX:
                 return
             self._reporters[variant] = EngineReporter(self._client, chunk.model)
+            for topic, problem in self._problems.copy().items():
+                self._reporters[variant].set_problem(topic, problem)
 
         # All layouts of LMCache have the same `model`, so the shorter tag of a model would purge all revisions.
         purge_tag = self._client.layout.id[:LAYOUT_TAG_BYTES].hex()
         # Every call passes the layout, because `stop_sharing` may have changed it. The reporter ignores a repetition.
         self._reporters[variant].set_layout(EngineLayout(chunk.kind, purge_tag, weights=variant), chunk.traits)
+
+    def _set_problem(self, topic: str, problem: EngineProblem | None) -> None:
+        """Reports a problem for all models of this server, also for those whose chunks arrive later."""
+        self._problems[topic] = problem
+        # Another thread of LMCache may add a reporter.
+        for reporter in self._reporters.copy().values():
+            reporter.set_problem(topic, problem)
 
     def _start_call(
         self,
@@ -314,9 +334,11 @@ class ChunkClient:
         try:
             return submit(batch)
         except Error as error:
-            if not self._has_logged_refusal:
-                log.warning("cannot store the chunks of LMCache: %s; if they are too large, reduce --chunk-size", error)
-            self._has_logged_refusal = True
+            if "chunks" not in self._problems:
+                cause = f"cannot store the chunks of LMCache: {error}"
+                fix = "if they are too large, reduce --chunk-size"
+                log.warning("%s; %s", cause, fix)
+                self._set_problem("chunks", EngineProblem("sharing", cause, fix))
             return self._finished_job()
 
     def _finished_job(self) -> Job:

@@ -5,16 +5,19 @@ It uses only LMCache's interface for plugins.
 
 import os
 import threading
-from collections.abc import Sized
+from collections.abc import Mapping, Sized
 from contextlib import suppress
 from itertools import count
-from typing import Any
+from typing import Any, ClassVar
 
 from lmcache.lmcache_native import Bitmap
 from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 
+from ..engine.reports.causes import EngineProblem
+from ..engine.reports.problem_reporter import EngineIdentity, ProblemReporter
 from .layout import memory_tags
+from .settings import Settings
 
 
 class EndedTasks:
@@ -52,8 +55,14 @@ class EndedTasks:
 class NoStoreAdapter(L2AdapterInterface):
     """An adapter that stores nothing, and for which every chunk is a miss."""
 
-    def __init__(self, *_args: Any, **_kwargs: Any) -> None:
+    problem: ClassVar[EngineProblem | None] = None
+    """Why the package has returned this substitute."""
+
+    def __init__(self, options: Mapping[str, Any], *_args: Any, **_kwargs: Any) -> None:
         super().__init__()
+        # Only the names of chunks would show the server's models.
+        self._problems = ProblemReporter(lambda: EngineIdentity(Settings.read(options), "(LMCache)"))
+        self._problems.set_problem("adapter", self.problem)
         self._tags = None
         # The tags may be what this release lacks.
         with suppress(AttributeError, TypeError):
@@ -106,5 +115,6 @@ class NoStoreAdapter(L2AdapterInterface):
         return {"is_healthy": True, "type": "hearth", "is_unavailable": True}
 
     def close(self) -> None:
+        self._problems.close()
         for tasks in (self._stores, self._lookups, self._loads):
             os.close(tasks.event_fd)

@@ -35,7 +35,7 @@ join_logger("vllm")
 def install_plugin() -> None:
     """Wraps the initialisation of vLLM's workers, so that a worker with a `HearthConnector` reserves GPU memory for Hearth.
 
-    vLLM calls this entry point in each of its processes when it loads its plugins. The GPU transport must allocate its memory
+    vLLM calls this entry point in each of its processes when it loads its plugins. The connector must take its GPU memory
     before vLLM measures how much is left for the KV cache, and vLLM creates connectors only after that. Engines without a
     `HearthConnector` are not affected.
     """
@@ -58,7 +58,7 @@ def install_plugin() -> None:
 
 
 def _reserve(wrapper: Any) -> None:
-    """Opens the GPU transport of a worker that has just got its device, if its engine uses a `HearthConnector`.
+    """Takes the device memory of a worker that has just got its device, if its engine uses a `HearthConnector`.
 
     `wrapper` is vLLM's `WorkerWrapperBase`, which has the worker and the engine's configuration.
     """
@@ -67,7 +67,7 @@ def _reserve(wrapper: Any) -> None:
         return
     # Workers for CPUs have no device.
     device = getattr(wrapper.worker, "device", None)
-    if device is None or device.type != "cuda":
+    if device is None or device.type == "cpu":
         return
     # The import loads the whole connector, which other engines do not need.
     reservation = import_module(".connector.reservation", __name__)
@@ -92,13 +92,17 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     # This repeats the call at import, because vLLM imports its plugins before it reads the operator's configuration of the log.
     join_logger("vllm")
-    with Guard("vLLM"):
+    guard = Guard("vLLM")
+    with guard:
         if name == "OffloadingConnector":
             # Without the connector, vLLM also does not use a tier that it could not call.
             _checked_class("HearthTier")
         return _checked_class(name)
 
-    # The guard has logged and suppressed an error.
+    # The guard has logged and suppressed an error. The substitute reports it, because only its instances get a node's address.
     if name == "HearthTier":
-        return import_module(".tier.idle_tier", __name__).IdleTier
-    return import_module(".no_connector", __name__).NoConnector
+        substitute = import_module(".tier.idle_tier", __name__).NoTier
+    else:
+        substitute = import_module(".no_connector", __name__).NoConnector
+    substitute.problem = guard.problem
+    return substitute

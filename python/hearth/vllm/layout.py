@@ -8,7 +8,6 @@ adds them later. The texts here are part of the keys: changing them makes stored
 import logging
 import os
 import platform
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -26,6 +25,7 @@ from vllm.config import VllmConfig
 from ..client import AdapterClient
 from ..engine.classification import Classification
 from ..engine.device.transfer import CacheId
+from ..engine.reports.causes import EngineProblem
 from ..engine.reports.compatibility import format_traits
 from ..engine.reports.layouts import EngineLayout, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
@@ -33,6 +33,7 @@ from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
 from .adapters import list_adapters
+from .identity import engine_id_of
 from .internals import attention_backends, has_draft_model, hash_lookahead_tokens, model_runner, ranks_of_worker, root_hash
 from .settings import Settings
 
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("hearth")
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
+DRAFT_RANKS_TRAIT = "speculative_config.draft_tensor_parallel_size"
 LAYOUTS_MAX = 256
 """Limit of cached layouts with weights. An engine uses one for each version of its weights."""
 
@@ -99,24 +101,37 @@ def worker_registration(
     order: str,
     windows: list[Window],
     has_states: bool,
+    replicas: int,
 ) -> WorkerRegistration:
     """Returns the layout, the traits and the rank of the calling worker, which the worker sends to the scheduler.
 
     `shapes` describe the page of each layer, by group of layers. `order` is a digest of the order of the bytes in a stored block.
     `windows` are the windows that checkpoints store, and `has_states` is whether the model has recurrent layers.
+    `replicas` is the number of consecutive tensor parallel ranks with the same data in the layers with attention.
+
+    The layout names the worker's shard in place of its rank, so engines with different numbers of ranks share blocks if they
+    have the same shards. Latent attention (MLA) has one shard with any number of ranks.
     """
     ranks = ranks_of_worker(config)
+    tensor_rank, rank_count = ranks.tensor
+    shard_count = rank_count // replicas
     traits = engine_traits(config, settings) | {
         "tokens of a block": str(block_tokens),
         "layers": "; ".join(_describe_layers(group_shapes) for group_shapes in shapes),
         "order of the layers in memory": f"digest {order}",
         "attention": _attention(config, device),
+        "tensor parallel shards": str(shard_count),
     }
     if windows:
         traits["windows in checkpoints"] = ", ".join(str(window.tokens) for window in windows)
     if not has_states:
         # The variable affects only states. vLLM also sets it for a model without states if the engine uses the NIXL connector.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
+        # Only states differ on every rank.
+        traits.pop("parallel_config.tensor_parallel_size", None)
+    # The draft model has all ranks by default, and `replicas` then covers its layers too.
+    if traits.get(DRAFT_RANKS_TRAIT) == str(rank_count):
+        traits[DRAFT_RANKS_TRAIT] = "all ranks"
 
     # The rank of decode context parallelism is left out, because the other ranks determine it.
     page_order = format_traits(traits | {"prefill context parallel rank": str(ranks.prefill_context)})
@@ -125,13 +140,12 @@ def worker_registration(
         revision=settings.revision,
         dtype=_dtype(config),
         block_tokens=block_tokens,
-        tensor_parallel=ranks.tensor,
+        tensor_parallel=(tensor_rank // replicas, shard_count),
         pipeline_parallel=ranks.pipeline,
         page_order=page_order,
     )
     pipeline_rank, _ = ranks.pipeline
-    tensor_rank, _ = ranks.tensor
-    return WorkerRegistration(layout, traits, rank=(pipeline_rank, ranks.prefill_context, tensor_rank))
+    return WorkerRegistration(layout, traits, rank=(pipeline_rank, ranks.prefill_context, tensor_rank), replicas=replicas)
 
 
 def _describe_layers(shapes: list[Any]) -> str:
@@ -268,14 +282,6 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
     return f"{device.type}: {', '.join(sorted(backends))}"
 
 
-def engine_id_of(config: VllmConfig) -> str:
-    """Returns the id of the engine without the suffix `_dpN`, which vLLM appends for each data-parallel rank.
-
-    The result is equal in the engine's HTTP frontend, which exports it as a metric, and in all ranks, which report under it.
-    """
-    return re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)
-
-
 def export_engine_id(
     vllm_config: VllmConfig, metric_types: dict[type, Any], labelnames: list[str], per_engine_labelvalues: dict[int, list[Any]]
 ) -> None:
@@ -296,15 +302,9 @@ def export_engine_id(
 def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings) -> EngineReporter:
     """Starts the thread that periodically reports this engine's layout, adapters and token counts to its node.
 
-    Logs a warning if the engine's block hashes are random, because other engines then cannot find its blocks.
+    Reports a problem if the engine's block hashes are random, because other engines then cannot find its blocks.
     """
-    if has_random_hashes(config):
-        log.warning(
-            "vLLM hashes blocks with %s and a random seed, so no other process can find the blocks of this one; "
-            "set --prefix-caching-hash-algo to sha256_cbor, or PYTHONHASHSEED to the same value for all engines",
-            config.cache_config.prefix_caching_hash_algo,
-        )
-    return EngineReporter(
+    reporter = EngineReporter(
         client,
         config.model_config.served_model_name,
         engine_id=engine_id_of(config),
@@ -312,6 +312,12 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
         dp_rank=config.parallel_config.data_parallel_index,
         list_adapters=list_adapters,
     )
+    if has_random_hashes(config):
+        cause = f"vLLM hashes blocks with {config.cache_config.prefix_caching_hash_algo} and a random seed"
+        fix = "set --prefix-caching-hash-algo to sha256_cbor, or PYTHONHASHSEED to the same value for all engines"
+        log.warning("%s, so no other process can find the blocks of this one; %s", cause, fix)
+        reporter.set_problem("hashes", EngineProblem("alone", cause, fix))
+    return reporter
 
 
 def with_hashing(description: EngineLayout, config: VllmConfig, hash_tokens: int) -> EngineLayout:

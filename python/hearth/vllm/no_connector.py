@@ -1,9 +1,13 @@
 """The substitute for Hearth's connectors in a release of vLLM with which they do not work."""
 
 from copy import copy
-from typing import Any
+from typing import Any, ClassVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
+
+from ..engine.reports.causes import EngineProblem
+from ..engine.reports.problem_reporter import ProblemReporter
+from .identity import identity_of
 
 
 class NoConnector(MultiConnector):
@@ -12,6 +16,9 @@ class NoConnector(MultiConnector):
     It is vLLM's `MultiConnector`, which forwards each call to a list of member connectors, with an empty list. It therefore has
     the interface of whichever release is installed.
     """
+
+    problem: ClassVar[EngineProblem | None] = None
+    """Why the package has returned this substitute."""
 
     def __init__(self, vllm_config: Any, *args: Any, **kwargs: Any) -> None:
         """Passes a copy of the engine's configuration, with an empty list of members, to `MultiConnector`."""
@@ -24,6 +31,12 @@ class NoConnector(MultiConnector):
         super().__init__(config, *args, **kwargs)
         # HMA is vLLM's hybrid memory allocator, which manages several groups of layers. An idle connector supports it.
         self._all_support_hma = True
+        self._problems = ProblemReporter(lambda: identity_of(vllm_config))
+        self._problems.set_problem("adapter", self.problem)
+
+    def shutdown(self) -> None:
+        """Ends the reports. vLLM calls this when the engine ends."""
+        self._problems.close()
 
 
 def _use_default_class_methods() -> None:

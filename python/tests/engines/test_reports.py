@@ -49,7 +49,7 @@ def test_tokens_and_layouts_of_an_outage_arrive_afterwards(node, start):
     node.kill()
     reporter = start("x", 1, "1")
     for number in (2, 3):
-        reporter.count_prompt(engine=1, hearth=10, computed=100)
+        reporter.count_prompt(engine=1, hearth=10, computed=100, causes=[("unusable", 41)])
         reporter.count_saved(0.5)
         reporter.set_layout(layout(number), {})
     node.start()
@@ -57,7 +57,8 @@ def test_tokens_and_layouts_of_an_outage_arrive_afterwards(node, start):
     reporter.count_prompt(engine=0, hearth=0, computed=7)
     reporter.close()
     until(lambda: node.models()["x"]["engines"] == 0)
-    assert node.models()["x"]["tokens"] == {"engine": 2, "hearth": 20, "computed": 207, "saved_ms": 1_000}
+    causes = {"not_stored": 147, "unusable": 60, "cheaper_to_compute": 0, "late_or_failed": 0, "not_allowed": 0}
+    assert node.models()["x"]["tokens"] == {"engine": 2, "hearth": 20, "computed": 207, "saved_ms": 1_000} | causes
 
 
 def test_a_refused_report_is_logged(start, caplog):

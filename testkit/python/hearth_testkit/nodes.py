@@ -128,6 +128,12 @@ class Node:
         with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
             return {model["name"]: model for model in json.load(response)["models"]}
 
+    def findings(self) -> dict[str, str]:
+        """Returns the facts and the fix of each finding of `hearth status`, by its code."""
+        command = [str(self.program.with_name("hearth")), "status", self.addr_flag, "--deadline-ms=30000", "-o", "json"]
+        status = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+        return {finding["code"]: f"{finding['facts']}; {finding['fix']}" for finding in status["findings"]}
+
     @property
     def pid(self) -> int:
         """The process id, while the node runs."""

@@ -57,10 +57,11 @@ def test_chunks_of_other_revisions_are_not_found(adapter):
     assert not any(other.lookup(keys)) and not any(other.load(keys, new_chunks(COUNT)))
 
 
-def test_servers_without_a_revision_share_no_chunks(adapter, caplog):
+def test_servers_without_a_revision_share_no_chunks(adapter, cluster, caplog):
     ours, keys = adapter(revision=""), new_keys(COUNT)
     assert ours.store(keys, new_chunks(COUNT)) and all(ours.lookup(keys))
     assert caplog.text.count('"revision" is not set') == 1
+    until(lambda: '"revision" is not set' in cluster[0].findings().get("engine_alone", ""))
     assert not any(adapter(revision="").lookup(keys))
 
 
@@ -178,11 +179,12 @@ def test_a_killed_node_causes_misses_and_nothing_else(adapter, node):
     assert not any(ours.lookup(prompts[0][0])) and not ours.store(*prompts[0])
 
 
-def test_a_chunk_that_is_too_large_is_not_stored(adapter, caplog):
+def test_a_chunk_that_is_too_large_is_not_stored(adapter, cluster, caplog):
     ours, layout = adapter(), MemoryLayoutDesc([torch.Size([65, 1 << 20])], [torch.int8])
     for _ in range(2):
         assert not ours.store(new_keys(1), new_chunks(1, layout))
     assert caplog.text.count("--chunk-size") == 1
+    until(lambda: "--chunk-size" in cluster[0].findings().get("engine_limited", ""))
 
 
 def test_deleted_chunks_are_gone_for_all_servers(adapter):
@@ -237,7 +239,7 @@ def test_invalid_settings_are_named_in_the_error(adapter, settings, message):
         ("lmcache.v1.distributed.storage_manager", "StorageManager.clear"),
     ],
 )
-def test_a_release_without_a_required_name_serves_without_the_store(adapter, monkeypatch, caplog, module, name):
+def test_a_release_without_a_required_name_serves_without_the_store(adapter, cluster, monkeypatch, caplog, module, name):
     other, stored_keys, more_keys = adapter(), new_keys(COUNT), new_keys(COUNT)
     assert other.store(stored_keys, new_chunks(COUNT))
     with monkeypatch.context() as patch:
@@ -245,6 +247,7 @@ def test_a_release_without_a_required_name_serves_without_the_store(adapter, mon
         patch.delitem(sys.modules, "hearth.lmcache.adapter")
         ours = adapter()
     assert f"does not work with LMCache {RELEASE}" in caplog.text and name in caplog.text
+    until(lambda: name in cluster[0].findings().get("engine_off", ""))
     assert ours.lookup(stored_keys) == ours.load(stored_keys, new_chunks(COUNT)) == [False] * COUNT
     assert not ours.store(more_keys, new_chunks(COUNT)) and not any(other.lookup(more_keys))
     assert ours.inner.report_status()["is_healthy"]

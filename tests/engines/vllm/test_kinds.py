@@ -79,11 +79,13 @@ def test_latent_attention_answers_after_a_load_as_after_a_hit_in_the_own_cache(e
     ours.end()
 
 
-def test_a_model_without_prefix_caching_is_refused(engine: Callable[..., Engine]):
+def test_a_model_without_prefix_caching_is_served_without_the_store(engine: Callable[..., Engine]):
     """vLLM itself turns it off for latent attention on a CPU without AMX, because it cannot continue such a prompt there."""
     ours = engine(enable_prefix_caching=False)
-    with pytest.raises(AssertionError, match="does not support engines without --enable-prefix-caching"):
-        ours.wait()
+    ours.wait()
+    assert ours.serve([5] * 300)["tokens"]
+    ours.end()
+    assert "serves without the store: vLLM's prefix caching is off" in ours.log.read_text()
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import torch
 from ... import Error, Gpu
 from ..._hearth import socket_dir
 from ...client import AdapterClient
+from ..reports.causes import EngineProblem
 from ..settings import EngineSettings
 from . import self_test
 from .pages import CachePages
@@ -44,6 +45,8 @@ class DeviceTransport:
         """
         self.gpu: Gpu | None = None
         """`None` on the portable path."""
+        self.problem: EngineProblem | None = None
+        """Why blocks take a slower path than they could, for the engine's reports."""
         self._device = device
         self._settings = settings
         self._test_result = self_test.SelfTestResult()
@@ -207,6 +210,11 @@ class DeviceTransport:
         # This removes the previous file.
         self.close()
         problem = ". ".join(problems) or None
+        self.problem = None
+        # Without paths, no node has answered yet, which slows nothing.
+        if problem and paths:
+            fix = "remove that cause and restart the engine; `hearth doctor` on its host checks the GPUs and the NICs"
+            self.problem = EngineProblem("sharing", f"a GPU loads through {', '.join(paths)}: {problem}", fix)
         status = {"device": str(self._device), "pid": os.getpid(), "paths": paths, "bytes_per_second": rates, "problem": problem}
         # The folder need not exist, or be writable for an engine.
         with suppress(OSError):

@@ -4,13 +4,15 @@ The names are those of `EngineProblem` and `PromptTokens` in `engines.proto`, wh
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 ComputeCause = Literal["not_stored", "unusable", "cheaper_to_compute", "late_or_failed", "not_allowed"]
 CauseEnds = Sequence[tuple[ComputeCause, int]]
 """Causes, each with the position of the token in a prompt before which it applies. Of several that apply, the first counts."""
+LOST_SAVES_MIN = 8
+"""Number of lost saves in a row that are a problem. A burst or the restart of a node loses a few."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,13 @@ class EngineProblem:
     """An instruction, such as "restart the engine"."""
 
 
+SAVES_FAIL = EngineProblem(
+    "sharing",
+    "none of its recent saves has reached a node",
+    'check the nodes with `hearth fabric probe` on its host, and read its log; on a slow network, raise "save_timeout_ms"',
+)
+
+
 def split_by_cause(first_token: int, end_token: int, causes: CauseEnds) -> Counter[ComputeCause]:
     """Counts the computed tokens from `first_token` to `end_token` by cause. Tokens beyond all `causes` are not stored."""
     counts: Counter[ComputeCause] = Counter()
@@ -35,3 +44,23 @@ def split_by_cause(first_token: int, end_token: int, causes: CauseEnds) -> Count
         position += tokens
     counts["not_stored"] += end_token - position
     return counts
+
+
+class LostSaves:
+    """Detects an engine whose saves do not arrive. To other engines, its prompts would only look like new ones."""
+
+    def __init__(self, set_problem: Callable[[str, EngineProblem | None], None]) -> None:
+        """`set_problem` is that method of a reporter."""
+        self._set_problem = set_problem
+        self._losses = 0
+
+    def record_success(self) -> None:
+        """Records that blocks were stored, which ends the problem."""
+        self._losses = 0
+        self._set_problem("saves", None)
+
+    def record_loss(self, problem: EngineProblem = SAVES_FAIL) -> None:
+        """Records a save that has stored nothing. Reports `problem` from `LOST_SAVES_MIN` losses in a row on."""
+        self._losses += 1
+        if self._losses >= LOST_SAVES_MIN:
+            self._set_problem("saves", problem)

@@ -25,13 +25,16 @@ from vllm.v1.request import Request
 from ... import CompletionQueue, Job
 from ...client import BLOCK_BYTES_MAX, AdapterClient, key_batches
 from ...engine.hints import FinishedHints, Hints
+from ...engine.interface import UnsupportedError
+from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ...errors import ConfigError
 from ..adapters import adapter_of, has_adapter
-from ..internals import claim_chunks, hints_of
-from ..layout import engine_id_of, start_reports, tier_registration, with_hashing, with_weights
+from ..identity import engine_id_of
+from ..internals import claim_chunks, hints_of, must_skip_store
+from ..layout import start_reports, tier_registration, with_hashing, with_weights
 from ..lookup import RetryingLookup
 from ..settings import TierSettings
 from ..weight_changes import EngineWeights
@@ -53,6 +56,10 @@ class RequestOrigin:
     """vLLM's `PrefillStats`, which it fills when the request starts, and then detaches from it."""
     loaded_tokens: Counter[int] = field(default_factory=Counter)
     """Tokens that each group has loaded from Hearth. The groups cover the same tokens."""
+    failed_keys: set[OffloadKey] = field(default_factory=set)
+    """The chunks whose lookup or load has failed."""
+    was_refused: bool = False
+    """Whether a lookup was refused because its weights or its adapter were not current."""
 
 
 @dataclass
@@ -102,9 +109,10 @@ class ChunkStore:
         self._chunks = np.asarray(chunks)
         self._chunk_bytes = self._chunks.strides[0]
         if self._chunk_bytes > BLOCK_BYTES_MAX:
-            raise ConfigError(
+            raise UnsupportedError(
                 f"a chunk of the OffloadingConnector has {self._chunk_bytes} bytes for all workers, but the "
-                f'limit of a block is {BLOCK_BYTES_MAX}; reduce "block_size" in kv_connector_extra_config'
+                f"limit of a block is {BLOCK_BYTES_MAX}",
+                'reduce "block_size" in kv_connector_extra_config',
             )
         # Only Hearth's `OffloadingConnector` provides the engine's configuration while it creates its tiers.
         config = get_current_vllm_config_or_none()
@@ -148,7 +156,10 @@ class ChunkStore:
         self._client = self._with_current_layout(AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir))
         self._client.report_bandwidth(model, engine_id_of(config), rank)
         self._reporter = start_reports(self._client, config, settings)
-        self._register_layout()
+        self._lost_saves = LostSaves(self._reporter.set_problem)
+        self._weights.report_identification(self._reporter)
+        self._are_weights_identified = False
+        self._poll_weights()
 
     def add_request(self, req_context: ReqContext) -> None:
         """Records a new request with its hints and its LoRA adapter.
@@ -159,6 +170,7 @@ class ChunkStore:
         request = current_request()
         if request is None:
             return
+        self._poll_weights()
         # An earlier reset is processed first, or a later call would take this request for one that the reset has restarted.
         self._restart_after_reset()
         # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
@@ -172,6 +184,8 @@ class ChunkStore:
         The first call for a key only notes it. `end_step` then looks up all new keys of the request together.
         """
         if not self._is_current(req_context):
+            if origin := self._origins.get(req_context.req_id):
+                origin.was_refused = True
             return LookupResult.MISS
         results = self._lookup_results.setdefault(req_context.req_id, {})
         if key not in results:
@@ -311,7 +325,23 @@ class ChunkStore:
         # Only the loaded tokens that the request has used count.
         hearth_tokens = min(loaded_tokens, origin.hits.num_external_cached_tokens)
         engine_tokens = origin.hits.num_cached_tokens - hearth_tokens
-        self._reporter.count_prompt(engine=engine_tokens, hearth=hearth_tokens, computed=origin.hits.num_computed_tokens)
+        computed_tokens = origin.hits.num_computed_tokens
+
+        causes: CauseEnds
+        if origin.was_refused or must_skip_store(origin.request):
+            causes = [("not_allowed", origin.request.num_tokens)]
+        else:
+            # vLLM looks up only the chunks after those in its own caches.
+            results = self._lookup_results.get(origin.request.request_id, {})
+            offered_keys = [key for key, is_stored in results.items() if is_stored or key in origin.failed_keys]
+            offered_end = engine_tokens + self._count_tokens(offered_keys)
+            causes = [("late_or_failed" if origin.failed_keys else "unusable", offered_end)]
+        self._reporter.count_prompt(engine=engine_tokens, hearth=hearth_tokens, computed=computed_tokens, causes=causes)
+
+    def _count_tokens(self, keys: list[OffloadKey]) -> int:
+        """Returns the tokens that chunks cover in the group of layers in which they cover the most."""
+        chunks_by_group = Counter(map(get_offload_group_idx, keys))
+        return max((chunks * self._chunk_tokens[group] for group, chunks in chunks_by_group.items()), default=0)
 
     def _execute_hints(self, origin: RequestOrigin, context: ReqContext) -> None:
         """Starts to execute the hints of a finished request for the chunks of each group."""
@@ -323,6 +353,13 @@ class ChunkStore:
             computed_chunks = (origin.request.num_tokens - 1) // chunk_tokens
             keys = [make_offload_key(chunk_hash, group) for chunk_hash in chunk_hashes[:computed_chunks]]
             self._finished_hints.execute(origin.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
+
+    def _poll_weights(self) -> None:
+        """Begins to use the store once the weights with which the engine has started are identified."""
+        if not self._are_weights_identified and self._weights.poll_identity():
+            self._are_weights_identified = True
+            self._client = self._with_current_layout(self._client)
+            self._register_layout()
 
     def _with_current_layout(self, client: AdapterClient) -> AdapterClient:
         """Returns a client for the chunks of the current weights, with the connections of `client`."""
@@ -348,6 +385,7 @@ class ChunkStore:
             series=series,
         )
         self._reporter.set_layout(with_hashing(description, self._config, self._tokens_per_hash), self._traits | weights)
+        self._reporter.set_problem("weights", self._weights.problem)
 
     def _use_new_weights(self) -> None:
         """Switches to the layout of the new weights, and marks the chunks of the former ones for early eviction.
@@ -358,7 +396,8 @@ class ChunkStore:
         # This needs the client with the former layout, so it comes first.
         self._used_blocks.demote([self._client])
         self._client = self._with_current_layout(self._client)
-        self._register_layout()
+        if self._are_weights_identified:
+            self._register_layout()
 
         if self._resets != self._weights.resets:
             # The requests have not run since the engine has emptied its caches, so they have no chunks.
@@ -390,7 +429,7 @@ class ChunkStore:
             # The adapter of this request and the weights of its cached blocks are unknown.
             return False
         self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
-        return not origin.is_stale and has_adapter(origin.request, origin.adapter)
+        return self._are_weights_identified and not origin.is_stale and has_adapter(origin.request, origin.adapter)
 
     def _drain(self) -> None:
         """Waits until no job uses the host memory, which is the case after the last deadline."""
@@ -437,6 +476,9 @@ class ChunkStore:
             # The request may have ended meanwhile.
             if running.request in self._lookup_results:
                 self._lookup_results[running.request].update(zip(running.keys, results, strict=True))
+                for key, is_stored, status in zip(running.keys, results, results.statuses, strict=True):
+                    if not is_stored and status != "not_stored":
+                        self._origins[running.request].failed_keys.add(key)
             if self._published_chunks:
                 statuses = zip(running.keys, results.statuses, strict=True)
                 self._published_chunks.record_removed(key for key, status in statuses if status == "not_stored")
@@ -450,8 +492,12 @@ class ChunkStore:
         transferred_keys = [key for key in transfer.keys if transfer.results[key]]
         if job.is_promotion:
             self._record_load(transfer, transferred_keys)
-        elif self._published_chunks:
-            self._published_chunks.record_stored(transferred_keys)
+        elif transferred_keys:
+            self._lost_saves.record_success()
+            if self._published_chunks:
+                self._published_chunks.record_stored(transferred_keys)
+        else:
+            self._lost_saves.record_loss()
 
         result = JobResult(
             job.job_id,
@@ -473,6 +519,7 @@ class ChunkStore:
             for key in transfer.keys:
                 if not transfer.results[key]:
                     self._lookup_results[request][key] = False
+                    self._origins[request].failed_keys.add(key)
 
         origin = self._origins.get(request)
         if origin:

@@ -2,10 +2,14 @@
 
 import inspect
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.tiering import base as tiering
+
+from ...engine.reports.causes import EngineProblem
+from ...engine.reports.problem_reporter import EngineIdentity, ProblemReporter
+from ..identity import report_settings
 
 
 class IdleTier(tiering.SecondaryTierManager):
@@ -54,3 +58,19 @@ class IdleTier(tiering.SecondaryTierManager):
 
     def drain_jobs(self) -> None:
         """Does nothing, because no job uses the host memory."""
+
+
+class NoTier(IdleTier):
+    """The substitute for `HearthTier` below vLLM's own `OffloadingConnector`, which does not pass the model's served name."""
+
+    problem: ClassVar[EngineProblem | None] = None
+    """Why the package has returned this substitute."""
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._problems = ProblemReporter(lambda: EngineIdentity(report_settings(arguments), "(vLLM)"))
+        self._problems.set_problem("adapter", self.problem)
+
+    def shutdown(self) -> None:
+        """Ends the reports. vLLM calls this when the engine ends."""
+        self._problems.close()

@@ -15,7 +15,9 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
 from ...engine.interface import Guard, InterfaceError, require_overrides
+from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
+from ..identity import identity_of
 from ..internals import begins_with_full_attention
 from ..layout import export_engine_id
 
@@ -34,7 +36,9 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         transfer = vllm_config.kv_transfer_config
         # `choose_chunk_length` changes the options, and may fail after it has added one that vLLM does not know.
         given_options = dict(transfer.kv_connector_extra_config)
+        self._problems = ProblemReporter(lambda: identity_of(vllm_config, given_options))
         guard = Guard("vLLM")
+        guard.report_to(self._problems)
         with guard:
             choose_chunk_length(vllm_config, kv_cache_config)
         if guard.has_failed:
@@ -50,6 +54,11 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         """
         with set_current_request(request):
             super().on_new_request(request)
+
+    def shutdown(self) -> None:
+        """Closes the tiers and ends the reports. vLLM calls this when the engine ends."""
+        super().shutdown()
+        self._problems.close()
 
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:

@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Iterable
 from typing import Any, ClassVar
 
+from vllm.config import get_current_vllm_config_or_none
 from vllm.v1.kv_offload.base import (
     Locality,
     LookupResult,
@@ -17,7 +18,9 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
+from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
+from ..identity import identity_of
 from ..internals import check_release
 from ..settings import TierSettings
 from .chunk_store import ChunkStore
@@ -33,11 +36,13 @@ class HearthTier(IdleTier):
         """Creates a tier. It connects on first use, so that vLLM starts without waiting for the store.
 
         Raises:
-            ConfigError: The settings are invalid, the chunks are too large, or the connector is not that of
-                `hearth.vllm`.
+            ConfigError: The settings are invalid, or the connector is not that of `hearth.vllm`.
         """
         super().__init__(**arguments)
-        self._guard = Guard("vLLM", self.shutdown)
+        config = get_current_vllm_config_or_none()
+        self._problems = ProblemReporter(lambda: identity_of(config, arguments))
+        self._guard = Guard("vLLM", self._close_store)
+        self._guard.report_to(self._problems)
         self._store: ChunkStore | None = None
         with self._guard:
             check_release()
@@ -131,10 +136,12 @@ class HearthTier(IdleTier):
                 self._store.reset()
 
     def shutdown(self) -> None:
-        """Waits for the running jobs and closes the connections, after which the tier is idle.
+        """Ends the transfers and the reports. vLLM calls this when the engine ends."""
+        self._close_store()
+        self._problems.close()
 
-        vLLM calls this when the engine ends, and the guard calls it after the adapter's first error.
-        """
+    def _close_store(self) -> None:
+        """Waits for the running jobs and closes their connections, after which the tier is idle."""
         store = self._store
         self._store = None
         if store:

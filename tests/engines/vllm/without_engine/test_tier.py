@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from configuration import attention, cache_of, caches_of, served, write_model
+from slow_weights import slow_digests
 from vllm import SamplingParams
 from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
@@ -40,6 +41,7 @@ from vllm.v1.request import Request
 
 from hearth import Client
 from hearth.engine.hints import Retention
+from hearth.engine.interface import UnsupportedError
 from hearth.vllm import OffloadingConnector, TierSettings
 from hearth.vllm.tier.chunk_store import ChunkStore, chunk_runs
 from hearth.vllm.tier.offloading import choose_chunk_length, current_request, set_current_request
@@ -209,6 +211,20 @@ def test_an_engine_that_differs_loads_nothing_and_logs_why(memory, difference, r
     until(lambda: reason in caplog.text)
 
 
+def test_the_tier_is_used_once_the_weights_are_read(memory):
+    stored, early = chunks(1), chunks(1)
+    memory().store(ReqContext("first"), stored)
+    with slow_digests():
+        ours, other = memory(), memory()
+        other.store(ReqContext("early"), early)
+        request = ReqContext("second")
+        ours.add(request)
+        assert ours.lookup(request, list(early)) == [LookupResult.MISS], "their weights may differ"
+    request = ReqContext("third")
+    ours.add(request)
+    assert ours.lookup(request, list(stored)) == [LookupResult.HIT]
+
+
 def test_a_model_is_the_same_under_any_name(memory):
     stored = chunks(2)
     memory().store(ReqContext("first"), stored)
@@ -217,10 +233,13 @@ def test_a_model_is_the_same_under_any_name(memory):
     assert renamed.lookup(request, list(stored)) == [LookupResult.HIT] * 2
 
 
-@pytest.mark.parametrize(("chunk_bytes", "reason"), [((64 << 20) + 1, "block_size"), (CHUNK_BYTES, "kv_connector_module_path")])
-def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, reason):
+@pytest.mark.parametrize(
+    ("chunk_bytes", "error", "reason"),
+    [((64 << 20) + 1, UnsupportedError, "block_size"), (CHUNK_BYTES, ValueError, "kv_connector_module_path")],
+)
+def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, error, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
-    with pytest.raises(ValueError, match=reason):
+    with pytest.raises(error, match=reason):
         ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None)
 
 
