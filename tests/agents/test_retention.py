@@ -19,6 +19,8 @@ NODE_BYTES = 128 << 20
 # Keys and values of the tiny model: 2 layers with 8 heads of 64 numbers in float32.
 TOKEN_BYTES = 2 * 2 * 8 * 64 * 4
 BLOCK_TOKENS, SEGMENT_TOKENS = 32, 256
+OMITTED_TOKENS = 8
+"""The stored end of a prompt leaves out at least this many tokens (ADR 57)."""
 # vLLM's own cache is hardly larger than its window, so that the prompts of the other tenant replace all of its blocks.
 ENGINE_BLOCKS = 36
 
@@ -101,7 +103,11 @@ def test_prefixes_survive_the_writes_of_another_tenant(cluster: tuple[list[Node]
         requests["conversation"]["messages"] = [{"role": "user", "content": requests["conversation"]["content"]}, call, result]
         found = {name: usage_of(url, "a", **request)["cache_read_input_tokens"] for name, request in reversed(requests.items())}
     for name, usage in written.items():
-        # The end of a prompt differs in the second request, and only whole segments are stored.
-        shared = usage["input_tokens"] + usage["cache_creation_input_tokens"] - 10
-        assert found[name] >= shared // SEGMENT_TOKENS * SEGMENT_TOKENS > 0 if retains else found[name] == 0, found
+        prompt_tokens = usage["input_tokens"] + usage["cache_creation_input_tokens"]
+        if name == "conversation":
+            shared = (prompt_tokens - OMITTED_TOKENS) // BLOCK_TOKENS * BLOCK_TOKENS
+        else:
+            # The end of the prompt differs in the second request, so the two may share only whole segments.
+            shared = (prompt_tokens - 10) // SEGMENT_TOKENS * SEGMENT_TOKENS
+        assert found[name] >= shared > 0 if retains else found[name] == 0, found
         assert usage["cache_creation_input_tokens"] >= 3 * BLOCK_TOKENS or not retains, name

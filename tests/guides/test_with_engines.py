@@ -17,7 +17,11 @@ VERIFY_TOKENS = 8 * SEGMENT_TOKENS
 """The complete segments in the prompt of `hearth verify`."""
 SEQ_SEGMENTS = 7
 """The complete segments in the output of `seq 500`, which has 1,892 bytes."""
-SEQ_TOKENS = SEQ_SEGMENTS * SEGMENT_TOKENS
+SEQ_PUTS = SEQ_SEGMENTS + 1
+"""Hearth's connector also stores the end of the prompt."""
+BLOCK_TOKENS = 32
+OMITTED_TOKENS = 8
+"""The stored end of a prompt leaves out at least this many tokens (ADR 57)."""
 VERIFY_OUTPUT = ("loaded 2048 tokens", "the answers are equal")
 
 
@@ -86,7 +90,7 @@ def test_lmcache_a_restarted_server_loads_the_prompt(terminals: Terminals):
     terminals.wait_for_url("http://localhost:8080/healthcheck")
     terminals.start(start_engine)
     terminals.wait_for_url("http://localhost:8000/health")
-    assert cached_tokens_of(terminals.run(send_prompt)) == SEQ_TOKENS
+    assert cached_tokens_of(terminals.run(send_prompt)) == SEQ_SEGMENTS * SEGMENT_TOKENS
     # An LMCache server reports no tokens to Hearth.
     assert count_node_hits(terminals) == SEQ_SEGMENTS
 
@@ -99,15 +103,17 @@ def test_dynamo_a_restarted_worker_loads_the_prompt(terminals: Terminals):
     terminals.start(start_frontend)
     worker = terminals.start(start_worker)
     terminals.wait_for_url(models_url, MODEL_FOLDER)
-    assert cached_tokens_of(terminals.run(send_prompt)) == 0
-    wait_until_stored(terminals, SEQ_SEGMENTS)
+    usage = terminals.run(send_prompt)
+    assert cached_tokens_of(usage) == 0
+    stored_tokens = count_stored_tokens(json.loads(usage)["prompt_tokens"])
+    wait_until_stored(terminals, SEQ_PUTS)
 
     terminals.stop(worker)
     terminals.wait_until(lambda: not answers_with(models_url, MODEL_FOLDER))
     terminals.start(start_worker)
     terminals.wait_for_url(models_url, MODEL_FOLDER)
-    assert cached_tokens_of(terminals.run(send_prompt)) == SEQ_TOKENS
-    check_loaded_from_hearth(terminals, SEQ_TOKENS)
+    assert cached_tokens_of(terminals.run(send_prompt)) == stored_tokens
+    check_loaded_from_hearth(terminals, stored_tokens)
 
 
 @pytest.mark.environment("vllm")
@@ -118,22 +124,24 @@ def test_agents_a_request_through_the_gateway_loads_its_prompt_after_a_restart(t
     engine = terminals.start(start_engine)
     terminals.start(start_gateway)
     terminals.wait_for_url(ready_url, "ready")
-    assert json.loads(terminals.run(send_request))["cache_read_input_tokens"] == 0
-    wait_until_stored(terminals, SEQ_SEGMENTS)
+    usage = json.loads(terminals.run(send_request))
+    assert usage["cache_read_input_tokens"] == 0
+    stored_tokens = count_stored_tokens(usage["input_tokens"] + usage["cache_creation_input_tokens"])
+    wait_until_stored(terminals, SEQ_PUTS)
 
     terminals.stop(engine)
     terminals.start(start_engine)
     terminals.wait_for_url("http://localhost:8000/health")
     terminals.wait_for_url(ready_url, "ready")
-    assert json.loads(terminals.run(send_request))["cache_read_input_tokens"] == SEQ_TOKENS
-    check_loaded_from_hearth(terminals, SEQ_TOKENS)
+    assert json.loads(terminals.run(send_request))["cache_read_input_tokens"] == stored_tokens
+    check_loaded_from_hearth(terminals, stored_tokens)
 
 
 @pytest.mark.environment("vllm")
 @pytest.mark.usefixtures("node", "model")
 def test_routers_the_plans_name_the_engine_with_the_prompt_and_what_the_other_one_loads(terminals: Terminals):
     start_a, start_b, register, send_prompt, place = ROUTERS.read_blocks()
-    stored_tokens = 4 * SEGMENT_TOKENS
+    stored_tokens = 1_088
     terminals.start(start_a)
     terminals.start(start_b)
     terminals.wait_for_url("http://localhost:8000/health")
@@ -164,6 +172,11 @@ def test_measure_the_demonstration_computes_fewer_tokens_with_hearth(terminals: 
         computed_tokens[side] = int(count.replace(",", ""))
     assert computed_tokens["with"] < computed_tokens["without"] / 2
     assert (terminals.folder / "agents-results/demo.svg").is_file()
+
+
+def count_stored_tokens(prompt_tokens: int) -> int:
+    """Returns the position of the end that Hearth's connector stores of a prompt."""
+    return (prompt_tokens - OMITTED_TOKENS) // BLOCK_TOKENS * BLOCK_TOKENS
 
 
 def cached_tokens_of(usage: str) -> int:

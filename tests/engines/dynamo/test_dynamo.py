@@ -14,12 +14,16 @@ from text_model import write_model
 import hearth
 from hearth_testkit import Node, start_node, until
 
-# A worker's own cache would have 1,088 tokens of such a prompt, so the number of cached tokens shows their source.
-PROMPT_TOKENS = 1_100
-SEGMENTS = 4
+# A worker's own cache would have 1,120 tokens of such a prompt, so the number of cached tokens shows their source.
+PROMPT_TOKENS = 1_125
+STORED_TOKENS = 1_088
+"""The stored end of a prompt leaves out at least eight tokens (ADR 57)."""
+PROMPT_PUTS = 5
+"""Four segments, and the checkpoint with the end of the prompt."""
+BLOCK_TOKENS = 32
 SEGMENT_TOKENS = 256
-STORED_TOKENS = SEGMENTS * SEGMENT_TOKENS
-SEGMENT_BYTES = 2 << 20
+TOKEN_BYTES = 8 << 10
+SEGMENT_BYTES = SEGMENT_TOKENS * TOKEN_BYTES
 CAPACITY_BYTES = 128 << 20
 """Capacity of each of the node's two tiers."""
 
@@ -63,11 +67,11 @@ def metric(node: Node, name: str) -> float:
 
 
 def worker_without(dynamo: Deployment, prompt: list[int]) -> int:
-    """Returns the worker that has not computed a prompt. The probe is shorter than a segment, because a worker stores
-    segments again that it has and the node has lost.
+    """Returns the worker that has not computed a prompt. The probe is too short to be stored, because a worker stores
+    blocks again that it has and the node has lost.
     """
     first, second = dynamo.workers
-    return second if dynamo.complete(prompt[: SEGMENT_TOKENS // 2], first).cached_tokens else first
+    return second if dynamo.complete(prompt[: BLOCK_TOKENS + 1], first).cached_tokens else first
 
 
 def test_the_second_worker_loads_what_the_first_has_computed(dynamo: Deployment, node: Node):
@@ -75,7 +79,7 @@ def test_the_second_worker_loads_what_the_first_has_computed(dynamo: Deployment,
     prompt, puts = new_prompt(), metric(node, "hearth_puts_total")
     computed = dynamo.complete(prompt, first)
     assert computed.cached_tokens == 0
-    until(lambda: metric(node, "hearth_puts_total") >= puts + SEGMENTS)
+    until(lambda: metric(node, "hearth_puts_total") >= puts + PROMPT_PUTS)
     loaded = dynamo.complete(prompt, second)
     assert loaded.cached_tokens == STORED_TOKENS
     assert loaded.tokens == computed.tokens
@@ -84,7 +88,7 @@ def test_the_second_worker_loads_what_the_first_has_computed(dynamo: Deployment,
 def test_a_hint_for_the_endpoint_of_a_worker_arrives_at_the_node(dynamo: Deployment, node: Node):
     assert metric(node, "hearth_pinned_bytes") == 0
     dynamo.send_to_worker(new_prompt(), envelope("kv.pin", duration_ms=600_000))
-    until(lambda: metric(node, "hearth_pinned_bytes") == SEGMENTS * SEGMENT_BYTES)
+    until(lambda: metric(node, "hearth_pinned_bytes") == STORED_TOKENS * TOKEN_BYTES)
 
 
 @pytest.mark.parametrize("field", ["kv_hint", "kv_transfer_params", "nvext"])
@@ -99,7 +103,7 @@ def test_a_full_node_keeps_a_prompt_whose_retention_hint_has_passed_the_frontend
     retained, control, puts = new_prompt(), new_prompt(), metric(node, "hearth_puts_total")
     dynamo.generate(retained, envelope("kv.retain", priority=80))
     dynamo.generate(control, envelope("kv.retain", priority=40))
-    until(lambda: metric(node, "hearth_puts_total") >= puts + 2 * SEGMENTS)
+    until(lambda: metric(node, "hearth_puts_total") >= puts + 2 * PROMPT_PUTS)
     # Blocks with a priority between the two fill both tiers twice.
     keys = [os.urandom(32) for _ in range(4 * CAPACITY_BYTES // SEGMENT_BYTES)]
     with hearth.Client([node.addr], deadline_ms=30_000) as client:

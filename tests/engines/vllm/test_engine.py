@@ -15,6 +15,8 @@ from hearth_testkit import Node, free_port, until
 
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
 SEGMENT_TOKENS = 256
+OMITTED_TOKENS = 8
+"""The stored end of a prompt leaves out at least this many tokens (ADR 57)."""
 STAGING_BLOCKS = 32
 GRACE_SECONDS = 0.05
 INSTANCE = "other"
@@ -30,8 +32,8 @@ FOLLOW_UP = SHARED + prompt(4, 100)
 
 
 def stored_tokens(asked: list[int]) -> int:
-    """Returns the number of tokens in the complete segments of a prompt."""
-    return len(asked) - len(asked) % SEGMENT_TOKENS
+    """Returns the position of a prompt's stored end, for a model with full attention."""
+    return (len(asked) - OMITTED_TOKENS) // BLOCK_TOKENS * BLOCK_TOKENS
 
 
 def count_tokens(answer: dict[str, Any], what: str) -> float:
@@ -103,7 +105,8 @@ def test_a_long_prompt_of_a_single_step_is_loaded_whole(plain, later):
 
 def test_a_full_staging_buffer_saves_the_start_of_a_prompt(later):
     """The rest is saved if space becomes free while the request runs, and is counted as skipped otherwise."""
-    engine, asked = later.restarted, prompt(8, len(LONG))
+    # This prompt needs no checkpoint, so all staging memory is left for its segments.
+    engine, asked = later.restarted, prompt(8, 10 * SEGMENT_TOKENS + OMITTED_TOKENS)
     before = engine.serve([3, 4, 5])
     engine.serve(asked)
 

@@ -11,6 +11,8 @@ from test_engine import BLOCK_TOKENS, SEGMENT_TOKENS, answer_without_store, coun
 from hearth_testkit import Node, until
 
 PROMPT_TOKENS = 2_000
+CPU_BLOCK_TOKENS = 128
+"""The default length of a block in vLLM for CPUs."""
 NO_CHECKPOINTS = {"max_num_batched_tokens": 128}
 """vLLM's Mamba 2 for CPUs has no checkpoints within a step, so no step may exceed a block."""
 KINDS: dict[str, dict[str, Any]] = {
@@ -41,6 +43,8 @@ def test_a_restarted_engine_loads_its_prompt(engine: Callable[..., Engine], clus
     plain.wait()
     expected = plain.serve(asked)["tokens"]
     assert len({*expected}) > 1, "the weights make the answer depend on the prompt"
+    reused_tokens = plain.serve(asked)["cached"]
+    assert reused_tokens > PROMPT_TOKENS - SEGMENT_TOKENS
     plain.end()
     first = engine(**options)
     first.wait()
@@ -51,8 +55,7 @@ def test_a_restarted_engine_loads_its_prompt(engine: Callable[..., Engine], clus
     restarted.wait()
     answer = restarted.serve(asked)
     assert answer["tokens"] == expected
-    has_draft_model = options.get("speculative_config", {}).get("method") in ("eagle", "mtp")
-    assert answer["cached"] >= stored_tokens(asked) - BLOCK_TOKENS * has_draft_model
+    assert answer["cached"] == reused_tokens, "INV-REUSE"
     restarted.clear_cache()
     try:
         answer = answer_without_store(restarted, asked, lambda: [node.pause() for node in cluster])
@@ -64,15 +67,17 @@ def test_a_restarted_engine_loads_its_prompt(engine: Callable[..., Engine], clus
 
 
 @pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="vLLM continues prompts of this model only on a CPU with AMX")
-def test_latent_attention_answers_after_a_load_as_after_a_hit_in_the_own_cache(engine: Callable[..., Engine]):
+def test_latent_attention_answers_after_a_load_as_after_a_hit_in_the_own_cache(
+    engine: Callable[..., Engine], cluster: list[Node]
+):
     """The kernel that continues a prompt rounds differently from the one that computes all of it."""
     ours = engine(model="deepseek-v3", dtype="bfloat16", block_size=None, enable_prefix_caching=True)
     asked = prompt(11, PROMPT_TOKENS)
     ours.wait()
-    ours.serve(asked[: stored_tokens(asked) + 1])
+    ours.serve(asked)
     own = ours.serve(asked)
-    assert (own["cached"], count_tokens(own, "loaded")) == (stored_tokens(asked), 0)
-    until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") > 0)
+    assert (own["cached"], count_tokens(own, "loaded")) == (PROMPT_TOKENS // CPU_BLOCK_TOKENS * CPU_BLOCK_TOKENS, 0)
+    until(lambda: cluster[0].stored_tokens(ours.model, asked) == own["cached"])
     ours.clear_cache()
     loaded = ours.serve(asked)
     assert (loaded["cached"], loaded["tokens"]) == (own["cached"], own["tokens"])
@@ -98,7 +103,7 @@ def test_a_model_without_prefix_caching_is_served_without_the_store(engine: Call
     ids=["two workers", "two workers with one KV head", "two stages"],
 )
 def test_all_layers_and_workers_load_a_prompt(engine: Callable[..., Engine], options: dict[str, Any], workers: int, shards: int):
-    ours, asked = engine(**options), prompt(9, 1_050)
+    ours, asked = engine(**options), prompt(9, 1_100)
     ours.wait()
     computed = ours.serve(asked)
     assert count_tokens(computed, "loaded") == 0

@@ -25,7 +25,9 @@ REQUESTS_PER_HALF = 120
 """Number of requests before the restart of an engine, and after it."""
 VERIFIED_TOKENS = 8 * SEGMENT_TOKENS
 """The complete segments in a prompt of `hearth verify`."""
-TEXT_SEGMENTS = 4
+TEXT_TOKENS = 1_100
+STORED_TEXT_TOKENS = 1_088
+"""The stored end of a `new_text`, with and without the 18 tokens of the chat template (ADR 57)."""
 FAILED, BAD_REQUEST, MISSED = 1, 2, 3
 """Exit statuses of `hearth`."""
 
@@ -94,7 +96,7 @@ def test_the_sessions_use_every_source_of_tokens(history: History):
         "hit the engine's own cache": lambda turn: turn.own > SEGMENT_TOKENS,
         "loaded from Hearth": lambda turn: turn.loaded > SEGMENT_TOKENS,
         "computed a new session": lambda turn: turn.history == 0 and turn.cached == 0,
-        # The last, incomplete segment of a history is never stored.
+        # The previous answer and the last tokens before it may never have been stored.
         "computed what the store had evicted": lambda turn: turn.history - turn.cached > 2 * SEGMENT_TOKENS,
     }
     shares = {name: share_of(history.turns, condition) for name, condition in cases.items()}
@@ -205,8 +207,8 @@ def test_verify_fails_for_an_address_without_an_engine(deployment: Deployment):
 
 
 def new_text() -> str:
-    """Returns a text with `TEXT_SEGMENTS` complete segments, also within the chat template. Each letter is a token."""
-    return "".join(random.choices("abcdefgh", k=TEXT_SEGMENTS * SEGMENT_TOKENS + 100))
+    """Returns a text that ends within a segment. Each letter is a token."""
+    return "".join(random.choices("abcdefgh", k=TEXT_TOKENS))
 
 
 def explain(deployment: Deployment, *arguments: str | Path, status: int = 0) -> str:
@@ -218,7 +220,7 @@ def store(deployment: Deployment, path: str, request: dict[str, Any]) -> list[in
     answer = deployment.servers[FIRST].post(path, **request, max_tokens=1, return_token_ids=True)
     tokens = answer.get("prompt_token_ids") or answer["choices"][0]["prompt_token_ids"]
     salt = request.get("cache_salt", "")
-    until(lambda: deployment.node.stored_tokens(MODEL, tokens, cache_salt=salt) == TEXT_SEGMENTS * SEGMENT_TOKENS)
+    until(lambda: deployment.node.stored_tokens(MODEL, tokens, cache_salt=salt) == STORED_TEXT_TOKENS)
     return tokens
 
 
@@ -227,7 +229,7 @@ def test_explain_takes_text(deployment: Deployment):
     arguments = "--engine", deployment.servers[SECOND].url, "--text", text
     assert "block 0 is not cached" in explain(deployment, *arguments, status=MISSED)
     store(deployment, "v1/completions", {"prompt": text})
-    assert f"Hearth has the first {TEXT_SEGMENTS * SEGMENT_TOKENS} tokens" in explain(deployment, *arguments)
+    assert f"Hearth has the first {STORED_TEXT_TOKENS} tokens" in explain(deployment, *arguments)
 
 
 @pytest.mark.parametrize("fields", [{}, {"cache_salt": "salt"}], ids=["plain", "with a salt"])
@@ -237,7 +239,7 @@ def test_explain_takes_a_chat_request(deployment: Deployment, tmp_path: Path, fi
     arguments = "--engine", deployment.servers[SECOND].url, "--request", tmp_path / "chat.json"
     assert "block 0 is not cached" in explain(deployment, *arguments, status=MISSED)
     store(deployment, "v1/chat/completions", request)
-    assert f"Hearth has the first {TEXT_SEGMENTS * SEGMENT_TOKENS} tokens" in explain(deployment, *arguments)
+    assert f"Hearth has the first {STORED_TEXT_TOKENS} tokens" in explain(deployment, *arguments)
 
 
 @pytest.fixture(scope="module")
@@ -254,14 +256,14 @@ def prompt_of_stopped_engines(deployment: Deployment, tmp_path_factory: pytest.T
 def test_explain_finds_a_stored_prompt_without_a_running_engine(deployment: Deployment, prompt_of_stopped_engines: Path):
     output = explain(deployment, "--tokens-file", prompt_of_stopped_engines)
     print(f"\n{output}")
-    assert f"Hearth has the first {TEXT_SEGMENTS * SEGMENT_TOKENS} tokens" in output
+    assert f"Hearth has the first {STORED_TEXT_TOKENS} tokens" in output
     assert "not cached" not in output
 
 
 def test_purge_erases_only_with_the_served_name(deployment: Deployment, prompt_of_stopped_engines: Path):
     node, tokens = deployment.node, json.loads(prompt_of_stopped_engines.read_text())
     assert f'the served names are ["{MODEL}"]' in run_hearth(node, "purge", "--model", "wrong", status=BAD_REQUEST)
-    assert node.stored_tokens(MODEL, tokens) == TEXT_SEGMENTS * SEGMENT_TOKENS
+    assert node.stored_tokens(MODEL, tokens) == STORED_TEXT_TOKENS
 
     run_hearth(node, "purge", "--model", MODEL)
     until(lambda: node.stored_tokens(MODEL, tokens) == 0)

@@ -11,7 +11,7 @@ from ...processes import fetch
 from ...stores import OTHER_TENANT, Deployment, Store
 from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, SURVIVOR_DISK_BYTES, Cluster
 from .disks import FILE_SERVER, damage_files, fill_disk
-from .oracle import OTHER_SETTINGS, STORED_TOKENS, Variant, generate_prompt
+from .oracle import FIRST_TURN_TOKENS, OTHER_SETTINGS, STORED_TOKENS, Variant, generate_prompt
 
 SLOW_LINK_MBIT = 20
 """A first turn takes seven seconds on such a link, and a fraction of a second to compute."""
@@ -123,7 +123,7 @@ def flood_cache(cluster: Cluster) -> None:
 
     with cluster.background_load(), ThreadPoolExecutor(HOST_COUNT) as pool:
         for start in range(0, FLOOD_PROMPTS, HOST_COUNT):
-            prompts = [generate_prompt(f"flood {start + index}", STORED_TOKENS + 1) for index in range(HOST_COUNT)]
+            prompts = [generate_prompt(f"flood {start + index}", FIRST_TURN_TOKENS) for index in range(HOST_COUNT)]
             list(pool.map(cluster.send_prompt, engines, prompts))
             cluster.store.wait_until_stored(FLOOD_PAUSE_SECONDS_MAX)
     for engine in engines:

@@ -39,7 +39,9 @@ CACHE_SESSIONS = 6
 ROUND_SESSIONS = 10
 """Sessions that a router serves before the next router has its turn."""
 SAVE_SECONDS_MAX = 60
-"""Longest wait for the segments of the first turns, which an engine may still be saving after its answer."""
+"""Longest wait for the blocks of the first turns, which an engine may still be saving after its answer."""
+OMITTED_TOKENS = 8
+"""The stored end of a prompt leaves out at least this many tokens (ADR 57)."""
 PEERS = {"round-robin": RoundRobinRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
 TITLES = {
     "first": "Hearth's gateway, first sessions",
@@ -139,7 +141,7 @@ def run(options: Namespace, folder: Path) -> None:
         RunError: The gateway has sent less than `SHARE_MIN` of the sessions to the host that stores them.
     """
     if options.history_tokens < SEGMENT_TOKENS:
-        raise RunError(f"--history-tokens must be at least {SEGMENT_TOKENS}, because engines store only complete segments")
+        raise RunError(f"--history-tokens must be at least {SEGMENT_TOKENS}, because the router locates only complete segments")
     with ExitStack() as cleanup:
         network = Network(cleanup)
         site = Site([network.add_host(), network.add_host()], network.clients)
@@ -214,22 +216,31 @@ def create_engines(store: HearthStore, options: Namespace, model: str, sessions:
 
 
 def store_sessions(store: HearthStore, group: EngineGroup, sessions: list[StoredSession]) -> None:
-    """Sends the first turns, and waits until each node has the segments of its sessions.
+    """Sends the first turns, and waits until each node has the blocks of its sessions.
 
     Raises:
-        RunError: A node has fewer segments in the end.
+        RunError: A node has fewer blocks in the end.
     """
     expected_puts = [store.count_puts(host) for host in store.site.hosts]
     for session in sessions:
-        expected_puts[session.host] += len(session.first.prompt) // SEGMENT_TOKENS
+        expected_puts[session.host] += count_stored_blocks(len(session.first.prompt))
     asyncio.run(send_first_turns(group.engines, sessions))
 
     deadline = time.monotonic() + SAVE_SECONDS_MAX
     for host, expected in zip(store.site.hosts, expected_puts, strict=True):
         while (puts := store.count_puts(host)) < expected:
             if time.monotonic() > deadline:
-                raise RunError(f"the node at {host.address} has stored {puts} of {expected} segments: raise --store-gib")
+                raise RunError(f"the node at {host.address} has stored {puts} of {expected} blocks: raise --store-gib")
             time.sleep(POLL_SECONDS)
+
+
+def count_stored_blocks(prompt_tokens: int) -> int:
+    """Returns how many blocks a node stores for a new prompt: its segments, and a checkpoint if it ends within a segment."""
+    block_count = prompt_tokens // SEGMENT_TOKENS
+    stored_end = (prompt_tokens - OMITTED_TOKENS) // BLOCK_TOKENS * BLOCK_TOKENS
+    if stored_end % SEGMENT_TOKENS != 0:
+        block_count += 1
+    return block_count
 
 
 def measure(cleanup: ExitStack, network: Network, group: EngineGroup, contenders: list[Contender], seed: int) -> None:

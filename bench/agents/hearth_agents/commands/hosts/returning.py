@@ -92,7 +92,7 @@ async def send_second_turn(router: Router, client: ClientSession, session: Store
 
 
 async def warm_up(router: Router) -> None:
-    """Lets a router open its connections. The prompt is shorter than a segment, so no engine stores or loads it."""
+    """Lets a router open its connections. The prompt is short and new, so no engine loads it."""
     messages = [{"role": "user", "content": random_text(Random(), BLOCK_TOKENS)}]
     turn = Turn(session=-1, tool_s=0, request={"messages": messages, "max_tokens": ANSWER_TOKENS}, prompt=[0])
     async with open_client() as client:
