@@ -22,8 +22,19 @@ if TYPE_CHECKING:
 
 __all__ = ["HearthHiCache", "HearthLinker", "LinkerSettings", "Settings"]
 
+WITHOUT_RESERVATION = "reserves no GPU memory for Hearth's linker"
+
 # SGLang configures the root logger, whose lines then have a time but no level.
 prefix_levels()
+
+
+def install_plugin() -> None:
+    """Makes an engine with `HearthLinker` reserve the linker's GPU memory before it sizes its cache.
+
+    SGLang calls this entry point in each of its processes when it loads its plugins. Other engines are not affected.
+    """
+    with Guard("SGLang", consequence=WITHOUT_RESERVATION):
+        import_module(".linker.reservation", __name__).install_reservation()
 
 
 def __getattr__(name: str) -> Any:
@@ -32,17 +43,18 @@ def __getattr__(name: str) -> Any:
     If this release of SGLang lacks something that the class needs, the result is a substitute that transfers nothing, so that the
     engine still starts.
     """
+    guard = Guard("SGLang")
     if name == "HearthHiCache":
-        with Guard("SGLang"):
+        with guard:
             backend = import_module(".storage", __name__).HearthHiCache
             backend._check_interface()
             return backend
         # This is reached only if the guard has suppressed an error.
-        return import_module(".no_storage", __name__).NoStorage
+        return import_module(".no_storage", __name__).reporting_substitute(guard)
     if name == "HearthLinker":
-        with Guard("SGLang"):
+        with guard:
             linker = import_module(".linker.linker", __name__).HearthLinker
             linker._check_interface()
             return linker
-        return import_module(".linker.no_storage", __name__).NoLinker
+        return import_module(".linker.no_storage", __name__).reporting_substitute(guard)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

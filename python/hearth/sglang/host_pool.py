@@ -10,12 +10,12 @@ import torch
 from sglang.srt.mem_cache.hicache_storage import l3_page_span
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
-from ..client import BLOCK_BYTES_MAX, AdapterClient
-from ..errors import ConfigError
+from ..client import BLOCK_BYTES_MAX, PARTS_MAX, AdapterClient
+from ..engine.interface import UnsupportedError
 
-BLOCKS_MAX = 2
-"""Limit of blocks per page. K and V are one block each, and are sent without a copy. A page with more parts, such as
-one per layer, is a single block, for which the client must gather the parts."""
+SEPARATE_PARTS_MAX = 2
+"""K and V are one block each, and are sent without a copy. A page with more parts, such as one per layer, is a single block if it
+fits into one. The client must then gather the parts."""
 PAGE_HASH = re.compile("[0-9a-f]{64}")
 
 
@@ -53,7 +53,7 @@ class PagePool:
             head_groups: The groups of heads of this rank, counted over all ranks, if each is stored apart.
 
         Raises:
-            ConfigError: A page is too large.
+            UnsupportedError: A page is too large.
         """
         self.layout = client.layout
         self.page_tokens = client.layout.block_tokens
@@ -63,22 +63,18 @@ class PagePool:
         self._parts_per_page = len(part_bytes) * self._head_group_count
         self.page_bytes = sum(part_bytes) * self._head_group_count
 
-        # K and V are one block each, which needs no copy. A page with more pieces, such as one per layer, is a single block.
-        is_gathered = len(part_bytes) > BLOCKS_MAX
-        self.blocks = 1 if is_gathered else self._parts_per_page
+        self._is_gathered = len(part_bytes) > SEPARATE_PARTS_MAX and self.page_bytes <= BLOCK_BYTES_MAX
+        separate_blocks = sum(len(_block_sizes(size)) for size in part_bytes) * self._head_group_count
+        self.blocks = 1 if self._is_gathered else separate_blocks
         """Number of blocks per page."""
         self.parts = self.shard_count * self.blocks
         """Number of blocks per page on all ranks."""
+        if self.parts > PARTS_MAX:
+            cause = f"a page of SGLang needs {self.parts} blocks on all ranks, and the limit is {PARTS_MAX}"
+            raise UnsupportedError(cause, "reduce --page-size, or set --hicache-mem-layout page_first")
         first_part = shard.position * self.blocks
         self.clients = [client.with_parts(self.parts, first_part + block) for block in range(self.blocks)]
         """The client for each block of a page."""
-
-        block_bytes = self.page_bytes if is_gathered else max(part_bytes, default=0)
-        if block_bytes > BLOCK_BYTES_MAX:
-            raise ConfigError(
-                f"a part of SGLang's pages has {block_bytes} bytes and the limit of a block is {BLOCK_BYTES_MAX}; "
-                "reduce --page-size"
-            )
 
     def memory(self, host_indices: torch.Tensor) -> list[Any]:
         """Returns one buffer for each block of some pages, page by page. The buffers are SGLang's own memory, and not copies.
@@ -96,8 +92,13 @@ class PagePool:
             addresses, sizes = self._host_pool.get_split_heads_page_buffer_meta(host_indices, self._head_group_count)
         else:
             addresses, sizes = self._host_pool.get_page_buffer_meta(host_indices)
-        buffers = [_buffer_at(address, size, owner) for address, size in zip(addresses, sizes, strict=True)]
-        if self.blocks == self._parts_per_page:
+        buffers = []
+        for address, size in zip(addresses, sizes, strict=True):
+            block_address = address
+            for block_bytes in _block_sizes(size):
+                buffers.append(_buffer_at(block_address, block_bytes, owner))
+                block_address += block_bytes
+        if not self._is_gathered:
             return buffers
 
         # Each page is one block, which the client gathers from a list of buffers.
@@ -123,6 +124,11 @@ def key_of(name: str) -> bytes:
     if PAGE_HASH.fullmatch(name):
         return bytes.fromhex(name)
     return sha256(name.encode()).digest()
+
+
+def _block_sizes(part_bytes: int) -> list[int]:
+    """Returns the sizes of the blocks for a contiguous piece of a page. The state of a large model exceeds one block."""
+    return [min(BLOCK_BYTES_MAX, part_bytes - start) for start in range(0, part_bytes, BLOCK_BYTES_MAX)]
 
 
 def _buffer_at(address: int, size_bytes: int, owner: object) -> ctypes.Array[ctypes.c_ubyte]:

@@ -5,43 +5,28 @@ harmless. The texts here are part of the keys: changing them makes stored pages 
 """
 
 import os
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import sglang
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
-from sglang.srt.runtime_context import get_context, get_lora, get_spec
+from sglang.srt.runtime_context import get_context
 
 from ..engine.classification import Classification
 from ..engine.reports.compatibility import format_traits
 from ..engine.settings import EngineSettings
-from ..engine.weight_versions import WeightVersions
-from ..engine.weights import digest_of
 from ..layout import Layout
 from .host_pool import Shard
 from .settings import Settings
-from .weight_changes import identify_at_start
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
-FILE_ARGUMENTS = (
-    "decrypted_config_file",
-    "decrypted_draft_config_file",
-    "kt_weight_path",
-    "modelopt_checkpoint_restore_path",
-    "quantization_param_path",
-    "speculative_draft_model_path",
-    "uno_lora_path",
-)
-"""The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
 
 
 def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Settings) -> dict[str, str]:
     """Returns the traits of the storage backend's pages, which are the properties that determine their bytes.
 
-    The result is equal on all ranks of a pipeline stage. The caller adds the traits of the model's own files. `pool` is the host
+    The result is equal on all ranks of a pipeline stage. The caller adds the traits of the files with weights. `pool` is the host
     pool of keys and values.
     """
     return {
@@ -60,34 +45,11 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Setting
 
 
 def argument_traits(settings: EngineSettings) -> dict[str, str]:
-    """Returns the traits from the server's arguments and environment variables, and from the files that these name."""
+    """Returns the traits from the server's arguments and environment variables."""
     classification = Classification(CLASSIFICATION, settings.harmless)
     arguments = get_context().resolved_server_args_dict()
-    file_traits = _file_traits(arguments, settings)
     variables = classification.variables(os.environ, "SGLANG_", "SGL_")
-    return file_traits | classification.traits((arguments | variables).items())
-
-
-def _file_traits(arguments: dict[str, Any], settings: EngineSettings) -> dict[str, str]:
-    """Returns traits for the further weights that the server's arguments name, such as a draft model or LoRA adapters.
-
-    Each trait is a digest of the files, so that equal files at different paths match, and replaced files do not.
-    """
-    paths = {name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}
-    # For these adapters, SGLang's hashes distinguish only the name and the path.
-    for lora in get_lora().lora_paths or ():
-        paths[f"adapter {digest_of(lora.lora_name)}"] = lora.lora_path
-
-    traits = {}
-    for name, path in sorted(paths.items()):
-        revision = None
-        if name == "speculative_draft_model_path":
-            revision = get_spec().speculative_draft_model_revision
-        # This class supplies the fallback for files that cannot be identified: the setting `revision`, or a random id.
-        weights = WeightVersions(settings, partial(identify_at_start, path, revision))
-        # If the files cannot be read, the path stands for the configuration in them.
-        traits[name] = digest_of([weights.id, weights.other_files or path])
-    return traits
+    return classification.traits((arguments | variables).items())
 
 
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:

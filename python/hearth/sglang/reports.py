@@ -4,53 +4,70 @@ SGLang passes neither the length of a prompt nor its hits in other tiers to a st
 the requests that the scheduler finishes.
 """
 
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, wraps
+from threading import Lock
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from sglang.srt.mem_cache.hicache_storage import PoolName
-from sglang.srt.runtime_context import get_context, get_parallel
+from sglang.srt.runtime_context import get_context
 
 from ..client import AdapterClient
 from ..engine.interface import Guard
+from ..engine.reports.causes import CauseEnds
 from ..engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
 from ..engine.settings import EngineSettings
 from .host_pool import PagePool
+from .problems import identify_engine
+from .radix_tree import TreeSettings
 
-BIGRAM_ALGORITHMS = "EAGLE", "EAGLE3", "FROZEN_KV_MTP"
-"""The methods of speculative decoding with which SGLang hashes each token together with the next one."""
-CHECKPOINT_POOLS = "mamba", "swa"
-"""The pools of which a load needs only the last pages."""
+PROMPT_END = sys.maxsize
+"""The end of a cause that applies to all remaining tokens of a prompt."""
+REQUESTS_MAX = 16_384
+"""Limit of the requests whose causes are kept, which exceeds the queue of a busy engine. Not every request is counted."""
 HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
 """The beginning of the ids of SGLang's health checks. They are not counted, because they would lower an idle engine's hit
 rate."""
 
-_reporters: "WeakSet[EngineReporter]" = WeakSet()
+_reporters: "WeakKeyDictionary[EngineReporter, Guard]" = WeakKeyDictionary()
+_causes: dict[str, CauseEnds] = {}
+_causes_lock = Lock()
 
 
-def start_reports(client: AdapterClient, settings: EngineSettings, attention_rank: int) -> EngineReporter:
+def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard) -> EngineReporter:
     """Starts the thread that periodically reports this engine's layout and token counts to its node.
 
-    This also makes SGLang's scheduler count the tokens of finished requests. `attention_rank` is the scheduler's rank if the
-    engine runs with data-parallel attention, and otherwise 0.
+    This also makes SGLang's scheduler count the tokens of finished requests. `guard` is that of the adapter.
     """
-    arguments = get_context().resolved_server_args_dict()
-    model = arguments["served_model_name"] or arguments["model_path"]
-    # SGLang numbers the publishers of its KV events in the same way.
-    replica = get_parallel().dp_rank if arguments["dp_size"] > 1 else 0
-    dp_rank = attention_rank or replica or 0
-    reporter = EngineReporter(client, model, instance=settings.instance, dp_rank=dp_rank)
+    engine = identify_engine(settings)
+    reporter = EngineReporter(
+        client, engine.model, engine_id=engine.engine_id, instance=settings.instance, dp_rank=engine.dp_rank
+    )
     # With disaggregated prefill, a decode engine receives computed prompts, which the prefill engine has already counted.
-    if arguments["disaggregation_mode"] != "decode":
-        _reporters.add(reporter)
+    if get_context().resolved_server_args_dict()["disaggregation_mode"] != "decode":
+        _reporters[reporter] = guard
         _observe_requests()
     return reporter
 
 
-def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout:
+def record_causes(request_id: str, causes: CauseEnds) -> None:
+    """Replaces the causes under which the computed tokens of a request are counted at its end. Thread-safe.
+
+    The linker counts positions from the start of the prompt. HiCache's backend counts them from the start of its lookup, whose
+    position SGLang does not pass to it.
+    """
+    with _causes_lock:
+        _causes[request_id] = causes
+        if len(_causes) > REQUESTS_MAX:
+            oldest = next(iter(_causes))
+            del _causes[oldest]
+
+
+def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings, weights: str) -> EngineLayout:
     """Describes how the engine stores prompts, so that the cluster's router can compute their keys.
 
     `pools` are those of the engine's first rank by their names, and `weights` is the id of its current weights.
@@ -59,10 +76,11 @@ def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout
     layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
 
     series = []
-    for name in (PoolName.KV, *CHECKPOINT_POOLS):
-        pool = pools.get(name)
-        # The model lacks this pool, or the pool only numbers the pages and stores nothing.
-        if pool is None or pool.blocks == 0:
+    checkpoint_pools = [name for name in pools if name not in tree.prefix_pools]
+    for name in (*tree.prefix_pools, *checkpoint_pools):
+        pool = pools[name]
+        # DeepSeek V4's first pool only numbers the pages, and stores nothing.
+        if pool.blocks == 0:
             continue
         # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
         series.append(
@@ -71,19 +89,19 @@ def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout
                 tokens=kv_pool.page_tokens,
                 parts=pool.parts,
                 stored_parts=pool.parts,
-                is_checkpoint=name in CHECKPOINT_POOLS,
+                is_checkpoint=name in checkpoint_pools,
             )
         )
     # Without any keys, the description serves only for purges and for the comparison with other engines.
     if not series:
         return layout
 
-    is_bigram = get_context().resolved_server_args_dict()["speculative_algorithm"] in BIGRAM_ALGORITHMS
+    page_bytes = sum(pools[name].page_bytes * pools[name].shard_count for name in tree.prefix_pools)
     return replace(
         layout,
         block_tokens=kv_pool.page_tokens,
-        token_bytes=kv_pool.page_bytes * kv_pool.shard_count // kv_pool.page_tokens,
-        hashing=PrefixHashing("sglang_sha256", kv_pool.page_tokens, lookahead_tokens=1 if is_bigram else 0),
+        token_bytes=page_bytes // kv_pool.page_tokens,
+        hashing=PrefixHashing("sglang_sha256", kv_pool.page_tokens, lookahead_tokens=1 if tree.is_bigram else 0),
         series=series,
     )
 
@@ -122,6 +140,8 @@ def _observe_requests() -> None:
 
 def _count_prompt(request: Any) -> None:
     """Adds the prompt tokens of a finished request to the reports, by their source."""
+    with _causes_lock:
+        causes = _causes.pop(request.rid, ())
     # A request without output has ended before its prompt was computed.
     if not request.output_ids or request.rid.startswith(HEALTH_CHECK_PREFIX):
         return
@@ -130,5 +150,15 @@ def _count_prompt(request: Any) -> None:
     # SGLang's figure of cached tokens includes the loaded ones.
     reused_tokens = max(loaded_tokens, request.cached_tokens)
     computed_tokens = max(0, len(request.origin_input_ids) - reused_tokens)
-    for reporter in list(_reporters):
-        reporter.count_prompt(engine=reused_tokens - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens)
+    lookup_start = request.storage_prefetch_last_match_len or 0
+    causes = [(cause, lookup_start + end) for cause, end in causes]
+    # SGLang does not look up the tokens whose probabilities it must return.
+    if request.return_logprob and 0 <= request.logprob_start_len < len(request.origin_input_ids) - 1:
+        causes = [*causes, ("not_stored", request.logprob_start_len), ("not_allowed", PROMPT_END)]
+    for reporter, guard in list(_reporters.items()):
+        reporter.count_prompt(
+            engine=reused_tokens - loaded_tokens,
+            hearth=loaded_tokens,
+            computed=computed_tokens,
+            causes=[("not_allowed", PROMPT_END)] if guard.has_failed else causes,
+        )

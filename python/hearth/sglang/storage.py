@@ -8,17 +8,18 @@ covers the whole prompt up to that page.
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import wraps
 from importlib import import_module
+from itertools import groupby
 from threading import Lock
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import (
+    STORAGE_BATCH_SIZE,
     HiCacheStorage,
     HiCacheStorageConfig,
     HiCacheStorageExtraInfo,
@@ -30,17 +31,20 @@ from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.observability.metrics_collector import StorageMetrics
 
 from .. import Job
-from ..client import AdapterClient, key_batches
+from ..client import AdapterClient
 from ..engine.hints import FinishedHints, Hints
-from ..engine.interface import Guard, InterfaceError, require_overrides
+from ..engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
+from ..engine.reports.causes import CauseEnds
 from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
-from ..engine.weights import digest_of
 from .host_pool import PagePool, key_of, part_bytes_of
 from .layout import head_groups_of, layout_of, shard_of, traits_of
+from .page_jobs import BlockBatch, PageFailures, PageHashes, PageMemory, PageResults, run_jobs, successes
 from .prefix_hits import loadable_prefixes, prefix_length
+from .problems import report_failure
+from .radix_tree import TreeReader, TreeSettings
 from .releases import check_release
-from .reports import describe_layout, start_reports
+from .reports import PROMPT_END, describe_layout, record_causes, start_reports
 from .settings import Settings
 from .weight_changes import WeightChanges
 
@@ -54,26 +58,6 @@ RETRY_PAUSE_SECONDS = 0.1
 COPIES_UNSUPPORTED = "SGLang passes copies of its pages, but Hearth transfers pages only in place"
 
 Method = TypeVar("Method", bound=Callable[..., Any])
-
-PageHashes = Mapping[str, list[str]]
-"""SGLang's hashes of some pages, by the name of their pool."""
-PageMemory = Mapping[str, Sequence[Any]]
-"""The buffers of all blocks of some pages, page by page, by the name of their pool."""
-PageResults = dict[str, list[bool]]
-"""Whether each page was found or transferred completely, by the name of its pool."""
-
-
-@dataclass(frozen=True)
-class BlockBatch:
-    """The work of one job: the same block, such as K or V, of consecutive pages in one pool."""
-
-    pool_name: str
-    client: AdapterClient
-    page_keys: list[bytes]
-    first_page: int
-    """Position of the first page among those of SGLang's call."""
-    block_positions: slice
-    """Positions of the blocks in the pool's `PageMemory`."""
 
 
 def guarded(method: Method) -> Method:
@@ -115,6 +99,7 @@ class HearthHiCache(HiCacheStorage):
         """
         self._guard = Guard("SGLang")
         self._resources = ExitStack()
+        self._resources.callback(report_failure(self._guard, lambda: self._settings).close)
         with self._guard:
             self._start(storage_config)
 
@@ -129,9 +114,7 @@ class HearthHiCache(HiCacheStorage):
         self._settings = Settings.read(extra_config)
         self._config = storage_config
         if not extra_config.get("interface_v1"):
-            log.warning('this engine serves without the store; set "interface_v1": 1 in %s', self._settings.config_name)
-            self._guard.has_failed = True
-            return
+            raise UnsupportedError(COPIES_UNSUPPORTED, f'set "interface_v1": 1 in {self._settings.config_name}')
 
         self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._resources.callback(self._client.close)
@@ -142,13 +125,16 @@ class HearthHiCache(HiCacheStorage):
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
         self._stats = StorageMetrics()
+        self._tree_settings = TreeSettings()
+        self._tree = TreeReader(storage_config, self._guard, self._use_tree_settings)
+        self._resources.callback(self._tree.close)
 
         self._reporter: EngineReporter | None = None
         # Every rank has a backend, but the cluster must see the engine and its tokens only once.
         is_first_rank = storage_config.tp_rank == 0 and storage_config.attn_cp_rank == 0 and storage_config.pp_rank == 0
         if is_first_rank:
             check_release()
-            self._reporter = start_reports(self._client, self._settings, storage_config.dp_rank)
+            self._reporter = start_reports(self._client, self._settings, self._guard)
             self._resources.callback(self._reporter.close)
 
     @guarded
@@ -161,16 +147,15 @@ class HearthHiCache(HiCacheStorage):
         """Identifies the weights, and registers SGLang's host pool of keys and values.
 
         SGLang calls this when it attaches the backend, before any lookup or transfer.
-
-        Raises:
-            ConfigError: The pages are too large.
         """
         super().register_mem_pool_host(mem_pool_host)
         self._weights = WeightChanges.for_pool(mem_pool_host, self._settings)
+        if self._reporter:
+            self._weights.report_identification(self._reporter)
         self._traits = {
-            # There is no id during an update. `_current_pools` then sets it before the first transfer.
+            # The id may not be known yet. `_current_pools` then sets it before the first transfer.
             "weights": self._weights.weights_id() or "",
-            "other files of the model": digest_of(self._weights.other_files),
+            **self._weights.file_traits(),
             **traits_of(self._config, mem_pool_host, self._settings),
         }
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
@@ -184,7 +169,6 @@ class HearthHiCache(HiCacheStorage):
         with self._pools_lock:
             super().register_mem_host_pool_v2(host_pool, host_pool_name)
             self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name)
-            self._register_layout()
 
     @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
@@ -192,8 +176,7 @@ class HearthHiCache(HiCacheStorage):
 
         SGLang calls this before it loads a prompt, and then loads only these pages.
         """
-        stored = self._look_up({PoolName.KV: keys}, extra_info)
-        return prefix_length(stored[PoolName.KV])
+        return int(self.batch_exists_v2(keys, None, extra_info).kv_hit_pages)
 
     @guarded
     def batch_exists_v2(
@@ -205,14 +188,29 @@ class HearthHiCache(HiCacheStorage):
         """Returns the prefixes of the pages `keys` that can be loaded, for a model with several pools.
 
         SGLang calls this in place of `batch_exists`. `pool_transfers` state which pages each further pool must have.
+
+        This also starts to execute the request's hints, because SGLang does not report the end of a request to a backend.
         """
         transfers = pool_transfers or []
         pages = {PoolName.KV: keys}
         # Each pool is asked for every page, because it is not known yet where a loadable prefix ends.
         for transfer in transfers:
             pages[transfer.name] = keys
-        stored = self._look_up(pages, extra_info)
-        return loadable_prefixes(stored, transfers)
+
+        request_id = (extra_info.extra_info or {}).get("request_id", "") if extra_info else ""
+        pools = self._current_pools()
+        if pools is None:
+            record_causes(request_id, [("not_allowed", PROMPT_END)])
+            return PoolTransferResult.empty()
+        self._execute_hints(pools, keys, extra_info)
+
+        # The request does not wait for a slow lookup, and may end before it.
+        record_causes(request_id, [("late_or_failed", PROMPT_END)])
+        deadline_ms = self._settings.lookup_timeout_ms
+        failures = run_jobs(pools, pages, lambda batch: batch.client.submit_lookup(batch.page_keys, deadline_ms=deadline_ms))
+        result = loadable_prefixes(successes(failures), transfers)
+        record_causes(request_id, self._causes_after_lookup(failures, result.kv_hit_pages))
+        return result
 
     @guarded
     def batch_get_v1(
@@ -254,7 +252,22 @@ class HearthHiCache(HiCacheStorage):
 
         Each transfer names a pool, the hashes of the pages, and their positions in the pool.
         """
-        return self._save(_hashes_of(transfers), self._memory_of(transfers), extra_info)
+        pools = self._current_pools(is_save=True)
+        if pools is None:
+            # Nothing is stored, but success is reported, because SGLang would log a warning for every failed save. A later
+            # lookup finds that the pages are missing.
+            return {name: [True] * len(hashes) for name, hashes in _hashes_of(transfers).items()}
+
+        earlier_hashes = _earlier_hashes(extra_info)
+        began = time.monotonic()
+        results = self._retry(lambda: self._put(pools, transfers, len(earlier_hashes)))
+        self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
+
+        prefix_transfers = [each for each in transfers if each.name in self._tree_settings.prefix_pools]
+        # A store that has not accepted the new pages gets no further ones.
+        if prefix_transfers and _has_all_pages(results):
+            self._save_lost_pages(pools, prefix_transfers, earlier_hashes)
+        return results
 
     @guarded
     def batch_get(
@@ -307,19 +320,23 @@ class HearthHiCache(HiCacheStorage):
         """Returns the buffers of the pages that SGLang's transfers name, by pool."""
         return {transfer.name: self._pools[transfer.name].memory(transfer.host_indices) for transfer in transfers}
 
-    def _look_up(self, pages: PageHashes, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
-        """Waits for the lookup of pages in each pool, and returns whether each page is stored.
+    def _causes_after_lookup(self, failures: PageFailures, loadable_pages: int) -> CauseEnds:
+        """Returns why a request would compute the tokens of a lookup, with positions counted from the lookup's first page."""
+        for pool_failures in failures.values():
+            if set(pool_failures) - {None, "not_stored"}:
+                return [("late_or_failed", PROMPT_END)]
 
-        This also starts to execute the request's hints, because SGLang does not report the end of a request to a backend.
-        """
-        pools = self._current_pools()
-        if pools and extra_info:
-            self._execute_hints(pools[PoolName.KV], pages[PoolName.KV], extra_info)
+        stored = successes(failures)
+        stored_pages = min(prefix_length(stored[name]) for name in stored if name in self._tree_settings.prefix_pools)
+        page_tokens = self._pools[PoolName.KV].page_tokens
+        is_too_short = loadable_pages * page_tokens < self._tree_settings.load_tokens_min
+        return [
+            ("cheaper_to_compute" if is_too_short else "late_or_failed", loadable_pages * page_tokens),
+            # No window or state is stored after these pages.
+            ("unusable", stored_pages * page_tokens),
+        ]
 
-        deadline_ms = self._settings.lookup_timeout_ms
-        return _run_jobs(pools, pages, lambda batch: batch.client.submit_lookup(batch.page_keys, deadline_ms=deadline_ms))
-
-    def _execute_hints(self, pool: PagePool, hashes: list[str], extra_info: HiCacheStorageExtraInfo) -> None:
+    def _execute_hints(self, pools: dict[str, PagePool], hashes: list[str], extra_info: HiCacheStorageExtraInfo | None) -> None:
         """Starts to execute the hints of a request in the background, on the ranks that store pages.
 
         The hints concern the whole prompt: the pages that SGLang has already, and then `hashes`, which it is looking up.
@@ -328,11 +345,11 @@ class HearthHiCache(HiCacheStorage):
         # Ranks with equal pages have the same blocks, so one of them is enough.
         if not hints or not self._config.is_storage_writer:
             return
-        earlier_hashes = extra_info.prefix_keys or ()
-        keys = [key_of(page_hash) for page_hash in [*earlier_hashes, *hashes]]
-        # Each block of a page, such as K or V, has a client of its own.
-        for client in pool.clients:
-            self._hints.execute(hints, client, keys, pool.page_tokens)
+        keys = [key_of(page_hash) for page_hash in [*_earlier_hashes(extra_info), *hashes]]
+        for name in self._tree_settings.prefix_pools:
+            # Each block of a page, such as K or V, has a client of its own.
+            for client in pools[name].clients:
+                self._hints.execute(hints, client, keys, pools[PoolName.KV].page_tokens)
 
     def _load(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
         """Loads pages into `memory`, waits for them, and returns whether each was loaded."""
@@ -346,43 +363,56 @@ class HearthHiCache(HiCacheStorage):
             return batch.client.submit_get(batch.page_keys, buffers, deadline_ms=self._settings.load_timeout_ms, urgency=urgency)
 
         pools = self._current_pools()
+        if pools is None:
+            return {name: [False] * len(hashes) for name, hashes in pages.items()}
         began = time.monotonic()
-        results = _run_jobs(pools, pages, submit_get)
+        results = successes(run_jobs(pools, pages, submit_get))
         self._record_stats(results, time.monotonic() - began, self._stats.prefetch_pgs, self._stats.prefetch_bandwidth)
         return results
 
-    def _save(self, pages: PageHashes, memory: PageMemory, extra_info: HiCacheStorageExtraInfo | None) -> PageResults:
-        """Stores pages from `memory`, waits for the puts, and returns whether each page is stored.
-
-        While the pages may depend on earlier weights, nothing is stored, but all pages are reported as stored.
-        """
-        # A put states the position of its pages in the prompt, because Hearth evicts the ends of prompts first.
-        pages_before = 0
-        if extra_info and extra_info.prefix_keys:
-            pages_before = len(extra_info.prefix_keys)
+    def _put(self, pools: dict[str, PagePool], transfers: list[PoolTransfer], pages_before: int) -> PageResults:
+        """Stores pages that follow `pages_before` pages of a prompt, waits for the puts, and returns whether each is stored."""
+        memory = self._memory_of(transfers)
 
         def submit_put(batch: BlockBatch) -> Job:
             # The keys are remembered, so that their blocks can be demoted after a change of the weights.
             self._used.add(batch.page_keys)
             buffers = memory[batch.pool_name][batch.block_positions]
+            # A put states the position of its pages in the prompt, because Hearth evicts the ends of prompts first.
             depth = pages_before + batch.first_page
             return batch.client.submit_put(batch.page_keys, buffers, deadline_ms=self._settings.save_timeout_ms, depth=depth)
 
-        pools = self._current_pools(is_save=True)
-        if pools is None:
-            # Nothing is stored, but success is reported, because SGLang would log a warning for every failed save. A later
-            # lookup finds that the pages are missing.
-            return {name: [True] * len(hashes) for name, hashes in pages.items()}
-        began = time.monotonic()
-        results = self._retry(lambda: _run_jobs(pools, pages, submit_put))
-        self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
-        return results
+        return successes(run_jobs(pools, _hashes_of(transfers), submit_put))
+
+    def _save_lost_pages(self, pools: dict[str, PagePool], saved: list[PoolTransfer], earlier_hashes: list[str]) -> None:
+        """Stores the pages that Hearth lacks of `earlier_hashes`, which precede the pages in `saved` in their prompt.
+
+        SGLang saves a page only once. Without this, no other engine could load a conversation after the loss of an early page,
+        for as long as this engine has it (INV-REUSE). Earlier windows and states are not saved, because new pages have their own.
+        """
+
+        def submit_lookup(batch: BlockBatch) -> Job:
+            return batch.client.submit_lookup(batch.page_keys, deadline_ms=self._settings.lookup_timeout_ms, is_use=False)
+
+        failures = run_jobs(pools, {transfer.name: earlier_hashes for transfer in saved}, submit_lookup)
+        lost_runs = [(name, run) for name, pool_failures in failures.items() for run in _lost_runs(pool_failures)]
+        if not lost_runs:
+            return
+        host_indices = self._tree.host_indices_before(saved[0].keys[0])
+        if host_indices is None:
+            return
+
+        indices_by_page = host_indices.view(len(earlier_hashes), -1)
+        for name, run in lost_runs:
+            transfer = PoolTransfer(name, indices_by_page[run].flatten(), keys=earlier_hashes[run])
+            # The next save of this prompt continues after a failure.
+            if not _has_all_pages(self._put(pools, [transfer], run.start)):
+                return
 
     def _retry(self, save: Callable[[], PageResults]) -> PageResults:
         """Calls `save` until it has stored all pages, for at most `RETRY_SECONDS_MAX`. Returns the results of the last attempt.
 
-        This bridges a short stall of the store. SGLang does not repeat a save, and the later pages of a prompt are useless
-        without the earlier ones.
+        This bridges a short stall of the store. SGLang does not repeat a save, and the next turn may go to another engine.
         """
         # Only a success resets the deadline, so that each save during a long outage has a single attempt.
         if self._retry_until is None:
@@ -391,7 +421,7 @@ class HearthHiCache(HiCacheStorage):
 
         while True:
             results = save()
-            if all(all(pool_results) for pool_results in results.values()):
+            if _has_all_pages(results):
                 self._retry_until = None
                 return results
             if time.monotonic() > self._retry_until:
@@ -406,6 +436,8 @@ class HearthHiCache(HiCacheStorage):
         """
         with self._pools_lock:
             weights = self._weights.weights_id(is_save=is_save)
+            if self._reporter:
+                self._reporter.set_problem("weights", self._weights.problem)
             if weights is None:
                 return None
             if weights != self._traits["weights"]:
@@ -419,19 +451,29 @@ class HearthHiCache(HiCacheStorage):
             former_clients += pool.clients
         self._used.demote(former_clients)
 
-        self._traits = self._traits | {"weights": weights}
+        self._traits = self._traits | {"weights": weights} | self._weights.file_traits()
         # A new dictionary, because running calls keep the former layouts.
         self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
         self._register_layout()
+
+    def _use_tree_settings(self, settings: TreeSettings) -> None:
+        """Reports the layout and the problems of the engine. This runs in its first step, when all pools are registered."""
+        if settings.problem:
+            log.warning("%s; %s", settings.problem.cause, settings.problem.fix)
+        with self._pools_lock:
+            self._tree_settings = settings
+            self._register_layout()
+            if self._reporter:
+                self._reporter.set_problem("flags", settings.problem)
+                self._reporter.set_problem("weights", self._weights.problem)
 
     def _register_layout(self) -> None:
         """Passes the layout of the current weights to the reporter, if this rank has one.
 
         The caller holds the lock of the pools.
         """
-        # The description is based on the pool of keys and values, so it must wait for that pool.
-        if self._reporter and PoolName.KV in self._pools:
-            self._reporter.set_layout(describe_layout(self._pools, self._traits["weights"]), self._traits)
+        if self._reporter and self._traits["weights"]:
+            self._reporter.set_layout(describe_layout(self._pools, self._tree_settings, self._traits["weights"]), self._traits)
 
     def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
         """Returns the mapping of SGLang's host pool `name` to blocks of Hearth, with the layout of the current weights."""
@@ -463,47 +505,28 @@ def _hashes_of(transfers: list[PoolTransfer]) -> PageHashes:
     return {transfer.name: transfer.keys or [] for transfer in transfers}
 
 
-def _run_jobs(pools: Mapping[str, PagePool] | None, pages: PageHashes, submit: Callable[[BlockBatch], Job]) -> PageResults:
-    """Looks up, loads or stores pages, and waits for the results. `submit` starts the job for one batch of blocks.
+def _earlier_hashes(extra_info: HiCacheStorageExtraInfo | None) -> list[str]:
+    """Returns the hashes of the pages that precede those of a call in their prompt."""
+    return (extra_info.prefix_keys or []) if extra_info else []
 
-    Returns for each pool whether each page has succeeded, which requires that all of its blocks have. If `pools` is `None`, no
-    job runs and every page fails.
+
+def _has_all_pages(results: PageResults) -> bool:
+    return all(all(pool_results) for pool_results in results.values())
+
+
+def _lost_runs(failures: list[str | None]) -> list[slice]:
+    """Returns the runs of pages that a lookup has found missing, each at most as long as one of SGLang's own saves.
+
+    A page whose lookup has failed is not missing, because saving it again would add to the load of a slow store.
     """
-    if pools is None:
-        return {name: [False] * len(hashes) for name, hashes in pages.items()}
-
-    jobs: dict[Job, BlockBatch] = {}
-    try:
-        for name, hashes in pages.items():
-            for batch in _block_batches(name, pools[name], hashes):
-                job = submit(batch)
-                jobs[job] = batch
-    except BaseException:
-        # Running jobs must not write to pages that SGLang reuses after the exception.
-        for job in jobs:
-            job.cancel()
-        raise
-
-    # A page succeeds unless one of its blocks fails. A pool without memory of its own has no blocks.
-    results = {name: [True] * len(hashes) for name, hashes in pages.items()}
-    for job, batch in jobs.items():
-        for page, has_succeeded in enumerate(job.result(), batch.first_page):
-            if not has_succeeded:
-                results[batch.pool_name][page] = False
-    return results
-
-
-def _block_batches(pool_name: str, pool: PagePool, hashes: list[str]) -> Iterator[BlockBatch]:
-    """Divides the blocks of the pages `hashes` into batches that each fit into one call of a client.
-
-    Each block of a page, such as K or V, has its own client. So a batch has that one block of consecutive pages.
-    """
-    keys = [key_of(page_hash) for page_hash in hashes]
-    for page_range in key_batches(len(keys)):
-        for block, client in enumerate(pool.clients):
-            # The buffers are listed page by page, so those of this block are `pool.blocks` apart.
-            positions = slice(page_range.start * pool.blocks + block, page_range.stop * pool.blocks, pool.blocks)
-            yield BlockBatch(pool_name, client, keys[page_range], page_range.start, positions)
+    runs = []
+    start = 0
+    for failure, pages in groupby(failures):
+        end = start + len(list(pages))
+        if failure == "not_stored":
+            runs += [slice(first, min(first + STORAGE_BATCH_SIZE, end)) for first in range(start, end, STORAGE_BATCH_SIZE)]
+        start = end
+    return runs
 
 
 def hints_of(extra_info: HiCacheStorageExtraInfo | None) -> Hints:

@@ -14,12 +14,14 @@ from typing import Any, Self
 from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
-from sglang.srt.runtime_context import get_exec, get_model, get_serving
+from sglang.srt.runtime_context import get_context, get_exec, get_lora, get_model, get_serving, get_spec
 
 from ..engine.interface import InterfaceError, require_members, require_parameters
+from ..engine.reports.causes import EngineProblem
+from ..engine.reports.reporter import EngineReporter
 from ..engine.settings import EngineSettings
 from ..engine.weight_versions import WeightVersions
-from ..engine.weights import Checkpoint, UnknownWeightsError, identify_checkpoint
+from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 
 log = logging.getLogger("hearth")
 
@@ -67,6 +69,17 @@ FILE_FORMATS = frozenset(
     "sharded_state".split()
 )
 """The values of `--load-format` with which SGLang reads the weights from the model's files."""
+FILE_ARGUMENTS = (
+    "decrypted_config_file",
+    "decrypted_draft_config_file",
+    "kt_weight_path",
+    "modelopt_checkpoint_restore_path",
+    "quantization_param_path",
+    "speculative_draft_model_path",
+    "uno_lora_path",
+)
+"""The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
+OLD_PAGES = EngineProblem("sharing", "SGLang's cache may have pages of earlier weights, so none is stored", "call /flush_cache")
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -90,8 +103,13 @@ class WeightChanges:
         self._settings = settings
         self._lock = Lock()
         self._versions = WeightVersions(settings, _identify_model)
-        self.other_files = self._versions.other_files or model.model_path
-        """Identifies the model's configuration and code. Without readable files it is the path, which may be secret."""
+        self._model_path = model.model_path
+        self._further_paths = _further_paths()
+        self._further_weights: dict[str, WeightVersions] = {}
+        for name, path in self._further_paths.items():
+            revision = get_spec().speculative_draft_model_revision if name == "speculative_draft_model_path" else None
+            # This class supplies the fallback for files that cannot be identified: the setting `revision`, or a random id.
+            self._further_weights[name] = WeightVersions(settings, partial(_identify_at_start, path, revision))
         self._version = get_serving().weight_version
 
         # An update may consist of many requests, so the change and its version are recorded when the id is next needed.
@@ -141,11 +159,37 @@ class WeightChanges:
         """Whether the last result of `weights_id` is random, so that no other process has it."""
         return self._versions.is_unknown
 
+    @property
+    def problem(self) -> EngineProblem | None:
+        """Why the engine shares or stores no pages, as of the last call of `weights_id`."""
+        for weights in (self._versions, *self._further_weights.values()):
+            if weights.problem:
+                return weights.problem
+        return OLD_PAGES if self._has_old_pages else None
+
+    def file_traits(self) -> dict[str, str]:
+        """Returns the traits of the model's configuration and code, and of further weights such as a draft model.
+
+        Each trait is a digest of files, so that equal files at different paths match, and replaced files do not. The traits are
+        valid once `weights_id` has returned an id.
+        """
+        # If files cannot be read, their path stands for the configuration in them.
+        traits = {"other files of the model": digest_of(self._versions.other_files or self._model_path)}
+        for name, weights in self._further_weights.items():
+            traits[name] = digest_of([weights.id, weights.other_files or self._further_paths[name]])
+        return traits
+
+    def report_identification(self, reporter: EngineReporter) -> None:
+        """Reports the engine as off for as long as the files with which it has started are being read."""
+        with self._lock:
+            for weights in (self._versions, *self._further_weights.values()):
+                weights.report_identification(reporter)
+
     def weights_id(self, *, is_save: bool = False) -> str | None:
         """Returns the id under which pages are loaded, or saved if `is_save`. Thread-safe.
 
-        The result is `None` during an update. For a save it is also `None` while the caches may have pages of earlier
-        weights, because SGLang computes new pages from those.
+        The result is `None` until the first weights are identified, and during an update. For a save it is also `None` while the
+        caches may have pages of earlier weights, because SGLang computes new pages from those.
         """
         with self._lock:
             # A save shows that the caches have pages, even if no observed request has computed them.
@@ -153,6 +197,9 @@ class WeightChanges:
                 self._has_pages = True
             if self._is_updating or self._is_in_session:
                 return None
+            for weights in (self._versions, *self._further_weights.values()):
+                if not weights.poll_identity():
+                    return None
             if is_save and self._has_old_pages:
                 if not self._has_warned:
                     self._has_warned = True
@@ -286,7 +333,17 @@ class WeightChanges:
         self._pending_version = None
 
 
-def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
+def _further_paths() -> dict[str, str]:
+    """Returns the paths of the further weights that the server's arguments name, by the names of their traits."""
+    arguments = get_context().resolved_server_args_dict()
+    paths = {name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}
+    # For these adapters, SGLang's hashes distinguish only the name and the path.
+    for lora in get_lora().lora_paths or ():
+        paths[f"adapter {digest_of(lora.lora_name)}"] = lora.lora_path
+    return dict(sorted(paths.items()))
+
+
+def _identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
     """Returns the identity of files that SGLang has read at its start.
 
     Raises:
@@ -301,7 +358,7 @@ def _identify_model() -> Checkpoint:
     # As a client of a weight cache, SGLang takes the weights from another process, which may have read other files.
     if model.load_format not in FILE_FORMATS or model.weight_cache_mode == "client":
         raise UnknownWeightsError("SGLang does not read the weights from the model's files")
-    return identify_at_start(model.model_path, model.revision)
+    return _identify_at_start(model.model_path, model.revision)
 
 
 def _identify_update(request: Any, began_ns: int) -> Checkpoint:

@@ -19,15 +19,17 @@ from fake_gpu import LIBRARY, FakeGpu, shorten_self_test
 from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
 from renaming import PACKAGE, attribute_names, imported_names, renamed
-from scheduler import ModellessScheduler
+from scheduler import ModellessScheduler, finish_request
 from sglang.srt.managers.req import Req
 from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
+from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
+from slow_weights import slow_digests
 
 from hearth import Client, ConfigError, Job
-from hearth.engine.device import pages
+from hearth.engine.device import pages, reserve
 from hearth.engine.device.saver import SegmentSaver
-from hearth.sglang import weight_changes
+from hearth.sglang import install_plugin, weight_changes
 from hearth.sglang.linker import device_pool, saver
 from hearth.sglang.linker.hooks import end_transfers
 from hearth.sglang.linker.linker import HearthLinker
@@ -137,6 +139,29 @@ def test_a_gpu_without_free_memory_takes_the_portable_path(linked, fake_gpu, put
     fake_gpu.inject("NoMemory")
     ours = linked()
     assert "loads from Hearth through the portable path" in caplog.text
+    assert ours.load(tokens) == stored
+
+
+def test_the_plugin_opens_the_transport_before_sglang_measures_the_free_memory(linked, monkeypatch):
+    # This engine publishes the server's arguments.
+    linked()
+    open_transport = Mock(wraps=reserve.DeviceTransport)
+    monkeypatch.setattr(reserve, "DeviceTransport", open_transport)
+    monkeypatch.setattr(KVCacheConfigurator, "_profile_available_bytes", lambda *_: open_transport.call_count)
+    install_plugin()
+    assert KVCacheConfigurator._profile_available_bytes(SimpleNamespace(device="cpu", gpu_id=0), 0) == 1
+    linked()
+    assert open_transport.call_count == 1, "the linker takes the reserved transport"
+
+
+def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(linked, puts):
+    tokens = prompt(SEGMENT_TOKENS)
+    stored = linked().compute(tokens)
+    with slow_digests():
+        ours = linked()
+        ours.compute(prompt(SEGMENT_TOKENS))
+        assert puts.wait() == 1
+        assert ours.load(tokens) == []
     assert ours.load(tokens) == stored
 
 
@@ -407,13 +432,36 @@ def test_the_router_predicts_the_tokens_that_an_engine_loads(linked, node):
         ("swa", {}, "sliding windows or states; use Hearth's backend for HiCache"),
         ("mamba", {}, "sliding windows or states; use Hearth's backend for HiCache"),
         ("mha", {"served": {"speculative_algorithm": "EAGLE"}}, "draft model; use Hearth's backend for HiCache"),
+    ],
+)
+def test_an_engine_that_needs_hicache_serves_without_the_store_and_is_a_finding(linked, node, kind, options, message):
+    ours = linked(kind, node=node, **options)
+    ours.admit(ours.enqueue(prompt()))
+    until(lambda: all(part in node.findings().get("engine_off", "") for part in message.split("; ")))
+
+
+def test_stored_tokens_that_a_request_computes_count_as_late(linked, node):
+    ours, tokens = linked(node=node, served={"served_model_name": "m"}), prompt(SEGMENT_TOKENS)
+    ours.compute(tokens)
+    until(lambda: node.stored_tokens("m", tokens) == SEGMENT_TOKENS)
+    ours.flush()
+    longer = tokens + prompt(300)
+    request = ours.enqueue(longer)
+    ours.admit(request)
+    finish_request(request.rid, longer)
+    until(lambda: node.models()["m"]["tokens"].items() >= {("late_or_failed", SEGMENT_TOKENS), ("not_stored", 300)})
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "message"),
+    [
         ("mha", {"options": {"load_mode": "layer_wise"}}, "load_mode .* remove this key"),
         ("mha", {"options": {"prefetch_async_lookup": False}}, "prefetch_async_lookup .* remove this key"),
         ("mha", {"staging_bytes": 512 << 10}, f"a worker needs {1 << 20}"),
         ("mha", {"gpu_transport": "fast"}, "gpu_transport in linker_extra_config"),
     ],
 )
-def test_an_engine_that_cannot_be_served_is_refused_at_the_start(linked, kind, options, message):
+def test_a_wrong_setting_is_refused_at_the_start(linked, kind, options, message):
     with pytest.raises(ConfigError, match=message):
         linked(kind, **options)
 

@@ -7,7 +7,6 @@ import re
 import time
 from array import array
 from threading import Thread, Timer
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,17 +15,13 @@ from engine import PROMPT_TOKENS, hashes_of, prompt
 from engine_log import client_lines
 from models import PAGE_TOKENS
 from prometheus_client import REGISTRY
-from sglang.srt.managers.req import FINISH_LENGTH, Req
-from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.utils import get_storage_hash_str
-from sglang.srt.sampling.sampling_params import SamplingParams
 
-from hearth.sglang import reports
+from hearth.sglang import host_pool
 from hearth.sglang.host_pool import key_of
-from hearth.sglang.storage import HearthHiCache
 from hearth_testkit import until
 
 HEADS = 2
@@ -60,6 +55,16 @@ def test_a_model_with_two_pools_loads_the_pages_of_both(engine, kind):
     assert count == PROMPT_TOKENS
     assert {name for name, _ in loaded} == {"kv", kind}
     assert loaded.items() <= stored.items()
+
+
+@pytest.mark.parametrize("kind", [("mamba", "page_first"), ("mha", "layer_first")])
+def test_a_page_that_exceeds_a_block_is_stored_in_several(engine, monkeypatch, kind):
+    """A state of Qwen3.5-397B has 90 MiB on each of two ranks, unless it is in bfloat16."""
+    monkeypatch.setattr(host_pool, "BLOCK_BYTES_MAX", 3_000)
+    tokens, writer = prompt(), engine(*kind)
+    assert all(pool.blocks * 3_000 >= pool.page_bytes for pool in writer.controller.storage_backend._pools.values())
+    stored = writer.save(tokens)
+    assert engine(*kind).load(tokens) == stored
 
 
 def test_a_prompt_is_loaded_as_far_as_it_is_stored(engine):
@@ -120,55 +125,18 @@ def test_the_router_predicts_the_tokens_that_an_engine_loads(engine, node, kind)
     until(lambda: node.stored_tokens("m", longer) == PROMPT_TOKENS)
 
     has_second_pool = kind in ("swa", "mamba")
-    if has_second_pool:
-        # SGLang registers one pool after the other, so the router may still have a layout without the second one.
-        until(lambda: [node.stored_tokens("m", asked) for asked in (branch, longer)] == [0, PROMPT_TOKENS])
     assert node.stored_tokens("m", branch) == (0 if has_second_pool else PAGE_TOKENS)
 
 
-def test_the_router_learns_of_a_pool_that_is_registered_late(engine, node, monkeypatch):
-    register_pool = HearthHiCache.register_mem_host_pool_v2
-
-    def register_and_await_report(*arguments: Any) -> None:
-        register_pool(*arguments)
-        until(lambda: node.stored_tokens("m", prompt()) is not None)
-
-    monkeypatch.setattr(HearthHiCache, "register_mem_host_pool_v2", register_and_await_report)
-    tokens = prompt()
-    engine("mamba", addr=[node.addr], served={"served_model_name": "m"}).save(tokens)
-    longer, branch = tokens + prompt(), tokens[:PAGE_TOKENS] + prompt()
-    until(lambda: node.stored_tokens("m", longer) == PROMPT_TOKENS)
-
-    until(lambda: [node.stored_tokens("m", asked) for asked in (branch, longer)] == [0, PROMPT_TOKENS])
-
-
 @pytest.mark.parametrize("is_bigram", [False, True])
-def test_the_router_repeats_the_hashes_of_sglang(engine, node, monkeypatch, is_bigram):
-    monkeypatch.setattr(reports, "BIGRAM_ALGORITHMS", [None] * is_bigram)
-    ours = engine(addr=[node.addr], served={"served_model_name": "m"})
+def test_the_router_repeats_the_hashes_of_sglang(engine, node, is_bigram):
+    ours = engine(is_eagle=is_bigram, addr=[node.addr], served={"served_model_name": "m"})
     for salt in (None, "sält"):
         tokens = prompt(2 * PAGE_TOKENS + is_bigram)
         key = RadixKey(array("q", tokens), cache_salt=salt, is_bigram=is_bigram)
         hashes = get_storage_hash_str(key, None, page_size=PAGE_TOKENS)
         assert all(ours.controller.storage_backend.batch_set_v1(hashes, ours.pools[PoolName.KV].alloc(2 * PAGE_TOKENS)))
         until(lambda tokens=tokens, salt=salt: node.stored_tokens("m", tokens, cache_salt=salt or "") == 2 * PAGE_TOKENS)
-
-
-def test_a_request_is_counted_once_when_it_ends(engine, node):
-    engine(addr=[node.addr], served={"served_model_name": "m"})
-    request = Req("request", "", array("q", prompt(100)), SamplingParams())
-    request.cached_tokens, request.cached_tokens_storage = 64, 48
-    request.output_ids.append(5)
-
-    def send(requests: list[Req], *_: object) -> None:
-        request.finished_output = request.finished()
-
-    streamer = SimpleNamespace(defer_outputs=False, is_generation=True, _stream_output_generation=send)
-    for reason in (None, FINISH_LENGTH(1), FINISH_LENGTH(1)):
-        request.finished_reason = reason
-        SchedulerOutputStreamer.stream_output(streamer, [request], return_logprob=False)
-    expected = {"engine": 16, "hearth": 48, "computed": 36, "saved_ms": 0}
-    until(lambda: node.models().get("m", {}).get("tokens") == expected)
 
 
 def test_ranks_with_equal_pages_share_them(engine):
@@ -259,7 +227,7 @@ def test_an_engine_that_would_copy_pages_serves_without_the_store(engine, caplog
     tokens = prompt()
     engine().save(tokens)
     ours = engine(interface_v1=0)
-    assert 'serves without the store; set "interface_v1": 1' in caplog.text
+    assert 'set "interface_v1": 1' in caplog.text
     assert ours.load(tokens) == ({}, 0)
     assert ours.save(prompt())[1] == 0
 

@@ -11,6 +11,7 @@ from scheduler import UPDATES, ModellessScheduler
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
+from slow_weights import slow_digests
 
 from hearth import Client
 from hearth.sglang.host_pool import key_of
@@ -156,3 +157,12 @@ def test_a_backend_that_is_attached_to_a_running_engine_does_not_share(engine):
     engine().save(tokens)
     dispatcher = TypeBasedDispatcher([(AttachHiCacheStorageReqInput, lambda _: engine())])
     assert dispatcher(AttachHiCacheStorageReqInput(hicache_storage_backend="dynamic")).load(tokens) == MISS
+
+
+def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engine):
+    tokens = prompt()
+    stored = engine().save(tokens)
+    with slow_digests():
+        ours = engine()
+        assert ours.load(tokens) == MISS
+    assert ours.load(tokens) == stored

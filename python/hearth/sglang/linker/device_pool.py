@@ -14,8 +14,8 @@ from sglang.srt.runtime_context import get_model, get_parallel, get_spec, proces
 
 from ...engine.device.pages import CachePages, memory_order
 from ...engine.device.transfer import WorkerPart
+from ...engine.interface import UnsupportedError
 from ...engine.segments import count_equal_ranks
-from ...errors import ConfigError
 
 UNIFORM_ARCHITECTURES = frozenset(
     """Glm4MoeForCausalLM LlamaForCausalLM MiniMaxM2ForCausalLM MixtralForCausalLM Qwen2ForCausalLM Qwen2MoeForCausalLM
@@ -48,7 +48,7 @@ class DevicePool:
         `components` are the kinds of data that SGLang caches for the model, such as full attention, windows or states.
 
         Raises:
-            ConfigError: The linker cannot serve this engine.
+            UnsupportedError: The linker cannot serve this engine.
         """
         _check_engine(params, components)
         pool = params.token_to_kv_pool_allocator.get_kvcache()
@@ -83,7 +83,7 @@ class DevicePool:
 
 
 def _check_engine(params: Any, components: set[Any]) -> None:
-    """Raises `ConfigError` if the engine has a kind of cache or a feature that the linker does not support."""
+    """Raises `UnsupportedError` if the engine has a kind of cache or a feature that the linker does not support."""
     allocator = params.token_to_kv_pool_allocator
     pool = allocator.get_kvcache()
     if components != {ComponentType.FULL}:
@@ -106,7 +106,7 @@ def _check_engine(params: Any, components: set[Any]) -> None:
 def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tensor]:
     """Returns all tensors of SGLang's KV pool as views with one row for each page.
 
-    Raises `ConfigError` if the pool has data or an arrangement that the linker does not support.
+    Raises `UnsupportedError` if the pool has data or an arrangement that the linker does not support.
     """
     # The first dimension of a tensor counts either tokens or pages.
     by_token: list[torch.Tensor] = []
@@ -156,8 +156,6 @@ def _count_head_replicas(pool: Any, rank_count: int) -> int:
 
 
 def _refuse(feature: str) -> NoReturn:
-    """Raises the `ConfigError` that the linker does not support `feature`, with the alternative."""
-    raise ConfigError(
-        f"HearthLinker does not support {feature}; use Hearth's backend for HiCache, whose flags "
-        "`hearth engine-config sglang` prints"
-    )
+    """Raises the `UnsupportedError` that the linker does not support `feature`, with the alternative."""
+    fix = "use Hearth's backend for HiCache, whose flags `hearth engine-config sglang` prints"
+    raise UnsupportedError(f"HearthLinker does not support {feature}", fix)

@@ -21,6 +21,7 @@ from sglang.srt.runtime_context import get_memory
 
 from ...engine.interface import Guard, require_overrides
 from ...errors import ConfigError
+from ..problems import report_failure
 from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
@@ -47,7 +48,7 @@ class HearthLinker(UnifiedCacheLinker):
         """Creates the linker of one rank, which includes the self-test of the GPU transport.
 
         Raises:
-            ConfigError: A setting is invalid, or the linker cannot serve the model.
+            ConfigError: A setting is invalid.
         """
         self.forward_stream = forward_stream
         # SGLang uses these two for loads layer by layer, and for windows and states.
@@ -65,8 +66,9 @@ class HearthLinker(UnifiedCacheLinker):
             _check_load_options()
             pool = DevicePool.of_engine(params, components)
             weights = WeightChanges.for_pool(params.token_to_kv_pool_allocator, settings)
-            self._store = SegmentStore(pool, weights, settings, resources)
+            self._store = SegmentStore(pool, weights, settings, self._guard, resources)
             self._resources = resources.pop_all()
+        self._resources.callback(report_failure(self._guard, lambda: settings).close)
 
     @staticmethod
     def _check_interface() -> None:
@@ -85,7 +87,7 @@ class HearthLinker(UnifiedCacheLinker):
         with self._guard:
             (transfer,) = transfers
             caller = caller_of_lookup()
-            stored_ends = self._store.lookup(transfer.keys, caller.tokens_before)
+            stored_ends = self._store.lookup(rid, transfer.keys, caller.tokens_before)
             if stored_ends is not None:
                 lookup = LookupFuture(stored_ends, transfer.keys, caller, self._guard)
                 self._lookups.add(lookup)

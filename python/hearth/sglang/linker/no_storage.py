@@ -4,6 +4,10 @@ from typing import Any
 
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 
+from ...engine.interface import Guard
+from ..problems import report_failure
+from ..settings import LinkerSettings
+
 
 class NoLinker(UnifiedCacheLinker):
     """Finds nothing and accepts no save, on all ranks alike."""
@@ -11,7 +15,7 @@ class NoLinker(UnifiedCacheLinker):
     load_mode = "prefetch"
     layer_done_counter = None
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self) -> None:
         self.pools: dict[str, object] = {}
 
     def lookup(self, *args: Any, **kwargs: Any) -> list[int]:
@@ -27,5 +31,17 @@ class NoLinker(UnifiedCacheLinker):
         return 0
 
 
-# The other abstract methods, also those of later releases, do nothing and return `None`.
-NoLinker.__abstractmethods__ = frozenset()
+def reporting_substitute(guard: Guard) -> type[NoLinker]:
+    """Returns the class that SGLang creates in place of the linker. It reports the error of `guard` to the cluster."""
+
+    class ReportingNoLinker(NoLinker):
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__()
+            self._problems = report_failure(guard, lambda: LinkerSettings.read(kwargs["extra_config"]))
+
+        def close(self) -> None:
+            self._problems.close()
+
+    # The other abstract methods, also those of later releases, do nothing and return `None`.
+    ReportingNoLinker.__abstractmethods__ = frozenset()
+    return ReportingNoLinker

@@ -12,13 +12,13 @@ from itertools import count
 
 import sglang
 import torch
-from sglang.srt.runtime_context import get_parallel
 
 from ... import Job
 from ...client import AdapterClient, key_batches
+from ...engine.device.reserve import ReservedTransport, take_reserved
 from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer, WorkerPart
-from ...engine.device.transport import DeviceTransport
-from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, transport_sizes
+from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers
+from ...engine.interface import Guard
 from ...engine.reports.compatibility import format_traits
 from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ...engine.reports.reporter import EngineReporter
@@ -29,7 +29,7 @@ from ...layout import Layout
 from ..host_pool import key_of
 from ..layout import argument_traits
 from ..releases import check_release
-from ..reports import start_reports
+from ..reports import PROMPT_END, record_causes, start_reports
 from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
@@ -45,7 +45,9 @@ RecordEvents = Callable[[], list[torch.Event]]
 class SegmentStore:
     """Looks up, loads and saves segments. All methods are for the scheduler's thread, and none waits for a node."""
 
-    def __init__(self, pool: DevicePool, weights: WeightChanges, settings: LinkerSettings, resources: ExitStack) -> None:
+    def __init__(
+        self, pool: DevicePool, weights: WeightChanges, settings: LinkerSettings, guard: Guard, resources: ExitStack
+    ) -> None:
         """Opens the transport, and allocates the staging memory. Closing `resources` ends all threads and connections.
 
         Raises:
@@ -57,9 +59,9 @@ class SegmentStore:
         self._segment_pages = count_segment_blocks(pool.page_tokens, pool.pages.block_bytes, settings.segment_tokens)
         self._segment_bytes = self._segment_pages * pool.pages.block_bytes
         self._traits = {
-            # There is no id during an update. `_follow_weights` then sets it before the first transfer.
+            # The id may not be known yet. `_follow_weights` then sets it before the first transfer.
             "weights": weights.weights_id() or "",
-            "other files of the model": digest_of(weights.other_files),
+            **weights.file_traits(),
             "revision": settings.revision,
             "SGLang": sglang.__version__,
             "type of the cache": pool.dtype,
@@ -77,16 +79,18 @@ class SegmentStore:
         # Every rank has a linker, but the cluster must see the engine and its tokens only once.
         if pool.rank == 0:
             check_release()
-            self._reporter = start_reports(self._transfers.load_client, settings, get_parallel().attn_dp_rank)
+            self._reporter = start_reports(self._transfers.load_client, settings, guard)
             resources.callback(self._reporter.close)
+            weights.report_identification(self._reporter)
         self._set_layout()
+        self._report_problems()
 
     @property
     def is_unavailable(self) -> bool:
         """Whether no node can be reached, so that a save would fail."""
         return self._transfers.save_client.is_unavailable
 
-    def lookup(self, hashes: list[str], tokens_before: int) -> Future[list[int]] | None:
+    def lookup(self, request_id: str, hashes: list[str], tokens_before: int) -> Future[list[int]] | None:
         """Starts to look up the segments that end in the pages `hashes`, which follow `tokens_before` tokens of a prompt.
 
         The future's result lists every number of these pages that this rank can load: one for each stored segment before the
@@ -94,7 +98,10 @@ class SegmentStore:
         """
         pages_before = tokens_before // self._pool.page_tokens
         ends = self._segment_ends(pages_before, len(hashes))
-        if not ends or not self._follow_weights():
+        if not ends:
+            return None
+        if not self._follow_weights():
+            record_causes(request_id, [("not_allowed", PROMPT_END)])
             return None
 
         keys = _segment_keys(hashes, ends)
@@ -102,8 +109,10 @@ class SegmentStore:
         client = self._for_own_part(self._transfers.load_client)
         timeout_ms = self._settings.lookup_timeout_ms
         jobs = [client.submit_lookup(keys[batch], deadline_ms=timeout_ms) for batch in key_batches(len(keys))]
+        # The request does not wait for a slow lookup, and may end before it.
+        record_causes(request_id, [("late_or_failed", PROMPT_END)])
         # All lookups have the same timeout, so one thread can wait for them in their order.
-        return self._lookups.submit(_stored_ends, jobs, ends)
+        return self._lookups.submit(self._stored_ends, request_id, jobs, ends, pages_before)
 
     def load(self, hashes: list[str], slots: torch.Tensor, record_events: RecordEvents) -> Future[bool] | None:
         """Starts to load the pages `hashes`, the last of which ends a segment. Returns `None` while the weights are being
@@ -167,7 +176,9 @@ class SegmentStore:
         settings = self._settings
         cache = self._pool.pages
         sizes = StagingSizes.of_parts(settings, [self._segment_bytes])
-        transport = DeviceTransport(cache.device, settings, transport_sizes(settings))
+        # Without the plugin, the memory comes from the share beyond `--mem-fraction-static`.
+        reserved = take_reserved(settings) or ReservedTransport(cache.device, settings)
+        transport = reserved.release()
         resources.callback(transport.close)
         transport.register([(cache, self._segment_pages)], self._pool.page_count)
 
@@ -177,6 +188,30 @@ class SegmentStore:
         self._loads = RankLoads(self._transfers.loader)
         self._saves = RankSaves(self._transfers.saver, cache.device)
         resources.callback(self._saves.close)
+
+    def _stored_ends(self, request_id: str, jobs: list[Job], ends: range, pages_before: int) -> list[int]:
+        """Waits for the lookups of consecutive segments, and returns the `ends` of the segments before the first missing one.
+
+        This runs on the thread for lookups.
+        """
+        stored_count = 0
+        has_failed = False
+        for job in jobs:
+            results = job.result()
+            stored_count += results.prefix
+            if results.prefix < len(results):
+                has_failed = results.statuses[results.prefix] != "not_stored"
+                break
+        stored_ends = list(ends[:stored_count])
+        if not has_failed:
+            stored_pages = pages_before + max(stored_ends, default=0)
+            record_causes(request_id, [("late_or_failed", stored_pages * self._pool.page_tokens)])
+        return stored_ends
+
+    def _report_problems(self) -> None:
+        if self._reporter:
+            self._reporter.set_problem("weights", self._weights.problem)
+            self._reporter.set_problem("transport", self._transfers.transport.problem)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
         """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt.
@@ -217,12 +252,13 @@ class SegmentStore:
         weights.
         """
         weights = self._weights.weights_id(is_save=is_save)
+        self._report_problems()
         if weights is None:
             return False
         if weights != self._traits["weights"]:
             # The demotion comes first, because it needs a client with the former layout.
             self._used.demote([self._for_own_part(self._transfers.save_client)])
-            self._traits = self._traits | {"weights": weights}
+            self._traits = self._traits | {"weights": weights} | self._weights.file_traits()
             self._set_layout()
         return True
 
@@ -240,7 +276,7 @@ class SegmentStore:
             shape=(self._segment_bytes,),
             page_order=format_traits(self._traits),
         )
-        if self._reporter is None:
+        if self._reporter is None or not weights:
             return
 
         log.info("`hearth purge --layout-model %r` erases the pages of these weights", weights)
@@ -258,16 +294,3 @@ class SegmentStore:
 def _segment_keys(hashes: list[str], ends: range) -> list[bytes]:
     """Returns the keys of the segments that end after each number of pages in `ends`. A key is the hash of the last page."""
     return [key_of(hashes[end - 1]) for end in ends]
-
-
-def _stored_ends(jobs: list[Job], ends: range) -> list[int]:
-    """Waits for `jobs`, the lookups of consecutive segments, and returns the `ends` of the segments before the first missing
-    one.
-    """
-    stored_count = 0
-    for job in jobs:
-        results = job.result()
-        stored_count += results.prefix
-        if results.prefix < len(results):
-            break
-    return list(ends[:stored_count])

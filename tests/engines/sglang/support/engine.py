@@ -54,6 +54,7 @@ class Engine:
         *,
         has_metrics: bool = False,
         served: Mapping[str, Any] | None = None,
+        is_eagle: bool = False,
         heads: int = 2,
         model: str | None = None,
         **extra: Any,
@@ -63,6 +64,7 @@ class Engine:
             "module_path": "hearth.sglang",
             "class_name": "HearthHiCache",
             "interface_v1": 1,
+            "hicache_storage_pass_prefix_keys": True,
             "prefetch_threshold": 1,
             "addr": addr,
             **extra,
@@ -81,7 +83,7 @@ class Engine:
         set_global_server_args_for_scheduler(arguments)
         # With any other path in its arguments, SGLang needs a real model.
         get_context().override("test", model_path=model or "dummy")
-        parameters = cache_of(kind, dtype, heads, enable_metrics=has_metrics)
+        parameters = cache_of(kind, dtype, heads, enable_metrics=has_metrics, is_eagle=is_eagle)
         with of_rank(*rank):
             self.cache = UnifiedRadixCache(params=parameters)
             self.cache.init_hicache(arguments, parameters)
@@ -89,6 +91,8 @@ class Engine:
         self.pools = {entry.name: entry.host_pool for entry in self.controller.mem_pool_host.entries}
         for pool in self.pools.values():
             pool.pin_memory = False
+        # This is the first step of the scheduler.
+        self.cache.check_hicache_events()
 
     def save(self, prompt: list[int]) -> tuple[Pages, int]:
         """Stores the pages of a prompt. Returns them, and the number of tokens that SGLang considers stored."""
@@ -109,9 +113,9 @@ class Engine:
         self.pools[PoolName.KV].free(indices)
         return pages, saved
 
-    def load(self, prompt: list[int], **options: Any) -> tuple[Pages, int]:
+    def load(self, prompt: list[int], request_id: str | None = None, **options: Any) -> tuple[Pages, int]:
         """Loads a prompt as for a new request. Returns the pages of the tree's last node and the tokens found."""
-        request = CacheRequestHandle(str(next(_requests)), 0)
+        request = CacheRequestHandle(request_id or str(next(_requests)), 0)
         key = array("q", prompt)
         self.cache.prefetch_from_storage(request, self.cache.root_node_handle(), key, **options)
         end = time.monotonic() + TIMEOUT_S

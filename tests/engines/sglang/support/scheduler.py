@@ -1,5 +1,6 @@
 """SGLang's scheduler with its dispatcher and its handlers for weights, but with a worker that has no model."""
 
+from array import array
 from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
@@ -7,8 +8,11 @@ from unittest.mock import MagicMock, patch
 
 from engine import Engine
 from sglang.srt.managers import io_struct
+from sglang.srt.managers.req import FINISH_LENGTH, Req
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import weight_updater
+from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
+from sglang.srt.sampling.sampling_params import SamplingParams
 
 LOADS = (
     *(f"update_weights_from_{source}" for source in ("disk", "distributed", "ipc", "tensor")),
@@ -68,3 +72,19 @@ class ModellessScheduler:
     def flush(self) -> None:
         """Empties the engine's own caches."""
         self.send("FlushCacheReqInput")
+
+
+def finish_request(request_id: str, prompt: list[int], **fields: Any) -> None:
+    """Sends the outputs of a request with these fields as the scheduler does: before its end, at its end, and once more."""
+    request = Req(request_id, "", array("q", prompt), SamplingParams())
+    request.output_ids.append(5)
+    for name, value in fields.items():
+        setattr(request, name, value)
+
+    def send(*_: object) -> None:
+        request.finished_output = request.finished()
+
+    streamer = SimpleNamespace(defer_outputs=False, is_generation=True, _stream_output_generation=send)
+    for reason in (None, FINISH_LENGTH(1), FINISH_LENGTH(1)):
+        request.finished_reason = reason
+        SchedulerOutputStreamer.stream_output(streamer, [request], return_logprob=False)

@@ -1,0 +1,73 @@
+"""The jobs that look up, load or store pages of several pools, and their results for each page."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from .. import Job
+from ..client import AdapterClient, key_batches
+from .host_pool import PagePool, key_of
+
+PageHashes = Mapping[str, list[str]]
+"""SGLang's hashes of some pages, by the name of their pool."""
+PageMemory = Mapping[str, Sequence[Any]]
+"""The buffers of all blocks of some pages, page by page, by the name of their pool."""
+PageResults = dict[str, list[bool]]
+"""Whether each page was found or transferred completely, by the name of its pool."""
+PageFailures = dict[str, list[str | None]]
+"""For each page the status of a block that has failed, such as `not_stored`, or `None`; by the name of its pool."""
+
+
+@dataclass(frozen=True)
+class BlockBatch:
+    """The work of one job: the same block, such as K or V, of consecutive pages in one pool."""
+
+    pool_name: str
+    client: AdapterClient
+    page_keys: list[bytes]
+    first_page: int
+    """Position of the first page among those of SGLang's call."""
+    block_positions: slice
+    """Positions of the blocks in the pool's `PageMemory`."""
+
+
+def run_jobs(pools: Mapping[str, PagePool], pages: PageHashes, submit: Callable[[BlockBatch], Job]) -> PageFailures:
+    """Looks up, loads or stores pages, and waits for the results. `submit` starts the job for one batch of blocks."""
+    jobs: dict[Job, BlockBatch] = {}
+    try:
+        for name, hashes in pages.items():
+            for batch in _block_batches(name, pools[name], hashes):
+                job = submit(batch)
+                jobs[job] = batch
+    except BaseException:
+        # Running jobs must not write to pages that SGLang reuses after the exception.
+        for job in jobs:
+            job.cancel()
+        raise
+
+    # A page succeeds unless one of its blocks fails. A pool without memory of its own has no blocks.
+    failures: PageFailures = {name: [None] * len(hashes) for name, hashes in pages.items()}
+    for job, batch in jobs.items():
+        results = job.result()
+        for page, (has_succeeded, status) in enumerate(zip(results, results.statuses, strict=True), batch.first_page):
+            if not has_succeeded:
+                failures[batch.pool_name][page] = status
+    return failures
+
+
+def successes(failures: PageFailures) -> PageResults:
+    """Returns whether each page has succeeded."""
+    return {name: [failure is None for failure in pool_failures] for name, pool_failures in failures.items()}
+
+
+def _block_batches(pool_name: str, pool: PagePool, hashes: list[str]) -> Iterator[BlockBatch]:
+    """Divides the blocks of the pages `hashes` into batches that each fit into one call of a client.
+
+    Each block of a page, such as K or V, has its own client. So a batch has that one block of consecutive pages.
+    """
+    keys = [key_of(page_hash) for page_hash in hashes]
+    for page_range in key_batches(len(keys)):
+        for block, client in enumerate(pool.clients):
+            # The buffers are listed page by page, so those of this block are `pool.blocks` apart.
+            positions = slice(page_range.start * pool.blocks + block, page_range.stop * pool.blocks, pool.blocks)
+            yield BlockBatch(pool_name, client, keys[page_range], page_range.start, positions)
