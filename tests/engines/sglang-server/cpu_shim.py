@@ -7,12 +7,14 @@ Hearth's backend are unchanged. The copies end before they return, so the tests 
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, NoReturn, Self
 
+import numpy as np
 import torch
+from torch import Tensor
 
 
 class MissingKernels(ModuleType):
@@ -85,38 +87,46 @@ def install() -> None:
     torch.cpu.Stream = IdleStream
     torch.cpu.current_stream = IdleStream
 
-    from sglang.srt.mem_cache.pool_host import base, common, mha
+    from sglang.srt.mem_cache import memory_pool_host
+    from sglang.srt.mem_cache.pool_host import base, common, dsa, mamba, mha, mla
 
     common.ALLOC_MEMORY_FUNCS["cpu"] = allocate_unpinned
     # SGLang would refuse to start with less than 10 GiB of free memory.
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0
-    mha.MHATokenToKVPoolHost.load_to_device_per_layer = copy_layer_to_device
-    mha.MHATokenToKVPoolHost.backup_from_device_all_layer = copy_layers_to_host
+    for pools in (dsa, mamba, memory_pool_host, mha, mla):
+        pools.transfer_kv_per_layer_direct_pf_lf = copy_layer_to_device
+        pools.transfer_kv_all_layer_direct_lf_pf = copy_layers_to_host
 
 
-def allocate_unpinned(shape: tuple[int, ...], dtype: torch.dtype, **_: Any) -> torch.Tensor:
-    return torch.zeros(shape, dtype=dtype)
+def allocate_unpinned(shape: tuple[int, ...], dtype: torch.dtype, **_: Any) -> Tensor:
+    return torch.empty(shape, dtype=dtype)
 
 
 def copy_layer_to_device(
-    pool: Any, device_pool: Any, host_indices: torch.Tensor, device_indices: torch.Tensor, layer: int, *_: Any, **__: Any
+    src_ptrs: list[Tensor], dst_ptrs: list[Tensor], src_indices: Tensor, dst_indices: Tensor, layer_id: int, page_size: int
 ) -> None:
-    for host, device in buffers_of(pool, layer):
-        device[device_indices] = host[host_indices].view(-1, *device.shape[1:])
+    for host, device in zip(src_ptrs, dst_ptrs, strict=True):
+        for host_page, device_page in pages_of(host[:, layer_id], src_indices, device, dst_indices, page_size):
+            device_page[:] = host_page
 
 
-def copy_layers_to_host(pool: Any, device_pool: Any, host_indices: torch.Tensor, device_indices: torch.Tensor, *_: Any) -> None:
-    for layer in range(pool.layer_num):
-        for host, device in buffers_of(pool, layer):
-            host[host_indices] = device[device_indices].view(-1, *host.shape[1:])
+def copy_layers_to_host(
+    src_ptrs: list[Tensor], dst_ptrs: list[Tensor], src_indices: Tensor, dst_indices: Tensor, page_size: int
+) -> None:
+    host_layers = [layer for host in dst_ptrs for layer in host.unbind(1)]
+    for host, device in zip(host_layers, src_ptrs, strict=True):
+        for host_page, device_page in pages_of(host, dst_indices, device, src_indices, page_size):
+            host_page[:] = device_page
 
 
-def buffers_of(pool: Any, layer: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Returns a layer's keys and its values, each in host memory and in the model's cache. The first dimension is the token."""
-    assert pool.layout == "page_first", pool.layout
-    keys = pool.k_buffer[:, layer], pool.device_k_buffers[layer]
-    values = pool.v_buffer[:, layer], pool.device_v_buffers[layer]
-    return [keys, values]
+def pages_of(
+    host: Tensor, host_slots: Tensor, device: Tensor, device_slots: Tensor, page_size: int
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yields the bytes of some pages of a layer in both memories. `host` has a row for each page, and `device` for each slot."""
+    host_bytes = host.view(torch.uint8).view(len(host), page_size, -1).numpy()
+    device_bytes = device.view(torch.uint8).view(len(device), -1).numpy()
+    for host_slot, device_slot in zip(host_slots[::page_size].tolist(), device_slots[::page_size].tolist(), strict=True):
+        yield host_bytes[host_slot // page_size], device_bytes[device_slot : device_slot + page_size]
 
 
 # The scheduler's process imports this file again, and needs the substitutes too.

@@ -25,6 +25,8 @@ COMMON_FLAGS = (
     *("--context-length", "4096", "--max-total-tokens", "8192", "--enable-cache-report", "--enable-metrics"),
     # In float32, an answer does not depend on which part of its prompt was cached.
     *("--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"),
+    # The shim has the copies for this arrangement of host memory, which published recipes use.
+    *("--hicache-io-backend", "direct", "--hicache-mem-layout", "page_first_direct"),
     # Otherwise each idle scheduler occupies a processor.
     "--sleep-on-idle",
 )
