@@ -274,7 +274,8 @@ impl Routing {
 
     /// Copies the current values of the catalog, the fleet and the engines into the exporter.
     pub fn refresh_metrics(&self) {
-        self.metrics.refresh(&self.catalog, &self.fleet, &self.running_engines());
+        let engine_states: Vec<_> = self.running_engines().iter().map(RunningEngine::state).collect();
+        self.metrics.refresh(&self.catalog, &self.fleet, &engine_states);
         self.registry.refresh_metrics();
     }
 

@@ -13,7 +13,6 @@ use hearth_service_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use crate::ingest::RunningEngine;
 use crate::partition_names::served_name;
 
 /// Records lookups and placements.
@@ -71,7 +70,7 @@ impl RouterMetrics {
     }
 
     /// Copies the current values of the catalog, the fleet and the engines into the exporter.
-    pub(crate) fn refresh(&self, catalog: &Catalog, fleet: &Mutex<Fleet>, engines: &[RunningEngine]) {
+    pub(crate) fn refresh(&self, catalog: &Catalog, fleet: &Mutex<Fleet>, engine_states: &[SharingState]) {
         let mut exported = self.exported_partitions.lock();
         for key in exported.drain(..) {
             // The exporter keeps the last value of a gauge, so a former router would still report its index.
@@ -93,7 +92,7 @@ impl RouterMetrics {
         let states =
             [(SharingState::Sharing, "sharing"), (SharingState::Alone, "alone"), (SharingState::Off, "off")];
         for (state, label) in states {
-            let count = engines.iter().filter(|engine| engine.state() == state).count();
+            let count = engine_states.iter().filter(|each| **each == state).count();
             gauge!("hearth_router_engines", "state" => label).set(count as f64);
         }
     }

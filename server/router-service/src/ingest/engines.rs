@@ -9,7 +9,7 @@ use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEng
 use hearth_proto::{NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
-use super::sharing::SharedLayout;
+use super::report_format::{RegistrationId, SharedLayout};
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
 /// Interval of the reports while a namespace has few engines. A new router knows all engines after this time.
@@ -33,9 +33,6 @@ const _: () = {
     assert!(2 * interval_ms_max < RUNNING_MS, "an engine must still count as running after one lost report");
     assert!(RUNNING_MS < REMEMBERED_MS, "a running engine must not be forgotten");
 };
-
-/// The id of a registered layout within its namespace.
-pub(crate) type RegistrationId = [u8; 16];
 
 /// One process of an engine, according to its latest report.
 #[derive(Clone, Debug)]

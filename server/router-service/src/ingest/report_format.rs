@@ -6,7 +6,6 @@ use hearth_proto::v1;
 use hearth_router::stored::{LayoutError, StoredLayout};
 use prost::Message;
 
-use super::engines::RegistrationId;
 use crate::error::ApiError;
 
 /// Limit of the served names of an engine.
@@ -17,6 +16,31 @@ const LAYOUT_BYTES_MAX: usize = 8 << 10;
 const ADAPTERS_BYTES_MAX: usize = 128 << 10;
 /// Limit of the memory for the problems of an engine.
 const PROBLEMS_BYTES_MAX: usize = 8 << 10;
+
+/// The id of a registered layout within its namespace.
+pub(crate) type RegistrationId = [u8; 16];
+
+/// The part of a layout that decides whether two engines find each other's blocks.
+#[derive(Clone, Debug)]
+pub(super) struct SharedLayout {
+    /// The integration. Engines of different kinds are not expected to share blocks.
+    pub(super) kind: String,
+    pub(super) id: Vec<u8>,
+}
+
+impl SharedLayout {
+    pub(super) fn of(layout: &EngineLayout) -> Self {
+        // Engines with the same keys may differ in other fields, such as their further served names.
+        let mut id = match layout.series.first() {
+            Some(segments) => segments.layout_id.to_vec(),
+            None => registration_id(layout).to_vec(),
+        };
+        if let Some(hashing) = &layout.hashing {
+            id.extend_from_slice(&hashing.root);
+        }
+        Self { kind: layout.kind.clone(), id }
+    }
+}
 
 /// Checks that a report has its required fields, and is within the limits.
 pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {

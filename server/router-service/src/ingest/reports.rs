@@ -16,8 +16,8 @@ use hearth_router::workers::{FamilyId, Fleet, ReportedLoad, SourceTier, WorkerRe
 use metrics::counter;
 use parking_lot::Mutex;
 
-use super::engines::{EngineTable, RegistrationId, ReportingEngine};
-use super::report_format::{check_report, decode_layout, registration_id};
+use super::engines::{EngineTable, ReportingEngine};
+use super::report_format::{RegistrationId, check_report, decode_layout, registration_id};
 use super::sharing::{self, RunningEngine};
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hearth_proto::router::{EngineLayout, EngineProblem, PromptTokens, SharingState};
+use hearth_proto::router::{EngineProblem, PromptTokens, SharingState};
 
-use super::engines::{RegistrationId, ReportingEngine};
-use super::report_format::registration_id;
+use super::engines::ReportingEngine;
+use super::report_format::RegistrationId;
 
 /// Limit of the engines of a namespace whose traits are compared. Traits are long, and each status repeats the work.
 const COMPARED_ENGINES_MAX: usize = 8;
@@ -31,32 +31,10 @@ pub struct RunningEngine {
     pub recent_tokens: PromptTokens,
 }
 
-/// The part of a layout that decides whether two engines find each other's blocks.
-#[derive(Clone, Debug)]
-pub(super) struct SharedLayout {
-    /// The integration. Engines of different kinds are not expected to share blocks.
-    kind: String,
-    id: Vec<u8>,
-}
-
 impl RunningEngine {
     /// Returns the state that results from its worst problem.
     pub fn state(&self) -> SharingState {
         self.problems.iter().map(EngineProblem::state).max().unwrap_or(SharingState::Sharing)
-    }
-}
-
-impl SharedLayout {
-    pub(super) fn of(layout: &EngineLayout) -> Self {
-        // Engines with the same keys may differ in other fields, such as their further served names.
-        let mut id = match layout.series.first() {
-            Some(segments) => segments.layout_id.to_vec(),
-            None => registration_id(layout).to_vec(),
-        };
-        if let Some(hashing) = &layout.hashing {
-            id.extend_from_slice(&hashing.root);
-        }
-        Self { kind: layout.kind.clone(), id }
     }
 }
 
@@ -101,7 +79,8 @@ pub(super) fn running_engines(
     for (position, (lone, other)) in find_lone_engines(&engines, &main_processes).into_iter().enumerate() {
         let mut differences = None;
         if position < COMPARED_ENGINES_MAX
-            && let (Some(own_traits), Some(other_traits)) = (traits_at(lone), traits_at(other))
+            && let Some(own_traits) = traits_at(lone)
+            && let Some(other_traits) = traits_at(other)
         {
             differences = differing_traits(&own_traits, &other_traits);
         }
