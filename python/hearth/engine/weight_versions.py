@@ -7,17 +7,25 @@ their checkpoint, a version within a run that the operator has named, or a rando
 import logging
 import os
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from threading import Lock, Thread
 
 from ..client import AdapterClient, key_batches
 from ..errors import Error
 from .reports.causes import EngineProblem
+from .reports.reporter import EngineReporter
 from .settings import EngineSettings
-from .weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of
+from .weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of, run_in_background
 
 log = logging.getLogger("hearth")
 
+START_WAIT_SECONDS = 5
+"""Longest time for which the start of an engine waits for the digests of a checkpoint. Large models take many minutes on a new
+host, which would exceed the timeouts of engines and of their probes."""
+STILL_READING = EngineProblem(
+    "off", "Hearth is still reading the files of the model to identify its weights", "wait; the engine's log shows the progress"
+)
 USED_KEYS_MAX = 1 << 19
 """Limit of the remembered keys of a version, which take about 60 MB. Older blocks are evicted early anyway."""
 DEMOTE_TIMEOUT_MS = 10_000
@@ -32,6 +40,9 @@ class WeightVersions:
 
         `identify` returns the identity of the model's files, or raises `UnknownWeightsError`. The setting `revision` then names
         the weights. Without that setting, or if the files have changed while the engine read them, the id is random.
+
+        After `START_WAIT_SECONDS`, `identify` continues in the background. The engine must neither load nor save until
+        `poll_identity` has returned true.
         """
         self.id = ""
         """Blocks with equal ids were computed with equal weights."""
@@ -49,20 +60,30 @@ class WeightVersions:
         # of each, which show whether a recorded change explains the next one.
         self._changes_at_version = 0
         self._changes_at_reset = 0
-        try:
-            checkpoint = identify()
-        except ChangedWeightsError as error:
-            # `revision` does not name these weights, because the engine may have read a mixture of old and new files.
-            self._make_unknown(f"the model cannot be identified, because {error}", "restart the engine")
-        except UnknownWeightsError as error:
-            if settings.revision:
-                self.id = f"revision {settings.revision}"
-            else:
-                self._make_unknown(f"the model cannot be identified, because {error}", 'set "revision" to name them')
-        else:
-            self.id = checkpoint.weights
-            self.other_files = checkpoint.other_files
-            self._tensors = checkpoint.tensors
+        self._revision = settings.revision
+
+        identification = run_in_background(identify)
+        # `None` once its result is applied.
+        self._identification: Future[Checkpoint] | None = identification
+        wait([identification], START_WAIT_SECONDS)
+        if not self.poll_identity():
+            log.warning("%s; this engine serves without the store until then", STILL_READING.cause)
+
+    def poll_identity(self) -> bool:
+        """Applies the identity of the first checkpoint once it is known. Returns whether `id` and `other_files` are valid."""
+        if self._identification and self._identification.done():
+            self._finish_identification()
+        return self._identification is None
+
+    def report_identification(self, reporter: EngineReporter) -> None:
+        """Reports the engine as off for as long as the first checkpoint is being read (INV-VISIBLE)."""
+        if self._identification is None:
+            return
+        # An engine may have several checkpoints, such as that of a draft model.
+        topic = f"identification {id(self)}"
+        reporter.set_problem(topic, STILL_READING)
+        # An idle engine does not call `poll_identity`.
+        self._identification.add_done_callback(lambda _: reporter.set_problem(topic, None))
 
     @property
     def is_unknown(self) -> bool:
@@ -75,6 +96,8 @@ class WeightVersions:
         `identify` returns the identity of these files. If they lack some of the model's tensors, the new id also depends on the
         former one. If they cannot be identified, the id becomes random.
         """
+        # The new id may depend on the first checkpoint.
+        self._finish_identification()
         try:
             checkpoint = identify()
         except UnknownWeightsError as error:
@@ -137,6 +160,34 @@ class WeightVersions:
         # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
         if includes_store:
             self._changes_at_reset = self.changes
+
+    def _finish_identification(self) -> None:
+        """Waits for the identity of the first checkpoint, and applies it. Weights that were replaced meanwhile keep their id."""
+        identification = self._identification
+        if identification is None:
+            return
+        try:
+            checkpoint = identification.result()
+        except UnknownWeightsError as error:
+            if self.changes == 0:
+                self._name_unidentified(error)
+        else:
+            self.other_files = checkpoint.other_files
+            self._tensors = checkpoint.tensors
+            if self.changes == 0:
+                self.id = checkpoint.weights
+        self._identification = None
+
+    def _name_unidentified(self, error: UnknownWeightsError) -> None:
+        """Sets the id of the first weights, whose files cannot be identified."""
+        cause = f"the model cannot be identified, because {error}"
+        if isinstance(error, ChangedWeightsError):
+            # `revision` does not name these weights, because the engine may have read a mixture of old and new files.
+            self._make_unknown(cause, "restart the engine")
+        elif self._revision:
+            self.id = f"revision {self._revision}"
+        else:
+            self._make_unknown(cause, 'set "revision" to name them')
 
     def _make_unknown(self, cause: str, fix: str) -> None:
         """Gives the weights a new random id. Logs the cause and the fix only the first time."""

@@ -7,17 +7,23 @@ the changes of a running engine to `weight_versions`.
 import fcntl
 import hashlib
 import json
+import logging
 import os
 import re
 import stat
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, NamedTuple
+from threading import Thread
+from typing import Any, NamedTuple, TypeVar
+
+log = logging.getLogger("hearth")
+
+Result = TypeVar("Result")
 
 WEIGHT_FILES = "*.safetensors", "*.bin", "*.gguf", "*.pt", "*.pth", "*.ckpt", "*.index.json"
 """The files that an engine reads again when it reloads its weights."""
@@ -40,6 +46,10 @@ FILES_MAX = 16_384
 """Limit of files in a checkpoint. A larger folder is not the folder of one model."""
 THREADS_MAX = 16
 """Limit of files that are read at the same time. One thread hashes 1 to 2 GB/s."""
+READ_BYTES = 16 << 20
+"""Size of one read. After each read, the thread waits for Python's global lock, which a serving engine holds most of the time."""
+PROGRESS_SECONDS = 10
+"""Interval at which the progress of the digests is logged."""
 SETTLED_NS = 2_000_000_000
 """The digest of a younger file is not remembered, because a further write may leave its timestamps unchanged."""
 HEADER_BYTES_MAX = 100 << 20
@@ -83,6 +93,14 @@ class LocalCheckpoint(NamedTuple):
     """The file that has selected the snapshot, if any."""
 
 
+@dataclass
+class FileProgress:
+    """The progress of the digest of one file."""
+
+    size_bytes: int
+    done_bytes: int = 0
+
+
 def identify_checkpoint(
     model: str, revision: str | None = None, download_dir: str | None = None, *, read_since_ns: int | None = None
 ) -> Checkpoint:
@@ -109,8 +127,7 @@ def identify_checkpoint(
         if not weight_files:
             raise UnknownWeightsError("its folder has no files with weights")
 
-        with ThreadPoolExecutor(THREADS_MAX, "hearth-digests") as threads:
-            digests = dict(zip(files, threads.map(_file_digest, files.values()), strict=True))
+        digests = _digest_files(files)
         tensors: set[str] = set()
         for path in weight_files.values():
             tensors.update(_tensor_names(path))
@@ -135,6 +152,20 @@ def adapter_id(path: str) -> str | None:
     except UnknownWeightsError:
         return None
     return digest_of([adapter.weights, adapter.other_files])
+
+
+def run_in_background(function: Callable[[], Result]) -> Future[Result]:
+    """Calls a function on a new thread. Unlike the threads of an executor, that thread does not delay the end of the process."""
+    future: Future[Result] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:
+            future.set_exception(error)
+
+    Thread(target=run, name="hearth-digests", daemon=True).start()
+    return future
 
 
 def digest_of(value: object) -> str:
@@ -289,7 +320,32 @@ def _is_replaced(path: Path, since_ns: int) -> bool:
     return changed_at_ns > since_ns
 
 
-def _file_digest(path: Path) -> str:
+def _digest_files(files: dict[str, Path]) -> dict[str, str]:
+    """Returns the digest of each file by its name, and logs the progress while that takes long."""
+    progress = {name: FileProgress(path.stat().st_size) for name, path in files.items()}
+    # Each name is taken by one thread.
+    remaining_names = iter(list(files))
+    digests = {}
+
+    def digest_remaining() -> None:
+        for name in remaining_names:
+            digests[name] = _file_digest(files[name], progress[name])
+            progress[name].done_bytes = progress[name].size_bytes
+
+    readers = [run_in_background(digest_remaining) for _ in range(min(THREADS_MAX, len(files)))]
+    total_bytes = sum(file.size_bytes for file in progress.values())
+    while wait(readers, PROGRESS_SECONDS).not_done:
+        done_bytes = sum(file.done_bytes for file in progress.values())
+        log.info(
+            "Hearth has read %d%% of %.1f GB to identify the weights", 100 * done_bytes // max(1, total_bytes), total_bytes / 1e9
+        )
+    for reader in readers:
+        # This raises the error of a thread.
+        reader.result()
+    return digests
+
+
+def _file_digest(path: Path, progress: FileProgress) -> str:
     """Returns the digest of one file of a checkpoint, which is usually its SHA-256.
 
     For `config.json` it is a digest of the content without `FILE_KEYS`, so that copies of a model have the same digest.
@@ -298,7 +354,7 @@ def _file_digest(path: Path) -> str:
         # A file that is not valid JSON is digested like any other.
         with suppress(ValueError):
             return digest_of(without_file_keys(json.loads(path.read_bytes())))
-    return _hub_digest(path) or _remembered_digest(path)
+    return _hub_digest(path) or _remembered_digest(path, progress)
 
 
 def _hub_digest(path: Path) -> str | None:
@@ -317,7 +373,7 @@ def _hub_digest(path: Path) -> str | None:
     return blob_name
 
 
-def _remembered_digest(path: Path) -> str:
+def _remembered_digest(path: Path, progress: FileProgress) -> str:
     """Returns the SHA-256 of a file, from a record in the user's cache folder if the file has not changed since.
 
     Otherwise this reads the whole file and updates the record, so that the next start of an engine is fast.
@@ -329,7 +385,7 @@ def _remembered_digest(path: Path) -> str:
         record = record_path.open("a+b", buffering=0)
     except OSError:
         # The cache folder may be read-only, as in some containers. Every start then reads the file.
-        return _read_digest(path)
+        return _read_digest(path, progress)
     with record:
         # The other processes of an engine wait here while the first one reads the file.
         with suppress(OSError):
@@ -343,7 +399,7 @@ def _remembered_digest(path: Path) -> str:
 
         # A further write to a very young file may leave its times unchanged, and the record would then be wrong for ever.
         is_settled = time.time_ns() - status.st_ctime_ns > SETTLED_NS
-        digest = _read_digest(path)
+        digest = _read_digest(path, progress)
         if is_settled:
             with suppress(OSError):
                 record.truncate(0)
@@ -351,9 +407,13 @@ def _remembered_digest(path: Path) -> str:
         return digest
 
 
-def _read_digest(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+def _read_digest(path: Path, progress: FileProgress) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb", buffering=0) as file:
+        while content := file.read(READ_BYTES):
+            digest.update(content)
+            progress.done_bytes += len(content)
+    return digest.hexdigest()
 
 
 def _tensor_names(path: Path) -> list[str]:

@@ -20,6 +20,7 @@ from vllm.v1.request import Request
 
 from ..engine.interface import require_members, require_parameters
 from ..engine.reports.causes import EngineProblem
+from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
@@ -96,7 +97,7 @@ class EngineWeights:
     def __init__(
         self, config: VllmConfig, settings: Settings, on_change: Callable[[], None], *, has_host_cache: bool = False
     ) -> None:
-        """Identifies the weights, which blocks while files are read for the first time, and watches the running engine.
+        """Begins to identify the weights, and watches the running engine. `name` is valid once `poll_identity` returns true.
 
         `on_change` is called on the engine's thread after `name` has changed. `has_host_cache` is whether vLLM's
         connector has a cache of its own, which only a reset of external caches empties.
@@ -111,12 +112,16 @@ class EngineWeights:
         self._source = _source_of(config.model_config, config.load_config)
 
         began_ns = _creation_time_ns(config)
-        self._versions = WeightVersions(settings, partial(_identify, self._source, began_ns))
-        # Without readable files, the model's path separates models with the same `revision`. Only its digest is used, because
-        # the path may contain a secret.
-        self._other_traits = {"files of the model": self._versions.other_files or digest_of(_path_of(self._source))}
+        # The thread that identifies the files gets a copy, because the settings may change meanwhile.
+        self._versions = WeightVersions(settings, partial(_identify, dict(self._source), began_ns))
+        self._first_path = _path_of(self._source)
+        self._draft: WeightVersions | None = None
         if has_draft_model(config):
-            self._other_traits["draft model"] = _draft_model_digest(config, settings, began_ns)
+            speculative = config.speculative_config
+            draft_source = _source_of(speculative.draft_model_config, speculative.draft_load_config or config.load_config)
+            self._draft = WeightVersions(settings, partial(_identify, draft_source, began_ns))
+            self._draft_path = _path_of(draft_source)
+        self._changed_settings: dict[str, str] = {}
         self.name = self._name()
         """The part of a layout that identifies the current weights."""
 
@@ -149,7 +154,27 @@ class EngineWeights:
 
     def traits(self) -> dict[str, str]:
         """Returns the properties that identify the current weights. `name` is their digest."""
-        return {"weights": self._versions.id} | self._other_traits
+        # Without readable files, the path separates models with the same `revision`. Only its digest is used, because the path
+        # may contain a secret.
+        traits = {"weights": self._versions.id, "files of the model": self._versions.other_files or digest_of(self._first_path)}
+        if self._draft:
+            traits["draft model"] = digest_of([self._draft.id, self._draft.other_files or self._draft_path])
+        return traits | self._changed_settings
+
+    def poll_identity(self) -> bool:
+        """Updates `name` with the digests that have become known since the start. Returns whether all are known.
+
+        This is no change of the weights, so the prompts in the engine's cache stay valid.
+        """
+        is_identified = self._versions.poll_identity() and (self._draft is None or self._draft.poll_identity())
+        self.name = self._name()
+        return is_identified
+
+    def report_identification(self, reporter: EngineReporter) -> None:
+        """Reports the engine as off for as long as the files of its model or its draft model are being read."""
+        self._versions.report_identification(reporter)
+        if self._draft:
+            self._draft.report_identification(reporter)
 
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
         """Records that vLLM's own cache may now have blocks of a request, so that `is_stale` recognizes its prompt later.
@@ -342,7 +367,7 @@ class EngineWeights:
             if name in self._source:
                 self._source[name] = value
             else:
-                self._other_traits[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
+                self._changed_settings[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
                 self._apply_change()
 
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -446,16 +471,6 @@ def _creation_time_ns(config: VllmConfig) -> int | None:
     # vLLM's id of a configuration begins with this time.
     digits = re.match(r"\d{19}", config.instance_id)
     return int(digits[0]) if digits else None
-
-
-def _draft_model_digest(config: VllmConfig, settings: Settings, began_ns: int | None) -> str:
-    """Returns a digest of the weights and the other files of the draft model for speculative decoding."""
-    speculative = config.speculative_config
-    load = speculative.draft_load_config or config.load_config
-    source = _source_of(speculative.draft_model_config, load)
-    draft = WeightVersions(settings, partial(_identify, source, began_ns))
-    # Without readable files, the path separates draft models with the same `revision`.
-    return digest_of([draft.id, draft.other_files or _path_of(source)])
 
 
 def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:

@@ -2,16 +2,18 @@
 
 import hashlib
 import json
+import logging
 import os
 import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
+from threading import Event
 
 import pytest
 
 from hearth.client import AdapterClient
-from hearth.engine import weights
+from hearth.engine import weight_versions, weights
 from hearth.engine.weight_versions import UsedBlocks, WeightVersions
 from hearth.engine.weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, identify_checkpoint
 from hearth.vllm import Settings
@@ -44,7 +46,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the files that were hashed. Digests are remembered at once."""
     names, read = [], weights._read_digest
     monkeypatch.setattr(weights, "SETTLED_NS", -1)
-    monkeypatch.setattr(weights, "_read_digest", lambda path: names.append(path.name) or read(path))
+    monkeypatch.setattr(weights, "_read_digest", lambda path, progress: names.append(path.name) or read(path, progress))
     return names
 
 
@@ -290,3 +292,37 @@ def test_blocks_of_replaced_weights_are_evicted_before_older_ones(tmp_path: Path
             assert all(client.exists(older, is_use=False))
     finally:
         node.kill()
+
+
+def test_a_slow_digest_logs_its_progress(model: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+    (model / "second.bin").write_bytes(bytes(FILE_BYTES))
+    read = weights._read_digest
+
+    def read_after_the_log(path: Path, progress: weights.FileProgress) -> str:
+        if path.name == "second.bin":
+            until(lambda: "has read 50% of" in caplog.text)
+        return read(path, progress)
+
+    monkeypatch.setattr(weights, "_read_digest", read_after_the_log)
+    monkeypatch.setattr(weights, "PROGRESS_SECONDS", 0.01)
+    with caplog.at_level(logging.INFO, "hearth"):
+        assert "second.bin" in identify_checkpoint(str(model)).weight_files
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_late_digest_names_only_weights_that_are_unchanged(monkeypatch: pytest.MonkeyPatch, *, is_replaced: bool):
+    may_continue = Event()
+
+    def identify() -> Checkpoint:
+        assert may_continue.wait(30), "the start waits for the digest"
+        return FIRST
+
+    monkeypatch.setattr(weight_versions, "START_WAIT_SECONDS", 0)
+    ours = WeightVersions(Settings("unused"), identify)
+    assert not ours.poll_identity()
+    ours.record_reset(includes_store=False)
+    if is_replaced:
+        ours.record_change("a trainer has sent tensors")
+    may_continue.set()
+    until(ours.poll_identity)
+    assert (ours.id != FIRST.weights, ours.is_unknown) == (is_replaced, is_replaced)
