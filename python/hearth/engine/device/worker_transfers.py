@@ -1,13 +1,15 @@
 """The start of a worker's loads and saves: the sizes of its staging memory, its connections, its loader and its saver."""
 
+import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 import torch
 
 from ...client import BLOCK_BYTES_MAX
 from ...errors import ConfigError
+from ..interface import UnsupportedError
 from ..settings import DeviceSettings
 from .loader import BATCH_BYTES, REQUESTED_BYTES_MAX, SegmentLoader
 from .pages import CachePages
@@ -16,12 +18,15 @@ from .staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_
 from .transfer import CacheId
 from .transport import DeviceTransport
 
+log = logging.getLogger("hearth")
+
 LOAD_BYTES_MAX = 2 * REQUESTED_BYTES_MAX
 """Limit of the staging memory for loads. One half receives blocks while the other is copied to the device."""
 SAVE_BYTES_MAX = 2 << 30
 """Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
 STEP_BYTES_MAX = 1 << 30
 """Limit of the GPU memory in which the blocks of one step wait for the bus."""
+PIN_FIX = "raise `ulimit -l`, or the memory limit of the container"
 
 
 @dataclass(frozen=True)
@@ -46,22 +51,24 @@ class StagingSizes:
         `part_sizes` has, for each of the worker's caches, the size of its part of one segment or checkpoint.
 
         Raises:
-            ConfigError: A part is too large, or the staging memory is too small.
+            UnsupportedError: A part is too large.
+            ConfigError: The staging memory is too small.
         """
         part_bytes_max = max(part_sizes)
         if part_bytes_max > BLOCK_BYTES_MAX:
-            raise ConfigError(
-                f"a page or a window has {part_bytes_max} bytes in a worker, but the limit is {BLOCK_BYTES_MAX}; use fewer "
-                "tokens in a page (--block-size or --page-size), or more tensor parallel ranks"
+            raise UnsupportedError(
+                f"a page or a window has {part_bytes_max} bytes in a worker, but the limit is {BLOCK_BYTES_MAX}",
+                "use fewer tokens in a page (--block-size or --page-size), or more tensor parallel ranks",
             )
 
         half_bytes = _half_of_staging(settings)
         least_units = sum(count_units(size) for size in part_sizes)
         segment_and_checkpoint_bytes = pinned_size(least_units * UNIT_BYTES)
         if segment_and_checkpoint_bytes > SAVE_BYTES_MAX:
-            raise ConfigError(
+            raise UnsupportedError(
                 f"a segment and a checkpoint of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
-                f"{SAVE_BYTES_MAX}; use more tensor parallel ranks"
+                f"{SAVE_BYTES_MAX}",
+                "use more tensor parallel ranks",
             )
         if half_bytes < segment_and_checkpoint_bytes:
             raise ConfigError(
@@ -82,6 +89,18 @@ class StagingSizes:
             part_bytes_max=part_bytes_max,
         )
 
+    def halved(self) -> Self:
+        """Returns sizes with half of the staging memory, as far as one part can be loaded and one checkpoint can be saved.
+
+        Raises:
+            UnsupportedError: The staging memory cannot be smaller.
+        """
+        load_bytes = max(self.load_bytes // 2, pinned_size(self.part_bytes_max))
+        save_bytes = max(self.save_bytes // 2, self.segment_and_checkpoint_bytes)
+        if load_bytes + save_bytes >= self.load_bytes + self.save_bytes:
+            raise UnsupportedError(f"the driver does not pin the {load_bytes + save_bytes} bytes that a worker needs", PIN_FIX)
+        return replace(self, load_bytes=load_bytes, save_bytes=save_bytes)
+
 
 class WorkerTransfers:
     """The loader and the saver of one worker, with their connections."""
@@ -97,14 +116,13 @@ class WorkerTransfers:
         if transport.gpu:
             load_stream = DirectStream(device, sizes.load_batch_bytes, transport.gpu)
             save_stream = DirectStream(device, sizes.save_batch_bytes, transport.gpu)
-            # The GPU transport has staging memory of its own.
-            staging_device = torch.device("meta")
         else:
             load_stream = CopyStream(device, sizes.load_batch_bytes)
             save_stream = CopyStream(device, sizes.save_batch_bytes)
-            staging_device = device
-        load_staging = StagingBuffer(sizes.load_bytes, staging_device)
-        save_staging = StagingBuffer(sizes.save_bytes, staging_device)
+        load_staging, save_staging = _allocate_staging(sizes, transport, device)
+        pinned_bytes = load_staging.size_bytes + save_staging.size_bytes
+        if pinned_bytes < sizes.load_bytes + sizes.save_bytes:
+            log.warning("the driver pins only %d bytes of staging memory, so saves may be skipped; %s", pinned_bytes, PIN_FIX)
 
         # Loads have connections of their own, so that no get waits behind a put.
         self.load_client = transport.connect()
@@ -141,6 +159,29 @@ def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, 
 def pinned_size(size_bytes: int) -> int:
     """Rounds a size up to a power of two, as PyTorch does when it allocates pinned memory."""
     return 1 << (size_bytes - 1).bit_length()
+
+
+def _allocate_staging(
+    sizes: StagingSizes, transport: DeviceTransport, device: torch.device
+) -> tuple[StagingBuffer, StagingBuffer]:
+    """Returns the staging memory for loads and for saves. Both are halved until the driver pins them.
+
+    Raises:
+        UnsupportedError: The driver refuses even the least memory with which a worker can load and save.
+    """
+    if transport.gpu:
+        # The GPU transport has pinned memory of its own, whose use the buffers only count.
+        device = torch.device("meta")
+        while sizes.load_bytes + sizes.save_bytes > transport.gpu.staging_bytes:
+            sizes = sizes.halved()
+
+    while True:
+        try:
+            return StagingBuffer(sizes.load_bytes, device), StagingBuffer(sizes.save_bytes, device)
+        except RuntimeError:
+            # PyTorch would keep the first buffer pinned if only the second one was refused.
+            torch.accelerator.empty_host_cache()
+            sizes = sizes.halved()
 
 
 def _half_of_staging(settings: DeviceSettings) -> int:

@@ -5,6 +5,7 @@ import logging
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -15,17 +16,22 @@ from unittest.mock import Mock
 import pytest
 import torch
 from configuration import served
-from fake_gpu import FakeGpu
+from fake_gpu import LIBRARY, FakeGpu, shorten_self_test
+from test_segments import engine, prompt
 from vllm.config import KVTransferConfig
 from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 import hearth
-from hearth.engine.device import path_in_use, self_test, transport
+from hearth.engine.device import path_in_use, reserve, self_test, transport, worker_transfers
 from hearth.engine.device.pages import CachePages
+from hearth.engine.device.staging import StagingBuffer
 from hearth.engine.device.transport import DeviceTransport
+from hearth.engine.interface import UnsupportedError
 from hearth.vllm import Settings, install_plugin
 from hearth.vllm.connector import reservation
 from hearth_testkit import Node
+
+__all__ = ["engine"]
 
 CPU, PAGES = torch.device("cpu"), 9
 LAYOUTS = ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC"]
@@ -239,23 +245,79 @@ def test_a_forked_process_is_refused_and_the_parent_continues(start):
 
 
 @pytest.mark.parametrize("connector", [None, "HearthConnector", "MultiConnector"])
-def test_the_plugin_reserves_the_ring_before_vllm_measures_the_free_memory(monkeypatch, connector: str | None):
+@pytest.mark.parametrize("is_portable", [False, True])
+def test_the_plugin_takes_its_memory_before_vllm_measures_what_is_free(monkeypatch, connector: str | None, *, is_portable: bool):
     calls, options, config = Mock(), {"addr": "127.0.0.1:1", "ring_bytes": 64 << 20}, served(max_num_batched_tokens=8_192)
     ours = {"kv_connector": "HearthConnector", "kv_role": "kv_both", "kv_connector_extra_config": options}
     both = {**ours, "kv_connector": connector, "kv_connector_extra_config": {"connectors": [{"kv_connector": "B"}, ours]}}
     config.kv_transfer_config = connector and KVTransferConfig(**(both if connector == "MultiConnector" else ours))
     monkeypatch.setattr(WorkerWrapperBase, "init_device", WorkerWrapperBase.init_device)
-    monkeypatch.setattr(reservation, "DeviceTransport", calls.open)
+    monkeypatch.setattr(reserve, "DeviceTransport", calls.open)
+    monkeypatch.setattr(reserve, "torch", calls.torch)
+    if is_portable:
+        calls.open.return_value.gpu = None
     install_plugin()
     install_plugin()
     wrapper = WorkerWrapperBase()
     wrapper.vllm_config, wrapper.worker, calls.worker.device = config, calls.worker, torch.device("cuda:3")
     wrapper.init_device()
     wrapper.determine_available_memory()
-    between = ["open"] if connector else []
+    between = ["open", "torch.empty"] if connector else []
     assert [name for name, *_ in calls.mock_calls] == ["worker.init_device", *between, "worker.determine_available_memory"]
     if connector:
-        assert reservation.take_transport(config, Settings.read(options), CPU) and calls.open.call_count == 1
+        reserved = reservation.take_transport(config, Settings.read(options), CPU)
+        assert calls.open.call_count == 1
         model, sizes = config.model_config.hf_config, calls.open.call_args.args[2]
         token_bytes = 2 * model.num_hidden_layers * model.num_key_value_heads * model.head_dim * 2
         assert (sizes["ring_bytes"], sizes["step_bytes"]) == (64 << 20, 8_192 * token_bytes)
+        assert reserved.save_batch_bytes >= sizes["step_bytes"]
+        # The self-test of the cache may still select the portable path.
+        reserved.release().gpu = None
+        assert calls.torch.empty.call_args.args == (reserved.save_batch_bytes + reserve.LOAD_DEVICE_BYTES,)
+
+
+def test_without_the_plugin_no_memory_is_taken_that_the_engine_needs():
+    config = served()
+    config.cache_config = SimpleNamespace(enable_extensible_kv_cache=True, gpu_memory_utilization=None)
+    with pytest.raises(UnsupportedError, match="VLLM_PLUGINS"):
+        reservation.take_transport(config, Settings("127.0.0.1:1"), CPU)
+    config.cache_config.gpu_memory_utilization = 0.95
+    assert reservation.take_transport(config, Settings("127.0.0.1:1"), CPU)
+
+
+@pytest.mark.parametrize(("limit_bytes", "loaded"), [(1 << 20, 512), (1_000, 0)])
+def test_the_portable_path_pins_less_after_a_refusal(engine, monkeypatch, caplog, limit_bytes: int, loaded: int):
+    def pin(size_bytes: int, device: torch.device) -> StagingBuffer:
+        if size_bytes > limit_bytes:
+            raise RuntimeError("CUDA error: out of memory")
+        return StagingBuffer(size_bytes, device)
+
+    tokens = prompt(513)
+    engine(ranks=1).serve(tokens)
+    monkeypatch.setattr(worker_transfers, "StagingBuffer", pin)
+    monkeypatch.setattr(torch.accelerator, "empty_host_cache", Mock())
+    assert engine(ranks=1).answer(tokens) == loaded
+    assert "ulimit -l" in caplog.text
+
+
+def test_a_worker_uses_only_the_memory_that_the_gpu_transport_has_pinned(engine, fake_gpu: FakeGpu, monkeypatch, caplog):
+    tokens = prompt(513)
+    engine(ranks=1, gpu_transport="portable").serve(tokens)
+    shorten_self_test(monkeypatch)
+    monkeypatch.setattr(transport, "Gpu", lambda ordinal, **_: hearth.Gpu(ordinal, ring_bytes=8 << 20, staging_bytes=128 << 20))
+    ours = engine(ranks=1)
+    assert ours.answer(tokens) == 512
+    assert "loaded_portable_bytes" not in ours.counters and "pins only" in caplog.text
+
+
+PIN_WITH_LITTLE_MEMORY = """
+import ctypes, sys, hearth
+ctypes.CDLL(sys.argv[1]).hearth_fake_cuda_control(b"LeaveFreeBytes", ctypes.c_uint64(76 << 20))
+print(hearth.Gpu(0, ring_bytes=64 << 20, staging_bytes=4 << 30).staging_bytes)
+"""
+
+
+def test_a_refused_pin_is_tried_again_with_less():
+    """The page tables of 4 GiB take 8 MiB of the GPU. In a new process, no earlier test frees memory meanwhile."""
+    pinned_bytes = int(subprocess.check_output([sys.executable, "-c", PIN_WITH_LITTLE_MEMORY, LIBRARY]))
+    assert 0 < pinned_bytes <= 2 << 30
