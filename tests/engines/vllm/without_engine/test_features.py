@@ -387,7 +387,7 @@ def test_an_engine_that_runs_within_an_except_block_saves(engine: Engines):
         int("a first attempt that fails")
     except ValueError:
         engine(ranks=1).serve(tokens)
-    assert engine(ranks=1).serve(tokens) == 592
+    assert engine(ranks=1).serve(tokens) == 512
 
 
 @pytest.mark.parametrize(
@@ -425,7 +425,7 @@ def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engin
     assert not reporter._problems
     waiting = ours.add(prompt(10))
     until(lambda: ours.step() or (running.is_finished() and waiting.is_finished()))
-    assert ours.serve(stored) == 592
+    assert ours.serve(stored) == 512
     # The early prompt is not stale, so its next turn saves all of it.
     continued = early + prompt(512)
     ours.serve(continued, new_tokens=20)

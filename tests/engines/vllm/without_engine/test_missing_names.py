@@ -18,7 +18,7 @@ from test_segments import PAGE_TOKENS, Engine, StandInCore, engine, prompt
 from test_tier import STORE_OPTIONS, Memory
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole, SupportsHMA
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 from vllm.v1.request import Request
@@ -43,6 +43,33 @@ ARGUMENT_CLASSES = {
     *("KVConnectorOutput", "LoRARequest", "Request", "SchedulerOutput"),
 }
 """The classes of their arguments."""
+UNUSED_HOOKS = {
+    "The base class implements these for all connectors.": "clear_connector_metadata has_connector_metadata role",
+    "Other hooks give the connector the same events and objects.": """bind_gpu_block_pool finish_forward get_finished
+        on_kv_cache_ready on_new_request""",
+    "A load restores all groups that vLLM caches, and all workers report it. That is the default.": """get_finished_count
+        get_loaded_kv_cache_group_ids get_loaded_kv_cache_group_ids_for_prefix""",
+    "Keys are vLLM's hashes, and any order of the cache works.": "get_required_kvcache_layout supports_lookahead_block_hashes",
+    "The cache is registered with no device, and keeps its addresses during sleep.": """get_mem_pool_context kv_cache_access
+        restore_kv_caches set_host_xfer_buffer_ops supports_sleep_mode unregister_kv_caches""",
+    "Transfers run outside the forward pass, and after the work that the device has queued.": """has_unordered_loads
+        requires_piecewise_for_cudagraph reset_capture_state""",
+    "Saves use copies, so they need neither pages nor further steps.": "has_pending_block_frees has_pending_push_work",
+    "Only one connector of an engine can use the handshake, and NIXL does.": """get_handshake_metadata
+        set_xfer_handshake_metadata set_xfer_handshake_metadata_pp_aware""",
+    "The router reads stored blocks from the directory.": "get_kv_connector_kv_cache_events take_events",
+    "vLLM calls this only for a request that ends within its prompt.": "register_finished_partial_tail",
+    "The stored end of a prompt may be a partly filled page.": "only_restores_canonical_kv",
+    "Checkpoints have the windows, so the engine need not compute them again.": "requests_sliding_window_replay",
+    "Connections and pinned memory do not survive a checkpoint of the process.": """checkpoint_prepare checkpoint_restore
+        supports_checkpoint""",
+    "One prompt is not divided among several connectors.": """get_loadable_window_group_ids load_range_alignment
+        supports_load_range update_state_after_alloc_for_range""",
+    "Hearth's own metrics have the sources of loads.": "get_external_cache_hit_sources",
+    "These could start a load sooner, end it sooner or shorten it. The gain is not measured.": """may_load_async
+        supports_divergent_local_hybrid_hits supports_transfer_polling""",
+}
+"""The members of vLLM's interface that `HearthConnector` does not override, by the reason."""
 WARNING = f"does not work with vLLM {vllm.__version__}, so this engine serves without the store"
 
 
@@ -84,6 +111,25 @@ def test_an_engine_with_the_connector_serves_without_a_name(engine, stored_promp
         else:
             assert loaded == 288 and not is_needed
         assert ours.used_pages == 0
+
+
+def test_every_hook_of_this_release_is_implemented_or_listed_with_a_reason():
+    hooks = overrides(KVConnectorBase_V1) | overrides(SupportsHMA)
+    listed = set(" ".join(UNUSED_HOOKS.values()).split())
+    assert hooks - overrides(HearthConnector) == hooks & listed, "implement the hook, or correct UNUSED_HOOKS"
+
+
+@pytest.mark.parametrize("version", [(0, 1, "dev20073"), (9, 0, 0)], ids=str)
+@pytest.mark.parametrize("model", ["sliding window", "states"])
+def test_the_version_of_a_build_selects_no_interface(engine, monkeypatch, model: str, version: tuple):
+    """The version of a nightly build counts commits, and a vendor may choose any version."""
+    tokens = prompt(513)
+    monkeypatch.setattr(vllm, "__version__", ".".join(map(str, version)))
+    monkeypatch.setattr(vllm, "__version_tuple__", version)
+    # The adapter is imported again under that version.
+    with renamed("vllm", "a_name_that_is_not_used"):
+        engine(model, ranks=1).serve(tokens)
+        assert engine(model, ranks=1).answer(tokens) == 512
 
 
 def test_one_worker_that_lacks_a_name_ends_sharing_for_all(engine, monkeypatch, caplog):
@@ -196,7 +242,13 @@ def test_an_engine_with_the_tier_serves_without_a_name(cluster, stored_hashes, c
 
 def test_the_adapter_reads_no_other_name_with_a_default():
     """The comment at each of these explains why its default is safe."""
-    assert probed_names("vllm") == {"device", "instruction"}
+    assert probed_names("vllm") == {
+        *("device", "enable_extensible_kv_cache", "instruction", "num_hash_lookahead_tokens", "prefill_chunk_alignment"),
+        "prepare_prefill_checkpoint",
+        # Without one of these, the adapter requires the name that other releases have in its place.
+        *("KVCacheGroup", "hash_block_size", "mamba_cache_mode", "materialize", "use_eagle_block_drop"),
+        *("skip_reading_external_kv", "skip_reading_prefix_cache"),
+    }
 
 
 def test_only_one_module_imports_the_internals_of_vllm():

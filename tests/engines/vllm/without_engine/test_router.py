@@ -1,14 +1,18 @@
 """What routers learn from an engine: its keys, and the sources of its prompt tokens."""
 
+import json
 import os
 import random
+import subprocess
 from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
 import pytest
-from configuration import served
-from test_segments import MODELS, Engine, engine, own_node, prompt
+from configuration import attention, served, state
+from test_segments import MODELS, OTHER_MODELS, Engine, engine, own_node, prompt
 from test_tier import Memory, asked, chunks
 from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
@@ -106,3 +110,35 @@ def test_the_router_does_not_imitate_pickle(own_node: Node):
     found = own_node.lookup(model, TOKENS)
     assert found["cluster"] is None and "--prefix-caching-hash-algo sha256" in found["layouts"][0]["problem"]
     memory.close()
+
+
+def test_verify_passes_with_the_long_blocks_of_a_hybrid_model(engine: Callable[..., Engine], own_node: Node, monkeypatch):
+    """A block of Qwen3.5 in fp8 has 2,112 tokens. Each engine has its own path on one HTTP server."""
+    block_tokens, context_tokens = 2_112, 16_384
+    monkeypatch.setattr("configuration.MODEL_TOKENS_MAX", context_tokens)
+    monkeypatch.setitem(OTHER_MODELS, "long blocks", ({"a": attention(page_tokens=block_tokens), "b": state(block_tokens)}, 1))
+    engines = {name: engine("long blocks", ranks=1, pages=60, step_tokens=8_192, addr=own_node.addr) for name in "ab"}
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.answer({"data": [{"id": engines["a"].model, "max_model_len": context_tokens}]})
+
+        def do_POST(self) -> None:
+            request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            engines[self.path.split("/")[1]].serve(request["prompt"], request["max_tokens"])
+            self.answer({"choices": [{"text": "the engine has verified its pages"}]})
+
+        def answer(self, body: dict) -> None:
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(json.dumps(body).encode())
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        program = Path(os.environ["HEARTHD"]).with_name("hearth")
+        command = [program, "--addr", own_node.addr, "verify", f"{url}/a", "--second", f"{url}/b", "-o", "json"]
+        output = subprocess.run(command, stdout=subprocess.PIPE).stdout
+        server.shutdown()
+    result = json.loads(output)
+    assert (result["failure"], result["loaded_tokens"]) == (None, 4 * block_tokens)
