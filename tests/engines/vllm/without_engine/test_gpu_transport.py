@@ -312,12 +312,15 @@ def test_a_worker_uses_only_the_memory_that_the_gpu_transport_has_pinned(engine,
 
 PIN_WITH_LITTLE_MEMORY = """
 import ctypes, sys, hearth
-ctypes.CDLL(sys.argv[1]).hearth_fake_cuda_control(b"LeaveFreeBytes", ctypes.c_uint64(76 << 20))
+ctypes.CDLL(sys.argv[1]).hearth_fake_cuda_control(b"LeaveFreeBytes", ctypes.c_uint64(84 << 20))
 print(hearth.Gpu(0, ring_bytes=64 << 20, staging_bytes=4 << 30).staging_bytes)
 """
 
 
 def test_a_refused_pin_is_tried_again_with_less():
-    """The page tables of 4 GiB take 8 MiB of the GPU. In a new process, no earlier test frees memory meanwhile."""
+    """The transport takes about 80 MiB of the GPU, and the page tables of 4 GiB would take 8 MiB more.
+
+    In a new process, no earlier test frees memory meanwhile.
+    """
     pinned_bytes = int(subprocess.check_output([sys.executable, "-c", PIN_WITH_LITTLE_MEMORY, LIBRARY]))
     assert 0 < pinned_bytes <= 2 << 30
