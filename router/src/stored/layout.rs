@@ -183,6 +183,15 @@ impl PromptKeys<'_> {
         0
     }
 
+    /// Returns the key of the checkpoint that has the last tokens of a load, if the load ends within a segment.
+    pub fn tail(&self, loadable_tokens: u32) -> Option<BlockKey> {
+        if loadable_tokens.is_multiple_of(self.layout.segment_tokens()) {
+            return None;
+        }
+        let checked = self.layout.series.iter().find(|checked| checked.series.is_checkpoint)?;
+        self.in_series(checked, loadable_tokens - 1..loadable_tokens).pop()
+    }
+
     /// Returns the end of the last stored optional checkpoint whose last token is among `tokens`.
     fn last_optional_checkpoint(
         &self,

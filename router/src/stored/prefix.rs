@@ -56,7 +56,8 @@ pub struct StoreSources {
 
 impl StoredPrefix {
     /// Creates the prefix for a prompt whose first `tokens` tokens can be loaded. `segments` yields, for each segment
-    /// of the prompt, the node and tier of each replica. Segments beyond the prefix are ignored.
+    /// of the prompt, the node and tier of each replica. Segments beyond the prefix are ignored. A checkpoint stands for
+    /// the segment in which the prefix ends.
     pub fn new<R: IntoIterator<Item = (NodeId, Tier)>>(
         tokens: u32,
         segment_tokens: u32,
@@ -70,7 +71,7 @@ impl StoredPrefix {
             nodes: BTreeMap::new(),
         };
         let mut only_on_disk_count = 0;
-        for (position, replicas) in (0..tokens / segment_tokens).zip(segments) {
+        for (position, replicas) in (0..tokens.div_ceil(segment_tokens)).zip(segments) {
             let mut has_disk_replica = false;
             let mut has_memory_replica = false;
             for (node, tier) in replicas {
@@ -114,7 +115,7 @@ impl StoredPrefix {
     pub fn in_cluster(&self) -> HeldTokens {
         let first_on_disk = self.is_only_on_disk.iter().position(|is_only_on_disk| *is_only_on_disk);
         let memory_prefix = match first_on_disk {
-            Some(position) => self.tokens_in(position),
+            Some(position) => position as u32 * self.segment_tokens,
             None => self.tokens,
         };
         HeldTokens { memory_prefix, prefix: self.tokens, total: self.tokens }
@@ -132,14 +133,15 @@ impl StoredPrefix {
             held.iter().zip(0..).take_while(|(segment, position)| segment.position == *position).count();
         let in_memory = held[..gapless].iter().take_while(|segment| segment.is_in_memory).count();
         HeldTokens {
-            memory_prefix: self.tokens_in(in_memory),
-            prefix: self.tokens_in(gapless),
-            total: self.tokens_in(held.len()),
+            memory_prefix: self.tokens_in(&held[..in_memory]),
+            prefix: self.tokens_in(&held[..gapless]),
+            total: self.tokens_in(held),
         }
     }
 
-    fn tokens_in(&self, segments: usize) -> u32 {
-        segments as u32 * self.segment_tokens
+    fn tokens_in(&self, segments: &[HeldSegment]) -> u32 {
+        let starts = segments.iter().map(|segment| segment.position * self.segment_tokens);
+        starts.map(|start| self.segment_tokens.min(self.tokens - start)).sum()
     }
 
     /// Returns how many blocks of the prefix a worker would load from each source: the memory or the disks of `node`,
@@ -174,8 +176,8 @@ impl StoredPrefix {
             }
         }
 
-        // Convert the counts of segments to blocks. The first segment may be needed only in part, and a checkpoint may
-        // add blocks after the last one, so each source gets a proportional share of `blocks`. The shares are computed
+        // Convert the counts of segments to blocks. The first segment may be needed only in part, and the last one may
+        // be incomplete, so each source gets a proportional share of `blocks`. The shares are computed
         // from running totals, so that rounding errors do not add up.
         let segments = (end - first).max(1);
         sources.own_memory_blocks = share(blocks, own_memory, segments);
@@ -271,6 +273,7 @@ mod tests {
             }
         }
         let only_a_checkpoint = StoredPrefix::new(48, 64, [[(A, Tier::Host)]]);
-        assert_eq!(only_a_checkpoint.sources(Some(A), 0, 16).blocks(), 3);
+        assert_eq!(counts(only_a_checkpoint.sources(Some(A), 0, 16)), [3, 0, 0, 0]);
+        assert_eq!(only_a_checkpoint.on_node(A), HeldTokens { memory_prefix: 48, prefix: 48, total: 48 });
     }
 }

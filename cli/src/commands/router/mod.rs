@@ -153,7 +153,7 @@ async fn tokenize(chain: &mut ChainArgs) -> anyhow::Result<()> {
 }
 
 /// Returns the exit status for a lookup: "done" if the whole prompt is cached, and otherwise "missed". Blocks after the
-/// last complete segment do not count, because they are always computed.
+/// last complete segment do not count, because nodes have them only for the end of a prompt.
 fn exit_status(lookup: &router::LookupPrefixResponse) -> ExitStatus {
     let are_all_cached = longest_cached_prefix(lookup) >= lookup.blocks;
     if are_all_cached || are_all_segments_stored(lookup) { ExitStatus::Done } else { ExitStatus::Missed }
@@ -192,7 +192,7 @@ fn print_miss(lookup: &router::LookupPrefixResponse) {
         return;
     }
     if are_all_segments_stored(lookup) {
-        output::print_line("the remaining blocks are less than a segment, and are always computed");
+        output::print_line("the remaining blocks are less than a segment, and are computed");
     } else {
         output::print_line(format_args!("block {cached_blocks} is not cached"));
     }

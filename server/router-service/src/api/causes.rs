@@ -44,7 +44,7 @@ impl MissCauses {
 
     /// Returns why the prefix that is stored on the nodes ends at `block`, for a chain of which no worker holds more.
     /// Nodes store whole segments, so the cause is the latest eviction of the segment that begins there. Returns `None`
-    /// if the remaining blocks are no complete segment, because engines never store those.
+    /// if the remaining blocks are no complete segment, because engines store those only at the end of a prompt.
     fn explain_end_of_stored_prefix(
         &self,
         query: Query<'_>,

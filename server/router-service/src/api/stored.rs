@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_cluster::{ChainReplicas, Cluster};
+use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
 use hearth_proto::router::{EngineAdapter, EngineLayout};
 use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
 use hearth_router::catalog::WorkerKey;
@@ -182,7 +182,7 @@ impl StoreMatches {
         let in_directory = cluster.lookup(NamespaceId::DEFAULT, &keys);
         let replicas = in_directory.replicas;
         let prefix_blocks = replicas.iter().take_while(|replicas| !replicas.is_empty()).count() as u32;
-        let prefix = stored_prefix(prefix_blocks * block_tokens, block_tokens, &replicas);
+        let prefix = stored_prefix(prefix_blocks * block_tokens, block_tokens, replicas.iter());
         let lookup = LayoutLookup {
             layout_id,
             block_tokens,
@@ -293,7 +293,11 @@ impl StoredSegments {
         let segments = cluster.lookup(NamespaceId::DEFAULT, &keys);
         let look_up = |keys: &[BlockKey]| are_stored(&cluster.lookup(NamespaceId::DEFAULT, keys).replicas);
         let loadable_tokens = prompt_keys.loadable_tokens(&are_stored(&segments.replicas), look_up);
-        let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), &segments.replicas);
+
+        let tail = cluster.lookup(NamespaceId::DEFAULT, prompt_keys.tail(loadable_tokens).as_slice());
+        let complete_segments = (loadable_tokens / layout.segment_tokens()) as usize;
+        let loaded = segments.replicas.iter().take(complete_segments).chain(tail.replicas.iter());
+        let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), loaded);
         Self { prefix, keys, replicas: segments.replicas, staleness: segments.staleness }
     }
 }
@@ -304,9 +308,12 @@ fn are_stored(blocks: &ChainReplicas) -> Vec<bool> {
 }
 
 /// Returns a prefix of `tokens` with the nodes and tiers that hold its segments.
-fn stored_prefix(tokens: u32, segment_tokens: u32, segments: &ChainReplicas) -> StoredPrefix {
-    let locations =
-        segments.iter().map(|replicas| replicas.iter().map(|replica| (replica.node, replica.tier)));
+fn stored_prefix<'a>(
+    tokens: u32,
+    segment_tokens: u32,
+    segments: impl Iterator<Item = &'a [ReplicaLocation]>,
+) -> StoredPrefix {
+    let locations = segments.map(|replicas| replicas.iter().map(|replica| (replica.node, replica.tier)));
     StoredPrefix::new(tokens, segment_tokens, locations)
 }
 
