@@ -29,6 +29,7 @@ from ..engine.reports.compatibility import report_untested
 from ..engine.segments import Window
 
 if TYPE_CHECKING:
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.kv_offload.base import ReqContext
     from vllm.v1.kv_offload.tiering.base import TransferJob
 
@@ -232,6 +233,20 @@ def stops_at_pages_after_partial_hits() -> bool:
     vLLM 0.32 would end a step of that request within a later page, and could take its state for that at the end of the page.
     """
     return hasattr(MambaManager, "prepare_prefill_checkpoint")
+
+
+def is_cached_page(manager: "KVCacheManager", group: int, page: int, prefix_hash: bytes) -> bool:
+    """Returns whether vLLM's own cache has a page of a group under this hash. vLLM removes the hash when it reuses the page."""
+    key = kv_cache_utils.make_block_hash_with_group_id(prefix_hash, group)
+    return bool(manager.block_pool.cached_block_hash_to_block.contain(key, page))
+
+
+def cached_pages(manager: "KVCacheManager", groups: list[int], prefix_hash: bytes) -> dict[int, int]:
+    """Returns the page of each group that vLLM's own cache has under a hash. All have the number 0 if one is missing."""
+    blocks = manager.block_pool.get_cached_block(prefix_hash, groups)
+    if blocks is None:
+        return dict.fromkeys(groups, 0)
+    return {group: block.block_id for group, block in zip(groups, blocks, strict=True)}
 
 
 class PageNumbers(Protocol):

@@ -26,10 +26,12 @@ from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..internals import (
     LazyPageNumbers,
+    cached_pages,
     computed_tokens_min,
     dropped_blocks,
     hash_tokens,
     hints_of,
+    is_cached_page,
     keep_checkpoint,
     kept_checkpoint,
     match_tokens,
@@ -159,7 +161,7 @@ class Scheduler:
         self._requests: dict[str, TrackedRequest] = {}
         # The steps of a request that end before this token need nothing from the connector, as most steps of decoding do.
         self._idle_until_token: dict[str, float] = {}
-        self.cache_manager: KVCacheManager | None = None
+        self.cache_manager: KVCacheManager
         """vLLM's owner of all pages, which vLLM passes before the first step."""
         self._loads: list[PlannedLoad] = []
         self._admission = LoadAdmission(config, cache)
@@ -199,11 +201,25 @@ class Scheduler:
         self._follow_weight_changes(tracked)
 
         tokens = self._count_loadable_tokens(tracked) if may_load else 0
-        if tokens is not None and self._requests_states and self._may_save(tracked):
-            tracked.cached_branch = kept_checkpoint(request)
-            # vLLM chooses the end of the request's first step before `plan` sees the request.
-            self._request_next_state(tracked, self._choose_checkpoints(tracked, cached_tokens + tokens))
+        if tokens is not None and self._groups.states:
+            self._request_first_state(tracked, cached_tokens + tokens)
         return tokens
+
+    def _request_first_state(self, tracked: TrackedRequest, start: int) -> None:
+        """Asks vLLM for the first state that a request saves after `start`. This cannot wait for `plan`, because vLLM chooses
+        the end of the first step earlier.
+        """
+        request = tracked.request
+        if not self._requests_states:
+            if start % self._block_tokens != 0:
+                # After this load, vLLM could not keep a right state at a position of its own choice either.
+                keep_checkpoint(request, 0)
+            return
+        tracked.cached_branch = kept_checkpoint(request)
+        # vLLM then keeps the loaded state for other requests, which would otherwise all load it again.
+        is_loaded_state_shared = start > 0 and tracked.cached_branch == start
+        if self._may_save(tracked) and not is_loaded_state_shared:
+            self._request_next_state(tracked, self._choose_checkpoints(tracked, start))
 
     def _count_loadable_tokens(self, tracked: TrackedRequest) -> int | None:
         """Returns the result of `loadable_tokens` for a request that no other connector delivers."""
@@ -306,8 +322,7 @@ class Scheduler:
         tracked.cached_lookup = lookup
 
         prompt_end = self._places.prompt_end(tracked.request)
-        # vLLM offers only the states that it computes.
-        if prompt_end <= end and self._places.is_useful(prompt_end) and not self._groups.states:
+        if prompt_end <= end and self._places.is_useful(prompt_end):
             # The engine has cached the whole prompt, so the request saves its checkpoint only if the store lacks it.
             self._look_up_checkpoints(tracked, lookup, self._checkpoints, [prompt_end], is_use=True)
 
@@ -335,10 +350,14 @@ class Scheduler:
         if not is_finished:
             # A request that keeps waiting also misses the step that is being planned.
             lost_seconds = waited_seconds + self._steps.shortest_seconds
-            if self._cost.is_lookup_late(lost_seconds, first, last, now):
+            if not self._cost.is_lookup_late(lost_seconds, first, last, now):
+                return None
+            if lookup.is_first_round or self._groups.needs_checkpoints:
                 tracked.causes = [("late_or_failed", last)]
                 return first
-            return None
+            # The segments are known, and can be loaded without a checkpoint.
+            lookup.checkpoints = None
+            lookup.checkpoint_ends = ()
         # If a step has run since the lookup began, the wait includes that step and does not show the speed of the store.
         if lookup.planned_steps == self._steps.count:
             self._cost.record_lookup(waited_seconds, first, last, now)
@@ -614,6 +633,10 @@ class Scheduler:
         # The workers then store the claimed segment last, so that an engine that waits for it finds the whole step.
         if is_awaited:
             transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
+
+        # A preempted request may not have all pages of these checkpoints any more.
+        transfers += self._plan_checkpoints(tracked, [position for position in tracked.missing_checkpoints if position <= end])
+        tracked.missing_checkpoints = []
 
         next_save_end: float = (save_queue.end + 1) * self._geometry.segment_tokens
         if tracked.checkpoint_queue:
@@ -1034,9 +1057,7 @@ class Scheduler:
         `lookup` is the finished lookup from `_look_up_cached_blocks`. The segments are not queued if another request has just
         begun to save them.
         """
-        if tracked.checkpoint_queue:
-            for end in lookup.missing_checkpoints():
-                tracked.checkpoint_queue.add(end)
+        tracked.missing_checkpoints = lookup.missing_checkpoints()
 
         missing_runs = lookup.missing_segments()
         if not missing_runs:
@@ -1069,11 +1090,12 @@ class Scheduler:
     def _plan_checkpoints(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
         """Returns the transfers that save a request's checkpoints after each number of tokens in `ends`, which descends.
 
-        This is for models without states. A checkpoint that another request has just begun to save is left out.
+        States come from vLLM's own cache. A checkpoint that another request has just begun to save is left out.
         """
         transfers = []
         for end in ends:
-            checkpoint = self._plan_checkpoint(tracked, states={}, end=end)
+            states = cached_pages(self.cache_manager, self._groups.states, self._geometry.hash_before(tracked.request, end))
+            checkpoint = self._plan_checkpoint(tracked, states, end)
             if not checkpoint:
                 continue
             key = checkpoint[0].keys[0]
@@ -1113,21 +1135,31 @@ class Scheduler:
             tracked = self._requests.get(name)
             if tracked is None or not self._may_save(tracked):
                 continue
-            last = self._geometry.hashed_tokens(tracked.request)
-            if output.scheduled_spec_decode_tokens.get(name):
-                # This step computes the last token. Until it has ended, that page may have the state after a rejected draft.
-                last = min(last, tracked.request.num_tokens - 1)
-            wanted_ends = self._geometry.matches(tracked.loaded_end_token, last)
-
             states_by_end: dict[int, dict[int, int]] = {}
             for group, page, end in offered:
-                # Page 0 stands for a position without a page.
-                if page and end in wanted_ends:
+                if not self._may_save_state(tracked, end, output):
+                    continue
+                # With asynchronous scheduling, vLLM may have given the page to another request since it has offered it.
+                if is_cached_page(self.cache_manager, group, page, self._geometry.hash_before(tracked.request, end)):
                     states_by_end.setdefault(end, {})[group] = page
             # The latest checkpoint comes first, because saves are skipped once the staging memory is full.
             for end in sorted(states_by_end, reverse=True):
                 transfers += self._plan_checkpoint(tracked, states_by_end[end], end)
         return transfers
+
+    def _may_save_state(self, tracked: TrackedRequest, end: int, output: SchedulerOutput) -> bool:
+        """Returns whether the state that vLLM offers after `end` tokens is new, and is right after the step `output`."""
+        request = tracked.request
+        if end not in self._geometry.matches(tracked.loaded_end_token, self._geometry.hashed_tokens(request)):
+            return False
+        if end == request.num_tokens and output.scheduled_spec_decode_tokens.get(request.request_id):
+            # Until the step has ended, the page may have the state after a rejected draft.
+            return False
+        if not self._requests_states:
+            # This release may offer the state from which a step has started as that of a later position within the step.
+            step_end = request.num_computed_tokens + output.num_scheduled_tokens.get(request.request_id, 0)
+            return end in (step_end, self._places.prompt_end(request))
+        return True
 
     def _count_skipped(self, segments: int) -> None:
         """Adds `segments` segments that will never be saved to the metric of skipped blocks."""
@@ -1149,5 +1181,4 @@ class Scheduler:
 
     def _pages_of(self, request: str) -> list[LazyPageNumbers]:
         """Returns the pages of a request, by group of layers."""
-        assert self.cache_manager is not None, "vLLM calls `bind_kv_cache_manager` before the first step"
         return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request).blocks]

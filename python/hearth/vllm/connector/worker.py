@@ -62,7 +62,8 @@ class Worker:
         Divides the layers into parts, describes them in `registration` for the scheduler, and starts the loader and the saver.
 
         Raises:
-            ConfigError: The model has no attention, a layer is too large, or the staging memory is too small.
+            UnsupportedError: The model has no attention, or a layer is too large.
+            ConfigError: The staging memory is too small.
         """
         groups = LayerGroups.of_cache(self._config, self._cache)
         all_groups = [*groups.in_segments, *groups.windows, *groups.states]

@@ -64,11 +64,14 @@ class CheckpointPlaces:
         if not self.groups.needs_checkpoints:
             return CheckpointQueue(start, filter(self.is_useful, ends))
 
-        shared = [*branches, *self._marked_ends(hints)]
-        if self.groups.states:
-            # Periodic states would shorten the engine's steps, and displace other pages from its cache.
-            return CheckpointQueue(start, shared + [end for end in ends if end > request.num_tokens])
-        return CheckpointQueue(start, shared + ends, self.interval_tokens)
+        if not self.groups.states:
+            return CheckpointQueue(start, [*branches, *self._marked_ends(hints), *ends], self.interval_tokens)
+
+        # Each state shortens a step, and displaces other pages from the engine's cache. So there are no periodic ones, and a
+        # mark for the whole prompt adds none.
+        marked_ends = self._marked_ends(hints, before=request.num_tokens - GENERATION_PROMPT_TOKENS)
+        ends_in_answer = [end for end in ends if end > request.num_tokens]
+        return CheckpointQueue(start, [*branches, *marked_ends, *ends_in_answer])
 
     def superseded_ends(self, start: int, hints: Hints) -> list[int]:
         """Returns where earlier turns may have left checkpoints that the conversation no longer needs, once a request that has
@@ -95,10 +98,10 @@ class CheckpointPlaces:
                 ends.append(end)
         return ends
 
-    def _marked_ends(self, hints: Hints) -> list[int]:
-        """Returns the ends of the ranges that are retained or pinned."""
+    def _marked_ends(self, hints: Hints, before: float = inf) -> list[int]:
+        """Returns the ends of the ranges that are retained or pinned, and that end before a token."""
         marks = [hint.token_end for hint in hints if hint.action in ("retain", "pin")]
-        return [round_down(end, self._whole_page_tokens) for end in marks if end is not None]
+        return [round_down(end, self._whole_page_tokens) for end in marks if end is not None and end < before]
 
     @property
     def _whole_page_tokens(self) -> int:
@@ -121,10 +124,6 @@ class CheckpointQueue:
     def next_position(self) -> float:
         """The first position that has not been taken; infinite if there is none."""
         return min([*self._positions, self._next_periodic])
-
-    def add(self, position: int) -> None:
-        """Adds a checkpoint after `position` tokens, which may be among those that the request has found in the cache."""
-        self._positions.add(position)
 
     def take(self, end: int) -> list[int]:
         """Removes the positions up to and including `end`, and returns them in descending order.

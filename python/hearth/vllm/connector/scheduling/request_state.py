@@ -221,6 +221,8 @@ class TrackedRequest:
     """The segments to save, once the request runs."""
     checkpoint_queue: CheckpointQueue | None = None
     """The checkpoints to save or to request from vLLM, once the request runs."""
+    missing_checkpoints: list[int] = field(default_factory=list)
+    """The positions of the checkpoints that the engine's own cache has and the store lacks, until they are saved."""
     branch: int = 0
     """The position at which its prompt leaves the stored segments, if it is to save a checkpoint there; otherwise 0."""
     cached_branch: int | None = None

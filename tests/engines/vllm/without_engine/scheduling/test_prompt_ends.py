@@ -125,8 +125,37 @@ def test_any_part_that_vanishes_before_its_load_is_computed(engine: MakeEngine, 
             assert loaded == 3 * SEGMENT_TOKENS
 
 
-def test_an_engine_saves_a_lost_end_from_its_own_cache(engine: MakeEngine):
-    ours = engine(ranks=1)
+def test_an_offered_state_is_not_saved_once_vllm_has_reused_its_page(engine: MakeEngine, monkeypatch):
+    ours = engine("states", ranks=1)
+    manager = ours.scheduler.kv_cache_manager
+    take_offers = manager.take_boundary_state_offloads
+
+    def evict_offered_pages() -> dict[str, list[tuple[int, int, int]]]:
+        offers = take_offers()
+        for offered in offers.values():
+            manager.evict_blocks({page for _, page, _ in offered})
+        return offers
+
+    monkeypatch.setattr(manager, "take_boundary_state_offloads", evict_offered_pages)
+    ours.serve(prompt(200))
+    assert not ours.counters.get("saved_bytes")
+
+
+def test_a_loaded_system_prompt_stays_in_the_own_cache(engine: MakeEngine):
+    ours = engine("long states", ranks=1)
+    system = prompt(780)
+    ours.serve(system)
+    assert ours.scheduler.reset_prefix_cache()
+    loaded_bytes = []
+    for _ in range(3):
+        assert ours.serve(system + prompt(500)) == 768
+        loaded_bytes.append(ours.counters["loaded_bytes"])
+    assert loaded_bytes[2] == loaded_bytes[1]
+
+
+@pytest.mark.parametrize("model", ["two KV heads", "states"])
+def test_an_engine_saves_a_lost_end_from_its_own_cache(engine: MakeEngine, model: str):
+    ours = engine(model, ranks=1)
     tokens = prompt(600)
     ours.serve(tokens)
     remove(ours, tokens, checkpoint_tokens=592)
