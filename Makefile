@@ -30,7 +30,7 @@ help:
 	@echo "make test          runs the Rust tests"
 	@echo "make sim           runs the simulations with thousands of seeds, and checks that they find every planted bug"
 	@echo "make lint          checks formatting, wording, links, clippy, ruff, mypy and licences"
-	@echo "make check         runs what CI runs: demo, test, sim, lint, and the tests of the adapters (7 GB)"
+	@echo "make check         runs what CI runs: demo, test, sim, lint, and the tests of the adapters (8 GB)"
 	@echo "make check-all     also runs real engines, emulated machines and Kubernetes (hours, root)"
 	@echo "make docs          writes the generated pages of docs/reference"
 	@echo "make build         builds all programs with optimisation, for the commands of docs/benchmarks.md"
@@ -57,7 +57,7 @@ dist-environment:
 
 # Programs and packages
 
-.PHONY: release-programs build release-python-package bench-python bench-gateway kernel wheel dist gpu-bundle
+.PHONY: release-programs build release-python-package bench-python bench-ends bench-gateway kernel wheel dist gpu-bundle
 # The packages of a release, and the fake GPU driver.
 release-programs: setup
 	cargo build --release $(CARGO_FLAGS) -p hearth -p hearth-python -p hearth-fake-cuda
@@ -80,6 +80,10 @@ bench-python: release-python-package peers-environment
 	@scripts/setup.sh mooncake
 	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(call python_path,$(RELEASE_DIR))" \
 		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py
+
+# Counts the bytes of the stored ends of prompts on the sessions in TRACE.
+bench-ends: vllm-environment
+	$(PYTHON_TEST_ENV) "$(VLLM_DIR)/venv/bin/python" -B -P bench/python/prompt_ends.py "$(TRACE)"
 
 # Measures the time that the gateway adds, with the tokenizer of SmolLM2 and the chat template of the gateway's tests.
 # The client is from the dev profile, because its own time is subtracted.
@@ -211,7 +215,7 @@ lint-dependencies: setup
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
 # check-dist is the last one, so that dist/ ends with the artifacts for this machine.
-CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-benchmarks check-lab check-deploy check-arm64 check-dist
+CHECK_PARTS := check-vllm-kinds check-vllm-recipes check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-benchmarks check-lab check-deploy check-arm64 check-dist
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -220,7 +224,8 @@ check:
 check-all:
 	$(MAKE) --keep-going check $(CHECK_PARTS)
 
-check-vllm-kinds: test-vllm-kinds test-gpu-host
+check-vllm-kinds: test-vllm-kinds
+check-vllm-recipes: test-vllm-recipes test-vllm-newest-server
 check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm
 check-sglang: test-sglang-server

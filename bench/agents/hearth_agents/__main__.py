@@ -89,8 +89,8 @@ def add_compare_command(commands: _SubParsersAction) -> None:
     add_number(command, "--tool-s", 6.0, "average duration of a tool")
     add_number(command, "--cache-percent", 20, "share of the sessions' blocks that all engines together hold")
     command.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help=STORES_HELP)
-    routers = ["sticky", "smg", "dynamo"]
-    command.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for each peer")
+    routers = ["sticky", "smg", "dynamo", "gateway"]
+    command.add_argument("--router", choices=routers, default="sticky", help="the router in front of every store")
 
 
 def add_faults_command(commands: _SubParsersAction) -> None:

@@ -34,11 +34,9 @@ from ..stores.hearth import HearthStore
 from ..tables import format_median, format_table
 
 HOST_COUNT = 2
-TRIAL = 0
-"""The repetition of the runs that choose a peer's router. They are not part of the table."""
-CHOICE_OPTIONS = ("output", "runs", "routers")
+CHOICE_OPTIONS = ("output", "runs", "router")
 """The options that choose which runs are made, and change the figures of none."""
-ROUTERS = {"sticky": StickyRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
+ROUTERS = {"sticky": StickyRouter, "smg": SmgRouter, "dynamo": DynamoRouter, "gateway": HearthGateway}
 COLUMNS = {
     "computed tokens": ("computed_tokens", "{:,.0f}"),
     "first token, p50 (ms)": ("first_token_p50_ms", "{:,.0f}"),
@@ -245,31 +243,6 @@ class Report:
         return sum(answer != first for answer, first in zip(answers, self._content["first_answers"], strict=True))
 
 
-def choose_fastest(report: Report, candidates: list[Setup]) -> Setup:
-    """Returns the candidate with the lowest mean time to the first token in a trial."""
-    if len(candidates) == 1:
-        return candidates[0]
-    times_ms = {}
-    for setup in candidates:
-        times_ms[setup] = report.find_or_measure(setup, TRIAL).get("first_token_mean_ms", math.inf)
-    return min(candidates, key=times_ms.__getitem__)
-
-
-def choose_setups(report: Report, stores: list[str], routers: list[str]) -> list[Setup]:
-    """Returns the setups to measure. Each peer gets its fastest router."""
-    setups = []
-    for name in stores:
-        store = STORES[name]
-        if store is Store:
-            setups.append(Setup(store, StickyRouter))
-        elif store is HearthStore:
-            setups += [Setup(store, HearthGateway), Setup(store, StickyRouter)]
-        else:
-            candidates = [Setup(store, ROUTERS[router]) for router in routers]
-            setups.append(choose_fastest(report, candidates))
-    return setups
-
-
 def format_results(results: dict[Setup, list[dict[str, Any]]], missing_stores: dict[str, str]) -> str:
     """Returns the medians as Markdown, each with the lowest and the highest value. `missing_stores` says why each has none."""
     no_figures = ["–"] * len(COLUMNS)
@@ -316,6 +289,8 @@ def run(options: Namespace, folder: Path) -> None:
     """Measures all setups, and prints the table. The report is written after each run."""
     if options.turns < 2:
         raise RunError("--turns must be at least 2")
+    if options.router == "gateway" and list(options.stores) != ["hearth"]:
+        raise RunError("the gateway needs Hearth's nodes: add --stores hearth")
     releases = {}
     missing_stores = {}
     for name in options.stores:
@@ -329,7 +304,7 @@ def run(options: Namespace, folder: Path) -> None:
     workload = {name: value for name, value in vars(options).items() if name not in CHOICE_OPTIONS}
     conditions = {"options": workload, "releases": releases, "cores": len(os.sched_getaffinity(0))}
     report = Report(report_path, comparison, conditions)
-    setups = choose_setups(report, list(releases), options.routers)
+    setups = [Setup(STORES[name], ROUTERS[options.router]) for name in releases]
     results: dict[Setup, list[dict[str, Any]]] = {setup: [] for setup in setups}
     for repetition in range(1, options.runs + 1):
         for setup in Random(repetition).sample(setups, len(setups)):
