@@ -97,7 +97,7 @@ class DeviceSettings(EngineSettings):
     ring_bytes: int = 256 << 20
     """GPU memory of each worker through which the GPU transport passes blocks. It must hold four segments."""
     segment_tokens: int = SEGMENT_TOKENS
-    """Usual length of a segment. Shorter ones suit prompts of a few hundred tokens, and need more metadata. Only engines
+    """Usual length of a segment. Shorter ones lose less where prompts branch, and need more metadata. Only engines
     with the same length share blocks."""
 
     def __post_init__(self) -> None:
