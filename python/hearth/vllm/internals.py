@@ -330,7 +330,7 @@ def claim_chunks(job: "TransferJob") -> bool:
         return job.materialize()
     # In those releases, the chunks are a plain field of the job.
     if "chunk_ids" not in inspect.get_annotations(type(job)):
-        raise InterfaceError(f"{type(job).__name__}.materialize is missing")
+        raise InterfaceError(f"{type(job).__name__} has neither materialize nor chunk_ids")
     return True
 
 
