@@ -19,6 +19,7 @@ CPU_BLOCK_SIZE = Substitution('"block_size": 16', '"block_size": 32')
 SGLANG_ON_CPU = Substitution(
     f"sglang serve {MODEL_FOLDER}",
     f"python {ROOT}/tests/engines/sglang-server/cpu_shim.py serve {MODEL_FOLDER} --device cpu --dtype float32 "
+    "--hicache-io-backend direct --hicache-mem-layout page_first_direct "
     "--attention-backend torch_native --context-length 4096 --max-total-tokens 8192 --sleep-on-idle",
 )
 # The environment of the tests lacks the exporter of LMCache's metrics.

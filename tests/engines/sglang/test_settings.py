@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 import sglang
-from engine import PROMPT_TOKENS, prompt
+from engine import PROMPT_TOKENS, of_rank, prompt
 from models import write_checkpoint
 from sglang.srt.environ import EnvField, Envs
 from sglang.srt.lora.lora_registry import LoRARef
@@ -117,7 +117,8 @@ def test_ranks_of_mla_with_different_pages_do_not_share(engine, split):
     ours, key = engine("mla", rank=(0, 2)), os.urandom(32)
     for rank in (0, 1):
         dcp_rank = rank % split.get("dcp_size", 1)
-        backend = HearthHiCache(replace(ours.controller.storage_config, tp_rank=rank, dcp_rank=dcp_rank, **split))
+        with of_rank(rank, 2):
+            backend = HearthHiCache(replace(ours.controller.storage_config, tp_rank=rank, dcp_rank=dcp_rank, **split))
         backend.register_mem_pool_host(ours.pools[PoolName.KV])
         pool = backend._pools[PoolName.KV]
         client = pool.clients[0]
