@@ -8,6 +8,9 @@
 //!
 //! Pinning takes the time and the GPU memory that users report, and blocks all other calls (`device/pinning.rs`).
 //!
+//! With `LD_PRELOAD`, the library also replaces the CUDA runtime, so that the CUDA builds of PyTorch and vLLM run on it
+//! (`api/runtime.rs`). Their memory is counted and their copies move bytes, but their kernels do nothing.
+//!
 //! This crate is for tests only. It shows nothing about the speed of copies and kernels.
 #![allow(unsafe_code)] // Implements the C interface of a driver.
 

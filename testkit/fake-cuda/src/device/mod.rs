@@ -69,6 +69,8 @@ pub(crate) struct Driver {
     pub(crate) unflushed_writes: Vec<PeerWrite>,
     /// The size of the memory of each device.
     pub(crate) device_bytes: usize,
+    /// The generation of the devices, such as 90 for Hopper. An engine chooses its attention backend by it.
+    pub(crate) compute_capability: i32,
     pub(crate) blocked: BlockedTime,
     next_handle: usize,
 }
@@ -114,6 +116,8 @@ pub(crate) struct Memory {
 pub(crate) enum MemoryKind {
     /// Memory of the device, which is a mapping of this file.
     Device(OwnedFd),
+    /// Memory of the device that an engine has allocated. It has no file, and only its written pages take memory.
+    Mapped,
     /// Memory of the host that a test has declared to be on the device.
     Adopted,
     /// Memory of the host that the driver has allocated: a mapping of this file.
@@ -152,6 +156,7 @@ static DRIVER: Mutex<Driver> = Mutex::new(Driver {
     last_kernel: None,
     unflushed_writes: Vec::new(),
     device_bytes: DEVICE_BYTES,
+    compute_capability: 90,
     blocked: BlockedTime { total: Duration::ZERO, longest: Duration::ZERO },
     next_handle: FIRST_STREAM + DEVICE_COUNT,
 });
@@ -270,6 +275,16 @@ impl Driver {
         self.run_until(device, &target_clock)
     }
 
+    /// Executes the operations of all streams of `device`.
+    pub(crate) fn synchronize_device(&mut self, device: usize) -> Result<(), u32> {
+        for handle in self.handles_of(device) {
+            if matches!(self.object(device, handle), Object::Stream) {
+                self.synchronize(device, handle)?;
+            }
+        }
+        self.synchronize(device, 0)
+    }
+
     /// Executes pending operations until all operations that the vector clock `target_clock` counts are complete. A
     /// kernel that faults meanwhile ruins its context. Returns the error code of the context of `device` if that context
     /// has failed.
@@ -370,7 +385,7 @@ impl Executor<'_> {
 }
 
 /// Copies `len` bytes between two addresses of this process.
-fn copy(to: u64, from: u64, len: usize) {
+pub(crate) fn copy(to: u64, from: u64, len: usize) {
     let to = ptr::with_exposed_provenance_mut::<u8>(to as usize);
     let from = ptr::with_exposed_provenance(from as usize);
     // SAFETY: `copy_from` needs valid ranges. The caller has checked those of devices, and owns the others.
@@ -439,7 +454,7 @@ impl Memories {
 
 impl Memory {
     pub(crate) fn is_on_device(&self) -> bool {
-        matches!(self.kind, MemoryKind::Device(_) | MemoryKind::Adopted)
+        matches!(self.kind, MemoryKind::Device(_) | MemoryKind::Mapped | MemoryKind::Adopted)
     }
 
     fn is_adopted(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The effect of the kernel on an intact block, computed by plain copies without any checks.
 //!
-//! Benchmarks use it. The checked kernel with its 16,000 threads is so slow that a node would meanwhile spend more CPU
+//! Benchmarks and engines use it. The checked kernel with its 16,000 threads is so slow that a node would meanwhile spend more CPU
 //! time on its idle work than on the blocks.
 
 use std::ptr::with_exposed_provenance_mut;
@@ -21,7 +21,8 @@ struct Piece {
 }
 
 /// Does the work of the kernel with plain copies: gathers the pieces of a launch into the block, or scatters the block
-/// into them. Then writes the block's CRC-32 to the address of the result. No piece may have the address 0.
+/// into them. Then writes the block's CRC-32 to the address of the result. A piece with the address 0 is gathered as
+/// zeros, and is not scattered.
 ///
 /// # Safety
 /// The parameters refer to valid memory without other users.
@@ -35,6 +36,12 @@ pub(super) unsafe fn move_block(parameters: &Parameters) {
     for piece in pieces.iter().take_while(|piece| piece.start < parameters.len) {
         let end = piece.end.min(parameters.len);
         let in_block = &mut block[piece.start as usize..end as usize];
+        if piece.address == 0 {
+            if parameters.mode == GATHER {
+                in_block.fill(0);
+            }
+            continue;
+        }
         // SAFETY: as above.
         let in_piece = unsafe { memory(piece.address, end - piece.start) };
         if parameters.mode == GATHER {

@@ -1,4 +1,4 @@
-//! The functions of the CUDA driver API that the fabric calls.
+//! The functions of the CUDA driver API that the fabric calls. The submodules add those that an engine calls.
 //!
 //! *Source*: the CUDA Driver API reference.
 #![allow(missing_docs, non_snake_case, reason = "the functions have the names of the driver API")]
@@ -8,6 +8,10 @@
     clippy::undocumented_unsafe_blocks,
     reason = "callers meet the conditions of the driver API"
 )]
+
+mod engine_driver;
+mod engine_memory;
+mod runtime;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::os::fd::IntoRawFd;
@@ -33,7 +37,7 @@ const FIRST_CONTEXT: usize = 0xc0de;
 /// `CU_STREAM_CAPTURE_MODE_RELAXED`: a thread in this mode may call the driver while another thread captures a graph.
 const RELAXED: u32 = 2;
 /// Size of the largest allocation.
-const BYTES_MAX: usize = 1 << 30;
+const BYTES_MAX: usize = 4 << 30;
 /// Size of a page of memory.
 const PAGE_BYTES: usize = 4_096;
 /// Unused bytes that are mapped after each allocation, so that no two allocations are adjacent.
@@ -72,6 +76,7 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
             let used_bytes = driver.device_bytes - driver.free_bytes(0);
             driver.device_bytes = used_bytes + argument as usize;
         }
+        "ComputeCapability" => driver.compute_capability = argument as c_int,
         "Pause" => driver.is_paused = true,
         "Resume" => driver.resume(),
         "DestroyContexts" => {
@@ -279,11 +284,15 @@ pub unsafe extern "C" fn cuDeviceGetPCIBusId(address: *mut c_char, _: c_int, dev
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGetAttribute(value: *mut c_int, attribute: c_int, _: c_int) -> u32 {
+    const COMPUTE_CAPABILITY_MAJOR: c_int = 75;
+    const COMPUTE_CAPABILITY_MINOR: c_int = 76;
     const READ_ONLY_HOST_REGISTER_SUPPORTED: c_int = 113;
     const GPU_DIRECT_RDMA_WRITES_ORDERING: c_int = 118;
     const ORDERED_FOR_OWNER: c_int = 100;
     let driver = Driver::lock();
     let answer = match attribute {
+        COMPUTE_CAPABILITY_MAJOR => driver.compute_capability / 10,
+        COMPUTE_CAPABILITY_MINOR => driver.compute_capability % 10,
         READ_ONLY_HOST_REGISTER_SUPPORTED => c_int::from(!driver.has(DriverFault::NoReadOnlyPins)),
         GPU_DIRECT_RDMA_WRITES_ORDERING if driver.has(DriverFault::UnorderedPeerWrites) => 0,
         GPU_DIRECT_RDMA_WRITES_ORDERING => ORDERED_FOR_OWNER,
