@@ -17,8 +17,8 @@ from ..logs import prefix_levels
 from .settings import LinkerSettings, Settings
 
 if TYPE_CHECKING:
+    from .hicache.storage import HearthHiCache
     from .linker.linker import HearthLinker
-    from .storage import HearthHiCache
 
 __all__ = ["HearthHiCache", "HearthLinker", "LinkerSettings", "Settings"]
 
@@ -46,11 +46,11 @@ def __getattr__(name: str) -> Any:
     guard = Guard("SGLang")
     if name == "HearthHiCache":
         with guard:
-            backend = import_module(".storage", __name__).HearthHiCache
+            backend = import_module(".hicache.storage", __name__).HearthHiCache
             backend._check_interface()
             return backend
         # This is reached only if the guard has suppressed an error.
-        return import_module(".no_storage", __name__).reporting_substitute(guard)
+        return import_module(".hicache.no_storage", __name__).reporting_substitute(guard)
     if name == "HearthLinker":
         with guard:
             linker = import_module(".linker.linker", __name__).HearthLinker

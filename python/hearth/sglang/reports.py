@@ -21,9 +21,9 @@ from ..engine.reports.causes import CauseEnds
 from ..engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
 from ..engine.settings import EngineSettings
+from .hicache.radix_tree import TreeSettings
 from .host_pool import PagePool
 from .problems import identify_engine
-from .radix_tree import TreeSettings
 
 PROMPT_END = sys.maxsize
 """The end of a cause that applies to all remaining tokens of a prompt."""

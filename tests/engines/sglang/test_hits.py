@@ -5,7 +5,7 @@ import random
 import pytest
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 
-from hearth.sglang.prefix_hits import loadable_prefixes
+from hearth.sglang.hicache.prefix_hits import loadable_prefixes
 
 PAGES = 12
 

@@ -14,10 +14,10 @@ from renaming import PACKAGE, attribute_names, imported_names, probed_names, ren
 from scheduler import ModellessScheduler
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 
-from hearth.sglang.storage import HearthHiCache
+from hearth.sglang.hicache.storage import HearthHiCache
 from hearth.sglang.weight_changes import MESSAGE_FIELDS
 
-FILES = set(PACKAGE.glob("sglang/*.py")) - {PACKAGE / "sglang/no_storage.py"}
+FILES = {*PACKAGE.glob("sglang/*.py"), *PACKAGE.glob("sglang/hicache/*.py")} - {PACKAGE / "sglang/hicache/no_storage.py"}
 OVERRIDES = {name for name in vars(HearthHiCache) if not name.startswith("_")} - {"clear", "close", "get", "set"}
 """Python's classes also have methods with the omitted names."""
 HOOKS = {"TypeBasedDispatcher", "__call__", *MESSAGE_FIELDS, *(name for names in MESSAGE_FIELDS.values() for name in names)}

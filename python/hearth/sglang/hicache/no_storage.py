@@ -4,9 +4,9 @@ from typing import Any
 
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageFailureInjector
 
-from ..engine.interface import Guard
-from .problems import report_failure
-from .settings import Settings
+from ...engine.interface import Guard
+from ..problems import report_failure
+from ..settings import Settings
 
 
 class NoStorage(HiCacheStorageFailureInjector):

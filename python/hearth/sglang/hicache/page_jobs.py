@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .. import Job
-from ..client import AdapterClient, key_batches
-from .host_pool import PagePool, key_of
+from ... import Job
+from ...client import AdapterClient, key_batches
+from ..host_pool import PagePool, key_of
 
 PageHashes = Mapping[str, list[str]]
 """SGLang's hashes of some pages, by the name of their pool."""

@@ -30,23 +30,23 @@ from sglang.srt.mem_cache.hicache_storage import (
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.observability.metrics_collector import StorageMetrics
 
-from .. import Job
-from ..client import AdapterClient
-from ..engine.hints import FinishedHints, Hints
-from ..engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
-from ..engine.reports.causes import CauseEnds
-from ..engine.reports.reporter import EngineReporter
-from ..engine.weight_versions import UsedBlocks
-from .host_pool import PagePool, key_of, part_bytes_of
-from .layout import head_groups_of, layout_of, shard_of, traits_of
+from ... import Job
+from ...client import AdapterClient
+from ...engine.hints import FinishedHints, Hints
+from ...engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
+from ...engine.reports.causes import CauseEnds
+from ...engine.reports.reporter import EngineReporter
+from ...engine.weight_versions import UsedBlocks
+from ..host_pool import PagePool, key_of, part_bytes_of
+from ..layout import head_groups_of, layout_of, shard_of, traits_of
+from ..problems import report_failure
+from ..releases import check_release
+from ..reports import PROMPT_END, describe_layout, record_causes, start_reports
+from ..settings import Settings
+from ..weight_changes import WeightChanges
 from .page_jobs import BlockBatch, PageFailures, PageHashes, PageMemory, PageResults, run_jobs, successes
 from .prefix_hits import loadable_prefixes, prefix_length
-from .problems import report_failure
 from .radix_tree import TreeReader, TreeSettings
-from .releases import check_release
-from .reports import PROMPT_END, describe_layout, record_causes, start_reports
-from .settings import Settings
-from .weight_changes import WeightChanges
 
 log = logging.getLogger("hearth")
 

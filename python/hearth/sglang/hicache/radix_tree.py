@@ -16,8 +16,8 @@ import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
-from ..engine.interface import Guard
-from ..engine.reports.causes import EngineProblem
+from ...engine.interface import Guard
+from ...engine.reports.causes import EngineProblem
 
 STEP_SECONDS_MAX = 5
 """Longest wait for the scheduler's next step. A paused scheduler has no steps."""
