@@ -5,24 +5,18 @@ the requests that the scheduler finishes.
 """
 
 import sys
-from collections.abc import Mapping
-from dataclasses import replace
 from functools import cache, wraps
 from threading import Lock
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.runtime_context import get_context
 
 from ..client import AdapterClient
 from ..engine.interface import Guard
 from ..engine.reports.causes import CauseEnds
-from ..engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
 from ..engine.settings import EngineSettings
-from .hicache.radix_tree import TreeSettings
-from .host_pool import PagePool
 from .problems import identify_engine
 
 PROMPT_END = sys.maxsize
@@ -65,45 +59,6 @@ def record_causes(request_id: str, causes: CauseEnds) -> None:
         if len(_causes) > REQUESTS_MAX:
             oldest = next(iter(_causes))
             del _causes[oldest]
-
-
-def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings, weights: str) -> EngineLayout:
-    """Describes how the engine stores prompts, so that the cluster's router can compute their keys.
-
-    `pools` are those of the engine's first rank by their names, and `weights` is the id of its current weights.
-    """
-    kv_pool = pools[PoolName.KV]
-    layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
-
-    series = []
-    checkpoint_pools = [name for name in pools if name not in tree.prefix_pools]
-    for name in (*tree.prefix_pools, *checkpoint_pools):
-        pool = pools[name]
-        # DeepSeek V4's first pool only numbers the pages, and stores nothing.
-        if pool.blocks == 0:
-            continue
-        # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
-        series.append(
-            KeySeries(
-                layout_id=pool.layout.id.hex(),
-                tokens=kv_pool.page_tokens,
-                parts=pool.parts,
-                stored_parts=pool.parts,
-                is_checkpoint=name in checkpoint_pools,
-            )
-        )
-    # Without any keys, the description serves only for purges and for the comparison with other engines.
-    if not series:
-        return layout
-
-    page_bytes = sum(pools[name].page_bytes * pools[name].shard_count for name in tree.prefix_pools)
-    return replace(
-        layout,
-        block_tokens=kv_pool.page_tokens,
-        token_bytes=page_bytes // kv_pool.page_tokens,
-        hashing=PrefixHashing("sglang_sha256", kv_pool.page_tokens, lookahead_tokens=1 if tree.is_bigram else 0),
-        series=series,
-    )
 
 
 @cache

@@ -41,9 +41,10 @@ from ..host_pool import PagePool, key_of, part_bytes_of
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
 from ..releases import check_release
-from ..reports import PROMPT_END, describe_layout, record_causes, start_reports
+from ..reports import PROMPT_END, record_causes, start_reports
 from ..settings import Settings
 from ..weight_changes import WeightChanges
+from .key_series import describe_layout
 from .page_jobs import BlockBatch, PageFailures, PageHashes, PageMemory, PageResults, run_jobs, successes
 from .prefix_hits import loadable_prefixes, prefix_length
 from .radix_tree import TreeReader, TreeSettings

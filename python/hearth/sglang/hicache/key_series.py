@@ -1,0 +1,49 @@
+"""The description of the backend's keys for the cluster's router, with one series of keys for each pool."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from sglang.srt.mem_cache.hicache_storage import PoolName
+
+from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
+from ..host_pool import PagePool
+from .radix_tree import TreeSettings
+
+
+def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings, weights: str) -> EngineLayout:
+    """Describes how the engine stores prompts, so that the cluster's router can compute their keys.
+
+    `pools` are those of the engine's first rank by their names, and `weights` is the id of its current weights.
+    """
+    kv_pool = pools[PoolName.KV]
+    layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
+
+    series = []
+    checkpoint_pools = [name for name in pools if name not in tree.prefix_pools]
+    for name in (*tree.prefix_pools, *checkpoint_pools):
+        pool = pools[name]
+        # DeepSeek V4's first pool only numbers the pages, and stores nothing.
+        if pool.blocks == 0:
+            continue
+        # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
+        series.append(
+            KeySeries(
+                layout_id=pool.layout.id.hex(),
+                tokens=kv_pool.page_tokens,
+                parts=pool.parts,
+                stored_parts=pool.parts,
+                is_checkpoint=name in checkpoint_pools,
+            )
+        )
+    # Without any keys, the description serves only for purges and for the comparison with other engines.
+    if not series:
+        return layout
+
+    page_bytes = sum(pools[name].page_bytes * pools[name].shard_count for name in tree.prefix_pools)
+    return replace(
+        layout,
+        block_tokens=kv_pool.page_tokens,
+        token_bytes=page_bytes // kv_pool.page_tokens,
+        hashing=PrefixHashing("sglang_sha256", kv_pool.page_tokens, lookahead_tokens=1 if tree.is_bigram else 0),
+        series=series,
+    )
