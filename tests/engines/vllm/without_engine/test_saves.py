@@ -56,6 +56,7 @@ def make_connector(saver: SegmentSaver, client: Mock) -> HearthConnector:
     """Returns the connector of a worker that has only a saver."""
     connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(kv_cache_groups=[]), Mock())
     connector._worker = worker
+    connector._lost_saves = Mock()
     connector._failures = StepFailures(Mock(parallel_config=Mock(data_parallel_size=1)))
     worker.registration = REGISTRATION
     worker._transfers = Mock(saver=saver, save_client=client)
