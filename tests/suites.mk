@@ -24,6 +24,7 @@ test-python: python-package python-environment
 
 VLLM_DIR := $(CACHE_DIR)/vllm
 VLLM_NEWEST_DIR := $(CACHE_DIR)/vllm-newest
+VLLM_RECIPES_DIR := $(CACHE_DIR)/vllm-recipes
 SGLANG_DIR := $(CACHE_DIR)/sglang
 LMCACHE_DIR := $(CACHE_DIR)/lmcache
 DYNAMO_DIR := $(CACHE_DIR)/dynamo
@@ -34,10 +35,12 @@ VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) "$(VLL
 # Two releases would replace each other's entries in vLLM's cache of models.
 VLLM_NEWEST_PYTHON = $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache" "$(VLLM_NEWEST_DIR)/venv/bin/python"
 VLLM_NEWEST_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m pytest
+VLLM_RECIPES_TESTS = cd tests/engines/vllm-recipes && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) \
+	VLLM_CACHE_ROOT="$(VLLM_RECIPES_DIR)/cache" "$(VLLM_RECIPES_DIR)/venv/bin/python" -m pytest
 LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 	LMCACHE_TRACK_USAGE=false $(KEEP_BYTECODE) "$(LMCACHE_DIR)/venv/bin/python" -m pytest
 
-.PHONY: vllm-environment vllm-newest-environment sglang-environment lmcache-environment dynamo-environment
+.PHONY: vllm-environment vllm-newest-environment vllm-recipes-environment sglang-environment lmcache-environment dynamo-environment
 # Follows python-environment, because a parallel make must not run the package manager twice at once.
 vllm-environment: python-package python-environment
 	@scripts/setup.sh python python-dev vllm
@@ -45,6 +48,9 @@ vllm-environment: python-package python-environment
 
 vllm-newest-environment: vllm-environment
 	tests/engines/vllm-newest/install.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
+
+vllm-recipes-environment: vllm-environment
+	tests/engines/vllm-recipes/install.sh "$(VLLM_RECIPES_DIR)" "$(VLLM_DIR)"
 
 sglang-environment: vllm-environment
 	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
@@ -55,18 +61,21 @@ lmcache-environment: vllm-environment
 dynamo-environment: vllm-environment
 	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
 
-.PHONY: test-adapters test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
+.PHONY: test-adapters test-vllm-adapter test-vllm-newest test-vllm-quick-recipes test-sglang test-lmcache-adapter
 # The longest suites come first, so that the jobs of a parallel make end together.
-test-adapters: test-sglang test-vllm-newest test-vllm-adapter test-lmcache-adapter
+test-adapters: test-sglang test-vllm-newest test-vllm-adapter test-vllm-quick-recipes test-lmcache-adapter
 
 # test-vllm-newest runs the tests with missing names, which concern later releases.
 test-vllm-adapter: vllm-environment
 	$(VLLM_TESTS) without_engine --ignore without_engine/test_missing_names.py $(PYTEST_FLAGS)
 
-# The newest release computes only on GPUs, so only the tests without an engine can run. Of the GPU transport, only the
-# plugin depends on the release.
+# Of the GPU transport, only the plugin depends on the release.
 test-vllm-newest: vllm-newest-environment
 	$(VLLM_NEWEST_TESTS) without_engine -k "not test_gpu_transport or plugin" $(PYTEST_FLAGS)
+
+# Runs three of the recipes of test-vllm-recipes.
+test-vllm-quick-recipes: vllm-recipes-environment
+	$(VLLM_RECIPES_TESTS) -m quick $(PYTEST_FLAGS)
 
 # Tests SGLang's cache and its controller. SGLang compiles a module for this in the first run.
 test-sglang: sglang-environment
@@ -82,8 +91,8 @@ test-lmcache-adapter: lmcache-environment
 INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
-.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
-.PHONY: test-dynamo test-sglang-server
+.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-lmcache test-indexers test-agents
+.PHONY: test-vllm-recipes test-vllm-newest-server test-dynamo test-sglang-server
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
 	$(VLLM_TESTS) test_kinds.py $(PYTEST_FLAGS)
@@ -94,19 +103,19 @@ test-vllm-sharing: vllm-environment
 
 # Runs the tests of vLLM that no other target runs.
 test-vllm: vllm-environment
-	$(VLLM_TESTS) --ignore test_kinds.py --ignore test_sharing.py --ignore without_engine --ignore gpu_host $(PYTEST_FLAGS)
+	$(VLLM_TESTS) --ignore test_kinds.py --ignore test_sharing.py --ignore without_engine $(PYTEST_FLAGS)
 
 # Runs an engine of each kind of attention for an hour, while the nodes stall and requests are aborted.
 test-soak: vllm-environment
 	export SOAK_SECONDS=$(or $(SOAK_SECONDS),3600) && $(VLLM_TESTS) test_faults.py -k soak -s -o faulthandler_timeout=0
 
-# Runs the connector on a model of a host with eight GPUs (docs/internals/adapters.md).
-test-gpu-host: vllm-newest-environment
-	$(VLLM_NEWEST_TESTS) gpu_host $(PYTEST_FLAGS)
+# Runs vLLM's CUDA worker on the fake driver with each published recipe (docs/internals/adapters.md).
+test-vllm-recipes: vllm-recipes-environment
+	$(VLLM_RECIPES_TESTS) $(PYTEST_FLAGS)
 
-# Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
-gpu-host-figures: vllm-newest-environment
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
+# Compares the answers of the newest release's server with and without Hearth.
+test-vllm-newest-server: vllm-newest-environment
+	$(VLLM_NEWEST_TESTS) over_http/test_turns.py $(PYTEST_FLAGS)
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment

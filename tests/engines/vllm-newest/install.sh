@@ -14,3 +14,5 @@ libraries_of "$vllm" >"$libraries/vllm.pth"
 find "$libraries/vllm" \( -name '*.so' -o -name vllm-rs \) -delete
 # vLLM selects the CPU if the version in its metadata ends like this.
 sed -i -E 's/^(Version: [0-9.]+)$/\1+cpu/' "$libraries"/vllm-*.dist-info/METADATA
+# The tests start `vllm serve` with the changes that let this release compute on a CPU.
+printf '#!/bin/sh\nexec "%s" "%s" "$@"\n' "$folder/venv/bin/python" "$here/serve_on_cpu.py" >"$folder/venv/bin/vllm"

@@ -17,16 +17,11 @@ from hearth.vllm.internals import HAS_GROUP_MANAGERS
 class Model(Protocol):
     """The work of a step that reads or writes the cache of one worker."""
 
-    has_drafter: bool
-
     def prepare_pages(self, plan: SchedulerOutput) -> None:
         """Zeroes the new pages, and copies shared pages that a request continues. A step without tokens does this too."""
 
     def forward(self, plan: SchedulerOutput) -> None:
         """Computes the tokens of the step."""
-
-    def draft(self, plan: SchedulerOutput) -> None:
-        """Computes the layers of the draft model. Only a model with a drafter needs this method."""
 
 
 class Runner:
@@ -41,7 +36,7 @@ class Runner:
             self._calls = kv_connector.ActiveKVConnector(*arguments)
 
     def execute(self, plan: SchedulerOutput, model: Model) -> KVConnectorOutput:
-        """Executes a step, and returns the output of the connector. A drafter needs the newest release."""
+        """Executes a step, and returns the output of the connector."""
         # Earlier releases do this in `pre_forward`.
         if HAS_GROUP_MANAGERS:
             self._calls.handle_preemptions(plan)
@@ -52,11 +47,4 @@ class Runner:
         self._calls.pre_forward(plan)
         model.forward(plan)
         self._calls.finish_forward()
-        if not model.has_drafter:
-            return self._calls.post_forward(plan.finished_req_ids)
-
-        # The connector reports before it saves, so its output does not include the saves of this step.
-        output = self._calls.post_forward(plan.finished_req_ids, defer_finalize=True)
-        model.draft(plan)
-        self._calls.finalize_step()
-        return output
+        return self._calls.post_forward(plan.finished_req_ids)

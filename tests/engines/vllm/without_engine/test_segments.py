@@ -198,9 +198,7 @@ class Engine:
         for rank, runner in enumerate(self._runners):
             if rank in self.dead_ranks:
                 self.workers[rank].wait_for_save = lambda: None
-            model = SimpleNamespace(
-                has_drafter=False, prepare_pages=partial(self._prepare_pages, rank), forward=partial(self._forward, rank)
-            )
+            model = SimpleNamespace(prepare_pages=partial(self._prepare_pages, rank), forward=partial(self._forward, rank))
             report = runner.execute(output, model)
             stats, report.kv_connector_stats = report.kv_connector_stats, None
             for name, count in getattr(stats, "data", {}).items():
