@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEngineRequest};
+use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEngineRequest, SharingState};
 use hearth_proto::{NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
@@ -158,9 +158,14 @@ impl EngineTable {
         tokens.add(&added);
         table.add_to_total(&report.models[0], &added);
         let new_tokens = if previous.is_some() { added } else { PromptTokens::default() };
-        let mut recent_tokens =
-            previous.as_ref().map(|engine| engine.recent_tokens).unwrap_or_default().at(now_ms);
-        recent_tokens.current.add(&new_tokens);
+        // An engine is off while it reads its weights. What it has computed meanwhile must not become a finding later.
+        let mut recent_tokens = RecentTokens::default();
+        if let Some(engine) = &previous
+            && engine.problems.iter().all(|problem| problem.state() != SharingState::Off)
+        {
+            recent_tokens = engine.recent_tokens.at(now_ms);
+            recent_tokens.current.add(&new_tokens);
+        }
 
         let engine = ReportingEngine {
             models: report.models.clone(),
@@ -391,6 +396,18 @@ mod tests {
             sums.push(recorded.engine.recent_tokens.sum(now_ms).hearth);
         }
         assert_eq!(sums, [0, 1, 11, 110, 0]);
+    }
+
+    #[test]
+    fn tokens_from_the_time_in_which_an_engine_was_off_are_not_recent() {
+        let mut table = EngineTable::default();
+        let off = EngineProblem { state: SharingState::Off.into(), ..EngineProblem::default() };
+        let while_off = ReportEngineRequest { problems: vec![off], ..report("a", 100) };
+        for earlier in [report("a", 0), while_off, report("a", 110)] {
+            table.record(DEFAULT, &earlier, None, 0).unwrap();
+        }
+        let recorded = table.record(DEFAULT, &report("a", 111), None, 0).unwrap();
+        assert_eq!(recorded.engine.recent_tokens.sum(0).hearth, 1);
     }
 
     #[test]
