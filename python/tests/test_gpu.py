@@ -1,6 +1,8 @@
 """Blocks in GPU memory, with the CUDA driver that `HEARTH_CUDA` names, which may be the fake one."""
 
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
