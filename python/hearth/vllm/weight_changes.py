@@ -150,6 +150,8 @@ class EngineWeights:
     @property
     def problem(self) -> EngineProblem | None:
         """Why no other engine shares blocks of the current weights; `None` if others can."""
+        if self._draft and self._draft.problem:
+            return self._draft.problem
         return self._versions.problem
 
     def traits(self) -> dict[str, str]:

@@ -9,6 +9,7 @@ from models import PAGE_TOKENS
 from renaming import renamed
 from scheduler import finish_request
 
+from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
 from hearth_testkit import Node, until
 
 
@@ -68,6 +69,18 @@ def test_a_failed_lookup_does_not_count_as_not_stored(named_engine, node):
 def test_a_setting_that_limits_sharing_is_a_finding(named_engine, node, options, code, text):
     named_engine(**options)
     until(lambda: text in node.findings().get(code, ""))
+
+
+def test_saves_that_do_not_arrive_are_a_finding_until_one_does(named_engine, node):
+    ours = named_engine(save_timeout_ms=100)
+    node.pause()
+    for _ in range(LOST_SAVES_MIN):
+        ours.save(prompt())
+    node.resume()
+    until(lambda: SAVES_FAIL.cause in node.findings().get("engine_limited", ""))
+    ours.set_timeouts(save_timeout_ms=10_000)
+    until(lambda: ours.save(prompt())[1] == PROMPT_TOKENS)
+    until(lambda: SAVES_FAIL.cause not in node.findings().get("engine_limited", ""))
 
 
 def test_a_release_without_a_hook_is_a_finding(named_engine, node):

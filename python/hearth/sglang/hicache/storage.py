@@ -34,7 +34,7 @@ from ... import Job
 from ...client import AdapterClient
 from ...engine.hints import FinishedHints, Hints
 from ...engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
-from ...engine.reports.causes import CauseEnds
+from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
 from ...engine.weight_versions import UsedBlocks
 from ..host_pool import PagePool, key_of, part_bytes_of
@@ -100,7 +100,9 @@ class HearthHiCache(HiCacheStorage):
         """
         self._guard = Guard("SGLang")
         self._resources = ExitStack()
-        self._resources.callback(report_failure(self._guard, lambda: self._settings).close)
+        problems = report_failure(self._guard, lambda: self._settings)
+        self._resources.callback(problems.close)
+        self._lost_saves = LostSaves(problems.set_problem)
         with self._guard:
             self._start(storage_config)
 
@@ -263,6 +265,12 @@ class HearthHiCache(HiCacheStorage):
         began = time.monotonic()
         results = self._retry(lambda: self._put(pools, transfers, len(earlier_hashes)))
         self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
+        # A pool without memory of its own always succeeds.
+        stored = [is_stored for name in results if pools[name].blocks for is_stored in results[name]]
+        if any(stored):
+            self._lost_saves.record_success()
+        elif stored:
+            self._lost_saves.record_loss()
 
         prefix_transfers = [each for each in transfers if each.name in self._tree_settings.prefix_pools]
         # A store that has not accepted the new pages gets no further ones.

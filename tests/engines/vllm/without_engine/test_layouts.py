@@ -155,6 +155,14 @@ def weights_of(folder: Path, **flags: str) -> EngineWeights:
     return EngineWeights(served(folder, **flags), Settings.read({"addr": "unused"}), lambda: None)
 
 
+def test_a_draft_model_that_cannot_be_identified_is_reported(tmp_path: Path):
+    config = served(write_files(tmp_path / "model", "model.safetensors"), load_format="auto")
+    draft = Mock(model=str(tmp_path / "missing"), model_weights="", revision=None)
+    config.speculative_config = Mock(method="eagle", draft_model_config=draft, draft_load_config=None)
+    problem = EngineWeights(config, Settings.read({"addr": "unused"}), lambda: None).problem
+    assert problem.state == "alone" and "not on this host" in problem.cause
+
+
 @pytest.mark.parametrize("other", ["model-2.safetensors", "consolidated.safetensors"])
 def test_load_formats_share_only_if_they_select_the_same_files(tmp_path: Path, other: str):
     folder = write_files(tmp_path / "model", "model.safetensors", other)
