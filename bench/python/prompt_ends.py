@@ -16,8 +16,8 @@ from typing import Any
 
 from hearth.engine.hints import Hints
 from hearth.vllm.connector.caches import LayerGroups
+from hearth.vllm.connector.geometry import BlockGeometry, round_down
 from hearth.vllm.connector.scheduling.checkpoints import CheckpointPlaces
-from hearth.vllm.connector.scheduling.geometry import BlockGeometry, round_down
 
 TRACE_HASH_TOKENS = 64
 KIMI_TOKEN_BYTES = 24 * 576

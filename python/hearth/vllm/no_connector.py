@@ -34,6 +34,11 @@ class NoConnector(MultiConnector):
         self._problems = ProblemReporter(lambda: identity_of(vllm_config))
         self._problems.set_problem("adapter", self.problem)
 
+    @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
+        """True, so that vLLM uses the same kernels as without a connector."""
+        return True
+
     def shutdown(self) -> None:
         """Ends the reports. vLLM calls this when the engine ends."""
         self._problems.close()
@@ -46,7 +51,7 @@ def _use_default_class_methods() -> None:
     """
     connector_base = MultiConnector.__bases__[0]
     for name, member in vars(connector_base).items():
-        if isinstance(member, classmethod):
+        if isinstance(member, classmethod) and name not in vars(NoConnector):
             setattr(NoConnector, name, member)
 
 

@@ -90,7 +90,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 transfer = engine_config.kv_transfer_config
                 check_transfer_config(transfer)
                 self._is_in_multi_connector = transfer.kv_connector == "MultiConnector"
-                self._scheduler = Scheduler(vllm_config, kv_cache_config, settings)
+                only_decodes = self._is_in_multi_connector and not vllm_config.kv_transfer_config.is_kv_producer
+                self._scheduler = Scheduler(vllm_config, kv_cache_config, settings, only_decodes=only_decodes)
             else:
                 self._failures = StepFailures(vllm_config)
                 self._worker = Worker(vllm_config, kv_cache_config, settings)
@@ -98,7 +99,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     @staticmethod
     def _check_interface() -> None:
         """Raises `InterfaceError` unless vLLM calls the connector as it expects, and accepts the reports of its workers."""
-        require_overrides(HearthConnector)
+        require_overrides(HearthConnector, "only_restores_canonical_kv")
         require_overrides(WorkerReport, "__init__", "is_empty_step")
         require_overrides(HearthStats, "count", "take")
         require_overrides(HearthPromMetrics)
@@ -116,6 +117,14 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         A lost save is only a later miss.
         """
         return False
+
+    @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
+        """True, because every loaded page is a copy of a whole page that vLLM has written with the same layout.
+
+        vLLM would otherwise turn off the fastest kernels of some models on AMD's GPUs. Older releases lack this hook.
+        """
+        return True
 
     def shutdown(self) -> None:
         """Ends the transfers and the reports. vLLM calls this when the engine ends."""

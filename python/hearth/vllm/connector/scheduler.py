@@ -44,11 +44,11 @@ from ..lookup import ChainLookup
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .caches import LayerGroups
+from .geometry import round_down
 from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
 from .scheduling.checkpoints import GENERATION_PROMPT_TOKENS, CheckpointPlaces, CheckpointQueue, count_interval_tokens, is_branch
-from .scheduling.geometry import round_down
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
@@ -131,7 +131,10 @@ class Scheduler:
     and `forget`. `HearthConnector` calls these methods from vLLM's hooks.
     """
 
-    def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings) -> None:
+    def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings, *, only_decodes: bool = False) -> None:
+        """`only_decodes` is whether the engine gets its prompts from prefill engines, through another connector."""
+        # The router compares the layouts of one kind, and decode engines often have other parallel sizes than prefill engines.
+        self._layout_kind = "vLLM connector for decoding" if only_decodes else "vLLM connector"
         self._config = config
         self._settings = settings
         self._is_producer = config.kv_transfer_config.is_kv_producer
@@ -164,6 +167,8 @@ class Scheduler:
         self.cache_manager: KVCacheManager
         """vLLM's owner of all pages, which vLLM passes before the first step."""
         self._loads: list[PlannedLoad] = []
+        # The saves of the requests that have ended since the last step was planned.
+        self._last_saves: list[tuple[Request, SegmentTransfer]] = []
         self._admission = LoadAdmission(config, cache)
         self._stats = HearthStats()
         self._finished_hints = FinishedHints(settings.save_timeout_ms)
@@ -364,8 +369,9 @@ class Scheduler:
         # Later calls, which only wait for the claim, must not record this lookup again.
         lookup.planned_steps = None
 
-        ends = lookup.ends()
-        loadable_end = ends[-1] if ends else lookup.first
+        own_end = self._own_hit_end(tracked.request, lookup.first, last)
+        ends = [end for end in lookup.ends() if end > own_end]
+        loadable_end = ends[-1] if ends else own_end
         stored_end = lookup.stored_end()
         # If the stored segments reach well beyond the last checkpoint, the request saves a checkpoint at their end.
         if self._groups.needs_checkpoints and is_branch(loadable_end, stored_end):
@@ -377,13 +383,25 @@ class Scheduler:
             if not may_start:
                 return None
         # Load only as much as saves time.
-        lookup.chosen_end = self._cost.choose_load_end(lookup.first, lookup.tiers(loadable_end), ends, time.monotonic())
+        runs = lookup.tiers(loadable_end) if ends else []
+        best_end = self._cost.choose_load_end(own_end, runs, ends, time.monotonic())
+        lookup.chosen_end = best_end if best_end > own_end else lookup.first
+        tracked.own_hit_end = own_end
         tracked.causes = [
             ("late_or_failed", lookup.chosen_end),
             ("cheaper_to_compute", loadable_end),
             ("late_or_failed", last) if lookup.has_failed() else ("unusable", min(stored_end, last)),
         ]
         return lookup.chosen_end
+
+    def _own_hit_end(self, request: "Request", first: int, last: int) -> int:
+        """Returns where a request would continue without a load. vLLM reports that as `first`, rounded down to a block."""
+        groups = list(self._groups.page_tokens)
+        for end in reversed(self._geometry.matches(first, min(last, first + self._block_tokens - 1))):
+            pages = cached_pages(self.cache_manager, groups, self._geometry.hash_before(request, end))
+            if all(pages.values()):
+                return end
+        return first
 
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
         """Starts the lookup of the segments that overlap the tokens from `first` to `last`, and of checkpoints among them."""
@@ -566,6 +584,8 @@ class Scheduler:
         saves = self._plan_requests(scheduled, step_tokens)
         if self._groups.states:
             saves += self._plan_states(output)
+        saves += [transfer for request, transfer in self._last_saves if self._is_still_cached(request, transfer)]
+        self._last_saves.clear()
         # This starts the measurement of the step's duration, which `take_output` ends. The time to compute a prompt is
         # estimated from such durations, as a function of the step's tokens and its attention work (`count_pairs`).
         self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
@@ -853,7 +873,7 @@ class Scheduler:
         weights = self._weights.traits()
         layout = with_weights(segment_format.layout, self._weights.name)
         description = replace(
-            EngineLayout.of_weights("vLLM connector", layout, weights["weights"]),
+            EngineLayout.of_weights(self._layout_kind, layout, weights["weights"]),
             block_tokens=self._match_tokens,
             token_bytes=self._token_bytes,
             series=segment_format.key_series(self._weights.name),
@@ -889,6 +909,7 @@ class Scheduler:
 
         # Keys do not depend on the weights, so a recent save under the former layout would suppress one under the new layout.
         self._recent_saves.clear()
+        self._last_saves.clear()
         # The next step then passes each running request to `_plan_request`, which records its prompt as stale.
         self._idle_until_token.clear()
         for tracked in self._requests.values():
@@ -916,6 +937,7 @@ class Scheduler:
         # The computed blocks stay in vLLM's own cache. The first one may have got its hash after the last step was planned.
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
+        self._plan_last_saves(tracked)
         # The keys of a stale request name blocks of the current weights, which the request has neither loaded nor saved.
         if self._format and not tracked.is_stale:
             if tracked.hints:
@@ -930,6 +952,33 @@ class Scheduler:
             for end_segment, first_segment in tracked.save_queue.skipped.items():
                 self._count_skipped(end_segment - first_segment)
         del self._requests[request.request_id]
+
+    def _plan_last_saves(self, tracked: TrackedRequest) -> None:
+        """Keeps for the next step the saves of the blocks that vLLM has hashed only after it has planned a request's last step.
+
+        Hashes are late with asynchronous scheduling, and if they include the next token for a draft model. vLLM runs a further
+        step after a request has ended. A model with windows or states could not continue after these blocks alone.
+        """
+        if tracked.save_queue is None or self._groups.needs_checkpoints or not self._may_save(tracked):
+            return
+        request = tracked.request
+        # The last token is never computed.
+        computed_tokens = min(request.num_computed_tokens, request.num_tokens - 1)
+        end = round_down(self._geometry.last_match(request, computed_tokens), self._block_tokens)
+        transfers = self._plan_saves(tracked, tracked.save_queue, end, retried_segments_max=0)
+        if tracked.checkpoint_queue:
+            transfers += self._plan_checkpoints(tracked, tracked.checkpoint_queue.take(end))
+        self._last_saves += [(request, transfer) for transfer in transfers]
+
+    def _is_still_cached(self, request: "Request", transfer: SegmentTransfer) -> bool:
+        """Returns whether the pages of a save still have the blocks of a request that has released them (INV-SAME)."""
+        first = transfer.depth * self._geometry.segment_tokens
+        for group, pages in zip(self._groups.in_segments, transfer.pages, strict=True):
+            for page_count, page in enumerate(pages, start=1):
+                prefix_hash = self._geometry.hash_before(request, first + page_count * self._groups.page_tokens[group])
+                if not is_cached_page(self.cache_manager, group, page, prefix_hash):
+                    return False
+        return True
 
     def _execute_hints(self, tracked: TrackedRequest) -> None:
         """Starts to execute the hints of a finished request for its segments and for its checkpoints."""

@@ -19,7 +19,7 @@ from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
 from ...layout import Layout
 from ..layout import WorkerRank, WorkerRegistration, with_weights
-from .scheduling.geometry import BlockGeometry
+from .geometry import BlockGeometry
 
 CHECKPOINT_PREFIX = b"c"
 """Distinguishes the key of a checkpoint from that of a segment with the same end."""

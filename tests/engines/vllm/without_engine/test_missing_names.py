@@ -59,7 +59,6 @@ UNUSED_HOOKS = {
         set_xfer_handshake_metadata set_xfer_handshake_metadata_pp_aware""",
     "The router reads stored blocks from the directory.": "get_kv_connector_kv_cache_events take_events",
     "vLLM calls this only for a request that ends within its prompt.": "register_finished_partial_tail",
-    "The stored end of a prompt may be a partly filled page.": "only_restores_canonical_kv",
     "Checkpoints have the windows, so the engine need not compute them again.": "requests_sliding_window_replay",
     "Connections and pinned memory do not survive a checkpoint of the process.": """checkpoint_prepare checkpoint_restore
         supports_checkpoint""",
@@ -100,7 +99,10 @@ def stored_prompt(cluster: list[Node]) -> list[int]:
     return tokens
 
 
-@pytest.mark.parametrize(("name", "is_needed"), cases(CONNECTOR_FILES, overrides(HearthConnector) | HOOKS | HOOK_PARAMETERS))
+REQUIRED_OVERRIDES = overrides(HearthConnector) - {"only_restores_canonical_kv"}
+
+
+@pytest.mark.parametrize(("name", "is_needed"), cases(CONNECTOR_FILES, REQUIRED_OVERRIDES | HOOKS | HOOK_PARAMETERS))
 def test_an_engine_with_the_connector_serves_without_a_name(engine, stored_prompt, caplog, name: str, *, is_needed: bool):
     """The stand-in for the model verifies all pages."""
     with renamed("vllm", name):
@@ -177,6 +179,7 @@ def test_the_substitute_has_the_defaults_of_a_connector():
     with renamed("vllm", "wait_for_save"):
         substitute = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
     assert substitute.get_required_kvcache_layout(config) is None
+    assert substitute.only_restores_canonical_kv(config.kv_transfer_config)
     assert substitute.build_prom_metrics(config, {}, [], {}) is None
 
 

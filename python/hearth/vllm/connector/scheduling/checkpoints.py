@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ....engine.hints import Hints
 from ..caches import LayerGroups
-from .geometry import BlockGeometry, round_down
+from ..geometry import BlockGeometry, round_down
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

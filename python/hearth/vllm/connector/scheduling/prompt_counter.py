@@ -27,15 +27,16 @@ class PromptCounter:
         only the tokens up to it count as loaded. Computed tokens to which none of its `causes` applies count as not stored.
         """
         first_token = tracked.first_token
+        own_tokens = max(tracked.cached_tokens, tracked.own_hit_end)
         loaded_end_token = min(first_token, tracked.loaded_end_token)
-        loaded_tokens = max(0, loaded_end_token - tracked.cached_tokens)
+        loaded_tokens = max(0, loaded_end_token - own_tokens)
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
         self._reporter.count_prompt(
             engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens, causes=tracked.causes
         )
         if loaded_tokens:
             # The time that the load has saved is reported too. That has to wait if the engine has not measured its speed yet.
-            self._unestimated.append((tracked.cached_tokens, loaded_end_token))
+            self._unestimated.append((own_tokens, loaded_end_token))
             self._estimate_loads()
 
     def record_step(self, step: Step, seconds: float) -> None:

@@ -10,9 +10,9 @@ from ....engine.hints import Hints
 from ....engine.reports.causes import CauseEnds
 from ....engine.tiers import TIERS_FASTEST_FIRST
 from ...lookup import ChainLookup, RetryingLookup
+from ..geometry import round_down
 from ..plan import LoadMeasurement
 from .checkpoints import CheckpointPlaces, CheckpointQueue
-from .geometry import round_down
 from .save_queue import SaveQueue
 from .shared_prefill import PrefillTurn
 
@@ -198,6 +198,8 @@ class TrackedRequest:
     """The lookup of the blocks in the engine's own cache, until those that the store lacks are in `save_queue`."""
     cached_tokens: int = 0
     """Tokens in the engine's own cache at the last lookup."""
+    own_hit_end: int = 0
+    """End of the hit in the engine's own cache when the load was chosen. Unlike `cached_tokens`, it may lie within a block."""
     deferred_at: float | None = None
     """When its load was first deferred for lack of pages."""
     loaded_end_token: int = 0

@@ -9,8 +9,8 @@ from ....engine.device.transfer import CacheId, SegmentTransfer
 from ...internals import PageNumbers
 from ...weight_changes import EngineWeights
 from ..caches import LayerGroups
+from ..geometry import BlockGeometry
 from ..segment_format import CHECKPOINT_PREFIX
-from .geometry import BlockGeometry
 from .request_state import TrackedRequest
 
 

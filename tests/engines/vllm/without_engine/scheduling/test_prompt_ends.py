@@ -2,6 +2,7 @@
 
 import random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from configuration import attention, spec_of, state
@@ -79,8 +80,11 @@ def test_another_engine_loads_what_the_first_would_reuse(engine: MakeEngine, mod
 def test_a_load_replaces_a_partly_filled_page_of_the_own_cache(engine: MakeEngine, model: str):
     engines = [engine(model, ranks=2, match_tokens=32) for _ in range(2)]
     tokens = prompt(1_000)
+    reporter = engines[0].scheduler.connector._scheduler._reporter
+    reporter.count_prompt = Mock()
     cached = [engines[turn % 2].serve(tokens[:length]) for turn, length in enumerate((530, 600, 700, 710, 1_000))]
     assert cached == [0, 512, 576, 672, 704]
+    assert [call.kwargs["hearth"] for call in reporter.count_prompt.call_args_list] == [0, 576 - 512, 704 - 672]
 
 
 @pytest.mark.parametrize("length", [496, 498, 513, 515])
