@@ -20,7 +20,7 @@ from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
 from ..engine.weights import digest_of
 from ..errors import ConfigError
-from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, describe_chunk, key_of, layout_of
+from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, ChunkDescription, describe_chunk, key_of, layout_of
 from .settings import Settings
 
 log = logging.getLogger("hearth")
@@ -121,6 +121,7 @@ class ChunkClient:
         self._used = UsedBlocks()
         # The reporter for each model, kind and format of chunks.
         self._reporters: dict[str, EngineReporter] = {}
+        self._chunks: dict[str, ChunkDescription] = {}
         self._problems: dict[str, EngineProblem | None] = {}
         self._lost_saves = LostSaves(self._set_problem)
         # Without a revision, servers with different weights would have the same keys.
@@ -284,13 +285,20 @@ class ChunkClient:
             if len(self._reporters) >= REPORTERS_MAX:
                 return
             self._reporters[variant] = EngineReporter(self._client, chunk.model)
+            self._chunks[variant] = chunk
             for topic, problem in self._problems.copy().items():
                 self._reporters[variant].set_problem(topic, problem)
 
         # All layouts of LMCache have the same `model`, so the shorter tag of a model would purge all revisions.
         purge_tag = self._client.layout.id[:LAYOUT_TAG_BYTES].hex()
+        variants = {
+            digest: each for digest, each in self._chunks.copy().items() if (each.model, each.kind) == (chunk.model, chunk.kind)
+        }
         # Every call passes the layout, because `stop_sharing` may have changed it. The reporter ignores a repetition.
-        self._reporters[variant].set_layout(EngineLayout(chunk.kind, purge_tag, weights=variant), chunk.traits)
+        for digest, each in variants.items():
+            # The cluster expects the reporters of one kind to share chunks, which the formats of one server are not meant to.
+            kind = each.kind if len(variants) == 1 else f"{each.kind}, format {digest[:8]}"
+            self._reporters[digest].set_layout(EngineLayout(kind, purge_tag, weights=digest), each.traits)
 
     def _set_problem(self, topic: str, problem: EngineProblem | None) -> None:
         """Reports a problem for all models of this server, also for those whose chunks arrive later."""

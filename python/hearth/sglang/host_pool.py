@@ -2,6 +2,8 @@
 
 import ctypes
 import re
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 import torch
 from sglang.srt.mem_cache.hicache_storage import l3_page_span
 from sglang.srt.mem_cache.pool_host import HostKVCache
+from sglang.srt.mem_cache.pool_host.base import shared_host_layout_domains
 
 from ..client import BLOCK_BYTES_MAX, PARTS_MAX, AdapterClient
 from ..engine.interface import UnsupportedError
@@ -117,6 +120,23 @@ def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
         return ()
     sizes = meta[1]
     return tuple(sizes)
+
+
+@contextmanager
+def without_layout_lease(host_pools: Iterable[HostKVCache]) -> Iterator[None]:
+    """Lets SGLang move the pages of its pools within the context. Their positions stay valid, but their buffers do not.
+
+    This is for the backup thread. With `--enable-unified-memory` it holds a lease during a save, for which the scheduler waits
+    before it compacts the pools (INV-HARMLESS).
+    """
+    domains = shared_host_layout_domains(host_pools)
+    for domain in domains:
+        domain.release_layout()
+    try:
+        yield
+    finally:
+        for domain in domains:
+            domain.acquire_layout()
 
 
 def key_of(name: str) -> bytes:

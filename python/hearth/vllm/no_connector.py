@@ -5,6 +5,7 @@ from typing import Any, ClassVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
+from ..engine.device.reserve import discard_reserved
 from ..engine.reports.causes import EngineProblem
 from ..engine.reports.problem_reporter import ProblemReporter
 from .identity import identity_of
@@ -33,6 +34,7 @@ class NoConnector(MultiConnector):
         self._all_support_hma = True
         self._problems = ProblemReporter(lambda: identity_of(vllm_config))
         self._problems.set_problem("adapter", self.problem)
+        discard_reserved()
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:

@@ -103,6 +103,18 @@ def test_chunks_of_other_types_and_shapes_are_not_found(cluster, layout):
     ours.close()
 
 
+def test_a_server_with_several_formats_is_not_alone(adapter, node):
+    first, second = adapter([node.addr]), adapter([node.addr])
+    layouts = [MemoryLayoutDesc([SHAPE], [dtype]) for dtype in (torch.bfloat16, torch.float16, torch.float32)]
+    first.lookup(new_keys(1), layouts[0])
+    second.lookup(new_keys(1), layouts[1])
+    until(lambda: "engine_alone" in node.findings())
+    first.lookup(new_keys(1), layouts[1])
+    first.lookup(new_keys(1), layouts[2])
+    until(lambda: sum(model["engines"] for model in node.models().values()) == 4)
+    until(lambda: "engine_alone" not in node.findings())
+
+
 def test_servers_that_share_no_chunks_log_the_reason(node, caplog):
     servers = [Adapter(adapter_config([node.addr])) for _ in range(2)]
     for server, dtype in zip(servers, (torch.bfloat16, torch.float16), strict=True):

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 import sglang
 import torch
-from engine import prompt
+from engine import of_rank, prompt
 from fake_gpu import LIBRARY, FakeGpu, shorten_self_test
 from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
@@ -29,6 +29,7 @@ from slow_weights import slow_digests
 from hearth import Client, ConfigError, Job
 from hearth.engine.device import pages, reserve
 from hearth.engine.device.saver import SegmentSaver
+from hearth.engine.reports.causes import SAVES_FAIL
 from hearth.sglang import install_plugin, weight_changes
 from hearth.sglang.linker import device_pool, saver
 from hearth.sglang.linker.hooks import end_transfers
@@ -438,6 +439,28 @@ def test_an_engine_that_needs_hicache_serves_without_the_store_and_is_a_finding(
     ours = linked(kind, node=node, **options)
     ours.admit(ours.enqueue(prompt()))
     until(lambda: all(part in node.findings().get("engine_off", "") for part in message.split("; ")))
+
+
+def test_any_rank_reports_its_slow_path_and_its_lost_saves(linked, node, fake_gpu, monkeypatch):
+    fake_gpu.inject("NoMemory")
+    ours = linked(node=node, rank=(1, 2))
+    until(lambda: "the portable path" in node.findings().get("engine_limited", ""))
+    ours.close()
+    fake_gpu.inject("Reset")
+
+    ours = linked(node=node, rank=(1, 2), gpu_transport="portable")
+    monkeypatch.setattr(SegmentSaver, "take_counts", lambda _: {"save_failed_blocks": 1})
+    monkeypatch.setattr("hearth.engine.reports.causes.LOST_SAVES_MIN", 1)
+    with of_rank(1, 2):
+        ours.compute(prompt(SEGMENT_TOKENS))
+        until(lambda: SAVES_FAIL.cause in node.findings().get("engine_limited", ""))
+
+
+def test_a_refused_linker_frees_its_reservation(linked, monkeypatch):
+    reserved = Mock()
+    monkeypatch.setattr(reserve, "_reserved", [reserved])
+    linked("swa")
+    reserved.release().release_gpu.assert_called_once()
 
 
 def test_stored_tokens_that_a_request_computes_count_as_late(linked, node):

@@ -6,9 +6,10 @@ import logging
 import re
 import time
 from array import array
+from itertools import pairwise
 from threading import Thread, Timer
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -17,7 +18,7 @@ from engine_log import client_lines
 from models import PAGE_TOKENS
 from prometheus_client import REGISTRY
 from sglang.srt.mem_cache import hicache_storage
-from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.mem_cache.hicache_storage import STORAGE_BATCH_SIZE, HiCacheStorageExtraInfo, PoolName
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 
@@ -78,6 +79,34 @@ def test_a_prompt_is_loaded_as_far_as_it_is_stored(engine):
     indices = reader.pools[PoolName.KV].alloc(len(hashes) * PAGE_TOKENS)
     there = reader.controller.storage_backend.batch_get_v1(hashes, indices)
     assert there == [False] * (PROMPT_TOKENS // PAGE_TOKENS) + [True] * (PROMPT_TOKENS // PAGE_TOKENS)
+
+
+def test_the_backup_thread_waits_for_the_scheduler_without_its_lease(engine, monkeypatch):
+    ours, calls, hashes = engine(), Mock(), hashes_of(prompt(2 * PAGE_TOKENS))
+    storage, pool = ours.controller.storage_backend, ours.pools[PoolName.KV]
+    calls.wait.return_value = pool.alloc(PAGE_TOKENS)
+    monkeypatch.setattr(host_pool, "shared_host_layout_domains", lambda _: [calls])
+    monkeypatch.setattr(storage._tree, "host_indices_before", calls.wait)
+    assert storage.batch_set_v1(hashes[1:], pool.alloc(PAGE_TOKENS), HiCacheStorageExtraInfo(prefix_keys=hashes[:1])) == [True]
+    assert [name for name, *_ in calls.mock_calls] == [
+        "release_layout",
+        "wait",
+        "acquire_layout",
+        "release_layout",
+        "acquire_layout",
+    ]
+    until(lambda: storage.batch_exists(hashes) == 2)
+
+
+def test_the_earlier_pages_are_looked_up_once_for_all_batches_of_a_save(engine):
+    ours, end = engine(), 2 * STORAGE_BATCH_SIZE + 2
+    storage, page = ours.controller.storage_backend, ours.pools[PoolName.KV].alloc(PAGE_TOKENS)
+    hashes = hashes_of(prompt((end + 1) * PAGE_TOKENS))
+    with patch.object(storage, "_save_lost_pages") as check:
+        for first, last in pairwise([*range(1, end, STORAGE_BATCH_SIZE), end, end + 1]):
+            earlier = HiCacheStorageExtraInfo(prefix_keys=hashes[:first])
+            assert all(storage.batch_set_v1(hashes[first:last], page.repeat(last - first), earlier))
+    assert [len(call.args[2]) for call in check.mock_calls] == [1, end]
 
 
 def test_half_a_page_is_a_miss(engine):

@@ -14,6 +14,10 @@ from ... import Gpu, GpuBlock, GpuCache
 
 ELEMENT_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """The types as which bytes are copied, by their size. Wider ones are faster."""
+GATHER_BYTES_MAX = 64 << 20
+"""Limit of the temporary device memory of `CachePages.gather`, unless a single block needs more."""
+INDEX_BYTES_PER_UNIT = 16
+"""Device memory that `CacheAllocation.index` takes for each unit: its page and its index."""
 
 
 @dataclass(frozen=True)
@@ -62,20 +66,26 @@ class CacheAllocation:
         offsets = np.concatenate([np.arange(run.offset, run.offset + run.size, unit_bytes) for run in runs])
         strides = np.repeat([run.stride for run in runs], units_per_run)
 
-        # Their copies on the device count units instead of bytes.
-        self._columns = torch.from_numpy(self.columns).to(memory.device)
-        self._offsets = torch.from_numpy(offsets // unit_bytes).to(memory.device)
-        self._strides = torch.from_numpy(strides // unit_bytes).to(memory.device)
+        # The tables count units instead of bytes.
+        self._host_tables = (self.columns, offsets // unit_bytes, strides // unit_bytes)
+        self._device_tables: list[torch.Tensor] = []
+
+    def upload_tables(self) -> list[torch.Tensor]:
+        """Returns the columns, the offsets and the strides of a block's units on the device. Only the first call copies them."""
+        if not self._device_tables:
+            self._device_tables = [torch.from_numpy(table).to(self.units.device) for table in self._host_tables]
+        return self._device_tables
 
     def index(self, pages: torch.Tensor) -> torch.Tensor:
         """Returns the indices in `units` of all units of some blocks, in the order in which the blocks are stored.
 
         *Shape* of `pages`: blocks, and the page numbers of one block.
         """
+        columns, offsets, strides = self.upload_tables()
         # PyTorch broadcasts a single column to all units.
-        page_of_unit = pages if pages.shape[1] == 1 else pages.index_select(1, self._columns)
+        page_of_unit = pages if pages.shape[1] == 1 else pages.index_select(1, columns)
         # One kernel computes `offset + page * stride`.
-        return torch.addcmul(self._offsets, page_of_unit, self._strides).view(-1)
+        return torch.addcmul(offsets, page_of_unit, strides).view(-1)
 
     def as_units(self, rows: torch.Tensor) -> torch.Tensor:
         """Returns a view of the contiguous bytes `rows` with the element type and the row length of `units`, for an indexed
@@ -121,6 +131,19 @@ class CachePages:
             memory = torch.empty(0, dtype=torch.uint8, device=self.device).set_(storage)
             self._allocations.append(CacheAllocation(memory, list(layers_by_run), unit_bytes, first_byte=self.block_bytes))
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
+
+        # `gather` needs the indices of one allocation at a time, and also a copy of its units if there are several allocations.
+        copied_bytes = unit_bytes if len(self._allocations) > 1 else 0
+        unit_count = max(len(each.columns) for each in self._allocations)
+        self._gathered_blocks_max = max(1, GATHER_BYTES_MAX // (unit_count * (INDEX_BYTES_PER_UNIT + copied_bytes)))
+
+    def upload_tables(self) -> None:
+        """Copies the tables of indices to the device, so that the first transfer does not wait for that.
+
+        The constructor takes no device memory, because it runs before the worker has released its reservation.
+        """
+        for allocation in self._allocations:
+            allocation.upload_tables()
 
     def use_gpu(self, gpu: Gpu | None) -> None:
         """Registers the cache's memory with the GPU transport, which `gpu_blocks` requires. `None` removes the registration.
@@ -177,6 +200,15 @@ class CachePages:
             # A copy from memory that is not pinned may make the engine's thread wait for its stream.
             numbers = numbers.pin_memory().to(self.device, non_blocking=True)
 
+        if len(numbers) <= self._gathered_blocks_max:
+            self._gather_blocks(numbers, buffer)
+            return
+        rows = buffer.view(-1, self.block_bytes)
+        for first in range(0, len(rows), self._gathered_blocks_max):
+            blocks = slice(first, first + self._gathered_blocks_max)
+            self._gather_blocks(numbers[blocks], rows[blocks])
+
+    def _gather_blocks(self, numbers: torch.Tensor, buffer: torch.Tensor) -> None:
         if len(self._allocations) == 1:
             # The units are in the order of the buffer, so they need no second copy.
             (allocation,) = self._allocations
@@ -187,6 +219,8 @@ class CachePages:
         for allocation in self._allocations:
             units = allocation.units.index_select(0, allocation.index(numbers))
             rows[:, allocation.bytes_in_block] = units.view(torch.uint8).view(len(rows), -1)
+            # The next copy can then reuse this memory.
+            del units
 
     def scatter(self, buffer: torch.Tensor, pages: Sequence[Sequence[int]]) -> None:
         """Queues the copy of the blocks in `buffer` to their pages. This is the reverse of `gather`.

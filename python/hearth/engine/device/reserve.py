@@ -9,11 +9,17 @@ import torch
 from ...client import BLOCK_BYTES_MAX
 from ..settings import DeviceSettings
 from .loader import BATCH_BYTES
+from .pages import GATHER_BYTES_MAX
 from .transport import DeviceTransport
 from .worker_transfers import STEP_BYTES_MAX, transport_sizes
 
 LOAD_DEVICE_BYTES = 3 * BATCH_BYTES
 """Device memory of loads on the portable path: the buffer for one batch, and two temporary copies in `CachePages.scatter`."""
+INDEX_DEVICE_BYTES = 32 << 20
+"""Allowance for the tables of `CachePages` and the indices of a load, whose sizes are unknown until the cache exists. They take
+about 32 bytes for each unit, so this covers 1 GiB in units of 1 KiB."""
+COPY_DEVICE_BYTES = LOAD_DEVICE_BYTES + GATHER_BYTES_MAX + INDEX_DEVICE_BYTES
+"""Device memory of the portable path besides the buffer for saves."""
 
 
 class ReservedTransport:
@@ -39,7 +45,7 @@ class ReservedTransport:
         if device.type == "cpu":
             return
         try:
-            self._placeholder = torch.empty(self._save_buffer_bytes + LOAD_DEVICE_BYTES, dtype=torch.uint8, device=device)
+            self._placeholder = torch.empty(self._save_buffer_bytes + COPY_DEVICE_BYTES, dtype=torch.uint8, device=device)
         except RuntimeError:
             self._transport.close()
             raise
@@ -74,3 +80,11 @@ def take_reserved(settings: DeviceSettings) -> ReservedTransport | None:
             _reserved.remove(reserved)
             return reserved
     return None
+
+
+def discard_reserved() -> None:
+    """Frees the device memory and the pinned memory that no adapter has taken, because the engine serves without the store."""
+    while _reserved:
+        transport = _reserved.pop().release()
+        transport.release_gpu()
+        transport.close()

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 
 from ... import Client, CompletionQueue, Job
+from ..reports.causes import SkippedSaves
 from .pages import CachePages
 from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
 from .transfer import SETTLE_SECONDS, CacheId, SegmentTransfer, WorkerPart
@@ -83,6 +84,8 @@ class SegmentSaver:
     """
 
     def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
+        self.skips = SkippedSaves()
+        """The saver records only checkpoints here, because the adapter may retry skipped segments."""
         self._caches = caches
         self._staging = staging
         self._stream = stream
@@ -216,14 +219,18 @@ class SegmentSaver:
         Skips all of them if the free memory is too small, because an incomplete checkpoint is useless.
         """
         own_parts = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
+        if not own_parts:
+            return []
         needed_units = sum(count_units(self._key_bytes(transfer)) for transfer, _ in own_parts)
         if needed_units * UNIT_BYTES > self.free_bytes:
             self._counts["save_skipped_blocks"] += sum(transfer.counted_blocks for transfer, _ in own_parts)
+            self.skips.record_save(is_skipped=True)
             return []
 
         staged = []
         for transfer, part in own_parts:
             staged += self._stage(transfer, part)
+        self.skips.record_save(is_skipped=len(staged) < len(own_parts))
         return staged
 
     def _stage(self, transfer: SegmentTransfer, part: WorkerPart) -> list[StagedSave]:

@@ -86,6 +86,8 @@ class DeviceTransport:
 
         Each cache comes with the greatest number of its blocks under one key. `page_count` is the number of pages in a cache.
         """
+        for cache, _ in caches:
+            cache.upload_tables()
         if self.gpu is None:
             return
         try:
@@ -150,6 +152,13 @@ class DeviceTransport:
         if paths != self._reported_paths or problems != self._reported_problems:
             self._report(paths, problems)
 
+    def release_gpu(self) -> None:
+        """Drops the GPU transport, which frees its ring and its pinned memory unless a cache or a client still uses it."""
+        if self._first_client:
+            self._first_client.close()
+        self.gpu = None
+        self._first_client = None
+
     def close(self) -> None:
         """Removes the report for `hearth doctor`."""
         status = self._status
@@ -175,10 +184,7 @@ class DeviceTransport:
 
     def _use_portable_path(self, reason: str) -> None:
         """Releases the GPU transport, so that PyTorch copies the blocks from now on. Logs `reason` as a warning."""
-        if self._first_client:
-            self._first_client.close()
-        self.gpu = None
-        self._first_client = None
+        self.release_gpu()
         self._report(["the portable path"], [reason])
 
     def _remote_problems(self, remote: PathInUse) -> list[str]:

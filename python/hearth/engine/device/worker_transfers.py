@@ -10,6 +10,8 @@ import torch
 from ...client import BLOCK_BYTES_MAX
 from ...errors import ConfigError
 from ..interface import UnsupportedError
+from ..reports.causes import EngineProblem
+from ..reports.problem_reporter import ProblemReporter
 from ..settings import DeviceSettings
 from .loader import BATCH_BYTES, REQUESTED_BYTES_MAX, SegmentLoader
 from .pages import CachePages
@@ -121,14 +123,23 @@ class WorkerTransfers:
             save_stream = CopyStream(device, sizes.save_batch_bytes)
         load_staging, save_staging = _allocate_staging(sizes, transport, device)
         pinned_bytes = load_staging.size_bytes + save_staging.size_bytes
+        self._pin_problem: EngineProblem | None = None
         if pinned_bytes < sizes.load_bytes + sizes.save_bytes:
-            log.warning("the driver pins only %d bytes of staging memory, so saves may be skipped; %s", pinned_bytes, PIN_FIX)
+            cause = f"the driver pins only {pinned_bytes} bytes of staging memory, so saves may be skipped"
+            log.warning("%s; %s", cause, PIN_FIX)
+            self._pin_problem = EngineProblem("sharing", cause, PIN_FIX)
 
         # Loads have connections of their own, so that no get waits behind a put.
         self.load_client = transport.connect()
         self.save_client = transport.connect()
         self.loader = SegmentLoader(caches, load_staging, load_stream, settings.load_timeout_ms)
         self.saver = SegmentSaver(caches, save_staging, save_stream, settings.save_timeout_ms)
+
+    def report_problems(self, reporter: ProblemReporter) -> None:
+        """Reports what limits the transfers of this worker now."""
+        reporter.set_problem("path", self.transport.problem)
+        reporter.set_problem("pin", self._pin_problem)
+        reporter.set_problem("staging", self.saver.skips.problem)
 
     def close(self, save_seconds: float | None = None) -> None:
         """Ends the loads, waits for running saves until their deadlines or for `save_seconds`, and closes the connections."""

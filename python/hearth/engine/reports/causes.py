@@ -3,8 +3,8 @@
 The names are those of `EngineProblem` and `PromptTokens` in `engines.proto`, which documents them.
 """
 
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -13,6 +13,10 @@ CauseEnds = Sequence[tuple[ComputeCause, int]]
 """Causes, each with the position of the token in a prompt before which it applies. Of several that apply, the first counts."""
 LOST_SAVES_MIN = 8
 """Number of lost saves in a row that are a problem. A burst or the restart of a node loses a few."""
+RECENT_SAVES = 64
+"""Number of the last saves among which the skipped ones are counted."""
+SKIPPED_SAVES_MIN = 24
+"""Number of skipped saves among the recent ones that are a problem. A burst skips fewer."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +35,11 @@ SAVES_FAIL = EngineProblem(
     "sharing",
     "none of its recent saves has reached a node",
     'check the nodes with `hearth fabric probe` on its host, and read its log; on a slow network, raise "save_timeout_ms"',
+)
+SAVES_SKIPPED = EngineProblem(
+    "sharing",
+    "it skips many saves, because its staging memory is full",
+    'raise "staging_bytes", and check the speed of the network with `hearth fabric probe` on its host',
 )
 
 
@@ -64,3 +73,23 @@ class LostSaves:
         self._losses += 1
         if self._losses >= LOST_SAVES_MIN:
             self._set_problem("saves", problem)
+
+    def record_counts(self, counts: Mapping[str, int]) -> None:
+        """Records a success or a loss if the counters from `SegmentSaver.take_counts` show one."""
+        if counts.get("saved_bytes"):
+            self.record_success()
+        elif counts.get("save_failed_blocks"):
+            self.record_loss()
+
+
+class SkippedSaves:
+    """Detects a constant lack of staging memory. Some saves still succeed then, so `LostSaves` does not see it."""
+
+    def __init__(self) -> None:
+        self.problem: EngineProblem | None = None
+        self._recent: deque[bool] = deque(maxlen=RECENT_SAVES)
+
+    def record_save(self, *, is_skipped: bool) -> None:
+        """Records whether a save was given up for lack of staging memory, and updates `problem`."""
+        self._recent.append(is_skipped)
+        self.problem = SAVES_SKIPPED if sum(self._recent) >= SKIPPED_SAVES_MIN else None

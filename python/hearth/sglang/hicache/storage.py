@@ -37,7 +37,7 @@ from ...engine.interface import Guard, InterfaceError, UnsupportedError, require
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
 from ...engine.weight_versions import UsedBlocks
-from ..host_pool import PagePool, key_of, part_bytes_of
+from ..host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
 from ..releases import check_release
@@ -56,6 +56,8 @@ RETRY_SECONDS_MAX = 5
 saves."""
 RETRY_PAUSE_SECONDS = 0.1
 """Pause before a save is repeated. Without it the thread would spin, because calls to an unavailable store fail at once."""
+BATCH_GAP_SECONDS_MAX = 1
+"""Longest pause between two batches that count as one save. SGLang does not tell a backend where a save begins."""
 COPIES_UNSUPPORTED = "SGLang passes copies of its pages, but Hearth transfers pages only in place"
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -127,6 +129,8 @@ class HearthHiCache(HiCacheStorage):
         self._hints = FinishedHints(self._settings.save_timeout_ms)
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
+        # For each pool whose last batch was full: the hash of its last page, and the time of its end.
+        self._full_batches: dict[str, tuple[str, float]] = {}
         self._stats = StorageMetrics()
         self._tree_settings = TreeSettings()
         self._tree = TreeReader(storage_config, self._guard, self._use_tree_settings)
@@ -275,7 +279,14 @@ class HearthHiCache(HiCacheStorage):
         prefix_transfers = [each for each in transfers if each.name in self._tree_settings.prefix_pools]
         # A store that has not accepted the new pages gets no further ones.
         if prefix_transfers and _has_all_pages(results):
-            self._save_lost_pages(pools, prefix_transfers, earlier_hashes)
+            first = prefix_transfers[0]
+            last_hash, ended = self._full_batches.pop(first.name, ("", began))
+            # A lookup of the earlier pages for each batch of a save would take quadratic time.
+            is_same_save = earlier_hashes[-1:] == [last_hash] and began < ended + BATCH_GAP_SECONDS_MAX
+            if earlier_hashes and not is_same_save:
+                self._save_lost_pages(pools, prefix_transfers, earlier_hashes)
+            if len(first.keys) == STORAGE_BATCH_SIZE:
+                self._full_batches[first.name] = (first.keys[-1], time.monotonic())
         return results
 
     @guarded
@@ -403,17 +414,20 @@ class HearthHiCache(HiCacheStorage):
         def submit_lookup(batch: BlockBatch) -> Job:
             return batch.client.submit_lookup(batch.page_keys, deadline_ms=self._settings.lookup_timeout_ms, is_use=False)
 
-        failures = run_jobs(pools, {transfer.name: earlier_hashes for transfer in saved}, submit_lookup)
-        lost_runs = [(name, run) for name, pool_failures in failures.items() for run in _lost_runs(pool_failures)]
-        if not lost_runs:
-            return
-        host_indices = self._tree.host_indices_before(saved[0].keys[0])
+        with without_layout_lease(self.registered_pools.values()):
+            failures = run_jobs(pools, {transfer.name: earlier_hashes for transfer in saved}, submit_lookup)
+            lost_runs = [(name, run) for name, pool_failures in failures.items() for run in _lost_runs(pool_failures)]
+            if not lost_runs:
+                return
+            host_indices = self._tree.host_indices_before(saved[0].keys[0])
         if host_indices is None:
             return
 
         indices_by_page = host_indices.view(len(earlier_hashes), -1)
         for name, run in lost_runs:
-            transfer = PoolTransfer(name, indices_by_page[run].flatten(), keys=earlier_hashes[run])
+            # The scheduler thus waits for at most one put, and not for the whole prefix.
+            with without_layout_lease(self.registered_pools.values()):
+                transfer = PoolTransfer(name, indices_by_page[run].flatten(), keys=earlier_hashes[run])
             # The next save of this prompt continues after a failure.
             if not _has_all_pages(self._put(pools, [transfer], run.start)):
                 return

@@ -19,6 +19,7 @@ from sglang.srt.mem_cache.hicache_storage import PoolTransfer
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 from sglang.srt.runtime_context import get_memory
 
+from ...engine.device.reserve import discard_reserved
 from ...engine.interface import Guard, require_overrides
 from ...errors import ConfigError
 from ..problems import report_failure
@@ -58,7 +59,8 @@ class HearthLinker(UnifiedCacheLinker):
         self._saves: deque[Future[bool]] = deque()
         self._lookups: WeakSet[LookupFuture] = WeakSet()
         self._store: SegmentStore | None = None
-        self._guard = Guard("SGLang")
+        self._guard = Guard("SGLang", discard_reserved)
+        problems = report_failure(self._guard, lambda: LinkerSettings.read(extra_config))
         self._resources = ExitStack()
         # After an error, the inner stack closes what was started so far.
         with self._guard, ExitStack() as resources:
@@ -66,9 +68,9 @@ class HearthLinker(UnifiedCacheLinker):
             _check_load_options()
             pool = DevicePool.of_engine(params, components)
             weights = WeightChanges.for_pool(params.token_to_kv_pool_allocator, settings)
-            self._store = SegmentStore(pool, weights, settings, self._guard, resources)
+            self._store = SegmentStore(pool, weights, settings, self._guard, problems, resources)
             self._resources = resources.pop_all()
-        self._resources.callback(report_failure(self._guard, lambda: settings).close)
+        self._resources.callback(problems.close)
 
     @staticmethod
     def _check_interface() -> None:

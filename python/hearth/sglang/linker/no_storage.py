@@ -4,6 +4,7 @@ from typing import Any
 
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 
+from ...engine.device.reserve import discard_reserved
 from ...engine.interface import Guard
 from ..problems import report_failure
 from ..settings import LinkerSettings
@@ -37,6 +38,7 @@ def reporting_substitute(guard: Guard) -> type[NoLinker]:
     class ReportingNoLinker(NoLinker):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__()
+            discard_reserved()
             self._problems = report_failure(guard, lambda: LinkerSettings.read(kwargs["extra_config"]))
 
         def close(self) -> None:

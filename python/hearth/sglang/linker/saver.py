@@ -14,6 +14,7 @@ from ... import Client
 from ...engine.device.pages import wait_for_device
 from ...engine.device.saver import SegmentSaver
 from ...engine.device.transfer import SegmentTransfer, WorkerPart
+from ...engine.reports.causes import LostSaves
 
 WAIT_SECONDS_MAX = 1
 """Time after its submission for which a save may wait until earlier puts release staging memory. It is short,
@@ -25,8 +26,9 @@ POLL_SECONDS = 0.002
 class RankSaves:
     """Saves segments from the device's pool. The public methods are for the scheduler's thread, and only `close` waits."""
 
-    def __init__(self, saver: SegmentSaver, device: torch.device) -> None:
+    def __init__(self, saver: SegmentSaver, device: torch.device, lost_saves: LostSaves) -> None:
         self._saver = saver
+        self._lost_saves = lost_saves
         self._device = device
         self._thread = ThreadPoolExecutor(1, "hearth-copies", initializer=use_own_stream, initargs=(device,))
 
@@ -60,6 +62,7 @@ class RankSaves:
         while True:
             # This releases the staging memory of earlier puts. No other thread does that for this saver.
             self._saver.process_completions()
+            self._lost_saves.record_counts(self._saver.take_counts())
             try:
                 with torch.inference_mode():
                     is_copied = self._saver.save([(transfer, part)], lambda *_: client)
@@ -70,10 +73,9 @@ class RankSaves:
             skipped = self._saver.take_skipped()
             if not is_copied:
                 return False
-            if not skipped:
-                return True
-            if time.monotonic() > deadline:
-                return False
+            if not skipped or time.monotonic() > deadline:
+                self._saver.skips.record_save(is_skipped=bool(skipped))
+                return not skipped
 
             # The staging memory is full. The next attempt begins with the first segment that did not fit.
             (first_skipped,) = skipped.values()

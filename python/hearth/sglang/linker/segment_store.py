@@ -19,8 +19,10 @@ from ...engine.device.reserve import ReservedTransport, take_reserved
 from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers
 from ...engine.interface import Guard
+from ...engine.reports.causes import LostSaves
 from ...engine.reports.compatibility import format_traits
 from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
+from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.reports.reporter import EngineReporter
 from ...engine.segments import count_segment_blocks
 from ...engine.weight_versions import UsedBlocks
@@ -46,7 +48,13 @@ class SegmentStore:
     """Looks up, loads and saves segments. All methods are for the scheduler's thread, and none waits for a node."""
 
     def __init__(
-        self, pool: DevicePool, weights: WeightChanges, settings: LinkerSettings, guard: Guard, resources: ExitStack
+        self,
+        pool: DevicePool,
+        weights: WeightChanges,
+        settings: LinkerSettings,
+        guard: Guard,
+        problems: ProblemReporter,
+        resources: ExitStack,
     ) -> None:
         """Opens the transport, and allocates the staging memory. Closing `resources` ends all threads and connections.
 
@@ -54,6 +62,7 @@ class SegmentStore:
             ConfigError: A page is too large, or the staging memory is too small.
         """
         self._pool = pool
+        self._problems = problems
         self._weights = weights
         self._settings = settings
         self._segment_pages = count_segment_blocks(pool.page_tokens, pool.pages.block_bytes, settings.segment_tokens)
@@ -186,7 +195,7 @@ class SegmentStore:
         # The end of the engine waits only briefly for puts that are still running.
         resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
         self._loads = RankLoads(self._transfers.loader)
-        self._saves = RankSaves(self._transfers.saver, cache.device)
+        self._saves = RankSaves(self._transfers.saver, cache.device, LostSaves(self._problems.set_problem))
         resources.callback(self._saves.close)
 
     def _stored_ends(self, request_id: str, jobs: list[Job], ends: range, pages_before: int) -> list[int]:
@@ -211,7 +220,7 @@ class SegmentStore:
     def _report_problems(self) -> None:
         if self._reporter:
             self._reporter.set_problem("weights", self._weights.problem)
-            self._reporter.set_problem("transport", self._transfers.transport.problem)
+        self._transfers.report_problems(self._problems)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
         """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt.

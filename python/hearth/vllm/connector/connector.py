@@ -20,6 +20,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
+from ...engine.device.reserve import discard_reserved
 from ...engine.interface import Guard, UnsupportedError, require_members, require_overrides
 from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
@@ -70,7 +71,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         super().__init__(vllm_config, role, kv_cache_config)
         self._problems = ProblemReporter(lambda: identity_of(vllm_config))
         self._lost_saves = LostSaves(self._problems.set_problem)
-        self._guard = Guard("vLLM", self._close_part)
+        self._guard = Guard("vLLM", self._turn_off)
         self._guard.report_to(self._problems)
         # Only the one for `role` is set, and neither after an error.
         self._scheduler: Scheduler | None = None
@@ -130,6 +131,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """Ends the transfers and the reports. vLLM calls this when the engine ends."""
         self._close_part()
         self._problems.close()
+
+    def _turn_off(self) -> None:
+        self._close_part()
+        discard_reserved()
 
     def _close_part(self) -> None:
         """Closes the scheduler or worker part, after which the connector transfers nothing."""
@@ -234,7 +239,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._worker:
             with self._guard:
                 self._worker.register(kv_caches)
-                self._problems.set_problem("path", self._worker.path_problem)
+                self._worker.report_problems(self._problems)
 
     def handle_preemptions(self, kv_connector_metadata: KVConnectorMetadata) -> None:
         """Records that a step begins, because this is vLLM's first call to a worker's connector in each step.
@@ -321,11 +326,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         stats = self._worker.take_stats()
         if stats:
             # Only transfers change the problems of a worker.
-            self._problems.set_problem("path", self._worker.path_problem)
-            if "saved_bytes" in stats.data:
-                self._lost_saves.record_success()
-            elif "save_failed_blocks" in stats.data:
-                self._lost_saves.record_loss()
+            self._worker.report_problems(self._problems)
+            self._lost_saves.record_counts(stats.data)
         return stats
 
     @classmethod

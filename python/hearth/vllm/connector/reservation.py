@@ -14,6 +14,9 @@ from ...engine.interface import UnsupportedError
 from ..internals import takes_all_device_memory
 from ..settings import Settings
 
+_plugin_errors: list[str] = []
+"""Why the plugin has reserved nothing. These are texts, because the stack of an exception would keep memory allocated."""
+
 
 def reserve_transports(config: VllmConfig, device: torch.device) -> None:
     """Opens a transport for each `HearthConnector` of an engine, and keeps it until the connector calls `take_transport`.
@@ -24,7 +27,12 @@ def reserve_transports(config: VllmConfig, device: torch.device) -> None:
         ConfigError: The settings of a connector are invalid.
     """
     for options in _connector_options(vars(config.kv_transfer_config)):
-        reserve_transport(device, Settings.read(options), _estimate_step_bytes(config))
+        settings = Settings.read(options)
+        try:
+            reserve_transport(device, settings, _estimate_step_bytes(config))
+        except Exception as error:
+            _plugin_errors.append(str(error))
+            raise
 
 
 def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> ReservedTransport:
@@ -34,10 +42,13 @@ def take_transport(config: VllmConfig, settings: Settings, device: torch.device)
 
     Raises:
         UnsupportedError: Nothing was reserved, and the engine's steps need all memory that is free now.
+        RuntimeError: The same after an error of the plugin, from whose text a `Guard` derives the cause and the fix.
     """
     if reserved := take_reserved(settings):
         return reserved
     if takes_all_device_memory(config):
+        if _plugin_errors:
+            raise RuntimeError(f"Hearth's plugin has failed: {_plugin_errors.pop()}")
         raise UnsupportedError(
             "vLLM has given all free GPU memory to its cache, and Hearth's plugin has not reserved any before",
             'add "hearth" to VLLM_PLUGINS if that variable is set, or set --gpu-memory-utilization 0.95',

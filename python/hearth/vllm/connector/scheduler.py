@@ -18,7 +18,7 @@ from ... import Job
 from ...client import KEYS_MAX, AdapterClient
 from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
-from ...engine.reports.causes import EngineProblem
+from ...engine.reports.causes import EngineProblem, SkippedSaves
 from ...engine.reports.layouts import EngineLayout
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
@@ -176,6 +176,7 @@ class Scheduler:
         self._steps = EngineSteps()
         # Free staging memory of the workers at their last report.
         self._free_blocks = 0
+        self._skips = SkippedSaves()
         self._has_reported_released_pages = False
         # When a save began that other requests might repeat, by its first key.
         self._recent_saves: dict[bytes, float] = {}
@@ -206,6 +207,7 @@ class Scheduler:
         self._follow_weight_changes(tracked)
 
         tokens = self._count_loadable_tokens(tracked) if may_load else 0
+        tracked.is_early = self._format is None
         if tokens is not None and self._groups.states:
             self._request_first_state(tracked, cached_tokens + tokens)
         return tokens
@@ -717,6 +719,8 @@ class Scheduler:
         is_first_step = tracked.save_queue is None
         if tracked.save_queue is None:
             tracked.save_queue = SaveQueue(end=first_token // self._geometry.segment_tokens)
+            if tracked.is_early:
+                self._look_up_cached_blocks(tracked, min(first_token, self._geometry.hashed_tokens(tracked.request)))
         chooses_checkpoints = self._requests_states or not self._groups.states
         if chooses_checkpoints and tracked.checkpoint_queue is None:
             tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token)
@@ -821,6 +825,7 @@ class Scheduler:
             else:
                 # The request has ended, or its weights have changed, so it will never save these segments.
                 self._count_skipped(end_segment - first_segment)
+                self._report_staging(is_skipped=True)
 
     @property
     def _lacks_workers(self) -> bool:
@@ -951,6 +956,7 @@ class Scheduler:
         if tracked.save_queue:
             for end_segment, first_segment in tracked.save_queue.skipped.items():
                 self._count_skipped(end_segment - first_segment)
+            self._report_staging(is_skipped=bool(tracked.save_queue.skipped))
         del self._requests[request.request_id]
 
     def _plan_last_saves(self, tracked: TrackedRequest) -> None:
@@ -1209,6 +1215,11 @@ class Scheduler:
             step_end = request.num_computed_tokens + output.num_scheduled_tokens.get(request.request_id, 0)
             return end in (step_end, self._places.prompt_end(request))
         return True
+
+    def _report_staging(self, *, is_skipped: bool) -> None:
+        """Records whether a request has ended with segments that wait for staging memory, and reports it if many do."""
+        self._skips.record_save(is_skipped=is_skipped)
+        self._reporter.set_problem("staging", self._skips.problem)
 
     def _count_skipped(self, segments: int) -> None:
         """Adds `segments` segments that will never be saved to the metric of skipped blocks."""

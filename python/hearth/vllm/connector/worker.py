@@ -15,7 +15,7 @@ from ...engine.device.loader import LoadResult
 from ...engine.device.pages import CachePages, memory_order
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, PlannedLoad, SegmentTransfer, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pinned_size
-from ...engine.reports.causes import EngineProblem
+from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
 from ...engine.weights import digest_of
 from ..identity import engine_id_of
@@ -314,10 +314,9 @@ class Worker:
         # Ranks with equal data take turns, so this worker stores only one in `replicas` blocks.
         return own_blocks * self.registration.replicas
 
-    @property
-    def path_problem(self) -> EngineProblem | None:
-        """Why the transfers of this worker take a slower path than they could."""
-        return self._transfers.transport.problem
+    def report_problems(self, reporter: ProblemReporter) -> None:
+        """Reports what limits the transfers of this worker now."""
+        self._transfers.report_problems(reporter)
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""

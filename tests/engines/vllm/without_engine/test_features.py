@@ -426,6 +426,7 @@ def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engin
     waiting = ours.add(prompt(10))
     until(lambda: ours.step() or (running.is_finished() and waiting.is_finished()))
     assert ours.serve(stored) == 512
+    assert other.serve(running.prompt_token_ids[:1_025]) == 1_024, "the running request has saved its start too"
     # The early prompt is not stale, so its next turn saves all of it.
     continued = early + prompt(512)
     ours.serve(continued, new_tokens=20)

@@ -26,7 +26,7 @@ from hearth.engine.device import path_in_use, reserve, self_test, transport, wor
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.staging import StagingBuffer
 from hearth.engine.device.transport import DeviceTransport
-from hearth.engine.interface import UnsupportedError
+from hearth.engine.interface import Guard, UnsupportedError
 from hearth.vllm import Settings, install_plugin
 from hearth.vllm.connector import reservation
 from hearth_testkit import Node
@@ -273,7 +273,46 @@ def test_the_plugin_takes_its_memory_before_vllm_measures_what_is_free(monkeypat
         assert reserved.save_batch_bytes >= sizes["step_bytes"]
         # The self-test of the cache may still select the portable path.
         reserved.release().gpu = None
-        assert calls.torch.empty.call_args.args == (reserved.save_batch_bytes + reserve.LOAD_DEVICE_BYTES,)
+        assert calls.torch.empty.call_args.args == (reserved.save_batch_bytes + reserve.COPY_DEVICE_BYTES,)
+
+
+def test_the_error_of_the_plugin_is_the_reported_cause(monkeypatch):
+    config, options, guard = served(), {"addr": "127.0.0.1:1"}, Guard("vLLM")
+    config.kv_transfer_config = SimpleNamespace(kv_connector="HearthConnector", kv_connector_extra_config=options)
+    config.cache_config = SimpleNamespace(enable_extensible_kv_cache=True, gpu_memory_utilization=None)
+    monkeypatch.setattr(reserve, "ReservedTransport", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    with pytest.raises(torch.OutOfMemoryError):
+        reservation.reserve_transports(config, CPU)
+    with guard:
+        reservation.take_transport(config, Settings.read(options), CPU)
+    assert "CUDA out of memory" in guard.problem.cause and "leave more memory free" in guard.problem.fix
+
+
+def test_a_refused_engine_frees_its_reservation(engine, cluster: list[Node], fake_gpu: FakeGpu, monkeypatch):
+    shorten_self_test(monkeypatch)
+    reserve.reserve_transport(CPU, Settings(cluster[0].addr, ring_bytes=8 << 20, staging_bytes=128 << 20))
+    reserved = reserve._reserved[-1].release()
+    assert reserved.gpu
+    monkeypatch.setattr("hearth.vllm.connector.connector.check_supported", Mock(side_effect=UnsupportedError("cause", "fix")))
+    engine(ranks=1)
+    assert reserved.gpu is None and not reserve._reserved
+
+
+def test_the_temporary_copies_of_a_gather_stay_within_their_limit(monkeypatch):
+    layers = [layer.clone() for layer in layers_in("LBHNC")]
+    limit_bytes, numbers = 3 * layers[0][0].nbytes, [5, 1, 7, 2, 8]
+    monkeypatch.setattr("hearth.engine.device.pages.GATHER_BYTES_MAX", limit_bytes)
+    expected = torch.stack(layers, dim=1)[numbers].view(torch.uint8).view(-1)
+    gathered, sizes = torch.empty_like(expected), []
+
+    def select(*arguments: Any) -> torch.Tensor:
+        copy = torch.index_select(*arguments)
+        sizes.append(copy.nbytes)
+        return copy
+
+    monkeypatch.setattr(torch.Tensor, "index_select", select)
+    CachePages([layers], [1]).gather([numbers], gathered)
+    assert torch.equal(gathered, expected) and max(sizes) <= limit_bytes
 
 
 def test_without_the_plugin_no_memory_is_taken_that_the_engine_needs():

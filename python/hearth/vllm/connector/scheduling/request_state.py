@@ -193,6 +193,8 @@ class TrackedRequest:
     traceparent: str
     is_stale: bool = False
     """Whether its pages may depend on earlier weights. It then neither loads nor saves blocks."""
+    is_early: bool = False
+    """Whether it has started before the engine could use the store, so that its first blocks were neither checked nor saved."""
     lookup: RequestLookup | None = None
     cached_lookup: RequestLookup | None = None
     """The lookup of the blocks in the engine's own cache, until those that the store lacks are in `save_queue`."""

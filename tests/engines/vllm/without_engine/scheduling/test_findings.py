@@ -16,7 +16,8 @@ from test_tier import BLOCK_TOKENS, REQUESTS, Memory, asked, chunks
 from vllm.v1.kv_offload.base import ReqContext
 
 from hearth.engine.device.saver import SegmentSaver
-from hearth.engine.reports.causes import LOST_SAVES_MIN
+from hearth.engine.device.staging import StagingBuffer
+from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_SKIPPED, SKIPPED_SAVES_MIN
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.connector.worker import Worker
 from hearth_testkit import Node, until
@@ -94,6 +95,27 @@ def test_an_engine_that_drops_its_saves_is_reported_until_it_saves_again(engine,
     wait_for_finding(own_node, "engine_limited", "it saves nothing")
     ours.serve(prompt(300))
     until(lambda: own_node.findings() == {})
+
+
+@pytest.mark.parametrize("skipped", ["checkpoints", "segments"])
+def test_a_constant_lack_of_staging_memory_is_reported(engine, own_node, monkeypatch, skipped: str):
+    if skipped == "checkpoints":
+        # Segments are staged without this figure.
+        monkeypatch.setattr(SegmentSaver, "free_bytes", 0)
+    else:
+        monkeypatch.setattr(StagingBuffer, "take", lambda *_: None)
+        monkeypatch.setattr(SegmentSaver, "_stage_checkpoint", lambda *_: [])
+    ours = engine("sliding window", ranks=1)
+    for _ in range(SKIPPED_SAVES_MIN):
+        ours.answer(prompt(600))
+    wait_for_finding(own_node, "engine_limited", SAVES_SKIPPED.cause)
+
+
+def test_a_reduced_pin_is_reported(engine, own_node, monkeypatch):
+    buffers = [StagingBuffer(1 << 20, torch.device("cpu")) for _ in range(2)]
+    monkeypatch.setattr("hearth.engine.device.worker_transfers._allocate_staging", lambda *_: buffers)
+    engine(ranks=1)
+    wait_for_finding(own_node, "engine_limited", "pins only", "ulimit -l")
 
 
 def test_engines_with_different_settings_are_alone(engine, own_node):
