@@ -256,6 +256,20 @@ class PageNumbers(Protocol):
 
 
 @dataclass(frozen=True)
+class CachedPageNumbers:
+    """The whole pages that vLLM's own cache has under the hashes of a prompt. A missing page has the number 0."""
+
+    manager: "KVCacheManager"
+    group: int
+    hashes: Sequence[bytes]
+    hashes_per_page: int
+
+    def __getitem__(self, positions: slice, /) -> list[int]:
+        page_hashes = self.hashes[self.hashes_per_page - 1 :: self.hashes_per_page][positions]
+        return [cached_pages(self.manager, [self.group], page_hash)[self.group] for page_hash in page_hashes]
+
+
+@dataclass(frozen=True)
 class LazyPageNumbers:
     """Converts only some of vLLM's blocks to page numbers, because a long prompt has thousands."""
 

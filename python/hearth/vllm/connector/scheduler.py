@@ -25,6 +25,7 @@ from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..internals import (
+    CachedPageNumbers,
     LazyPageNumbers,
     cached_pages,
     computed_tokens_min,
@@ -56,7 +57,7 @@ from .scheduling.save_queue import SaveQueue
 from .scheduling.shared_loads import SharedLoads
 from .scheduling.shared_prefill import PrefillTurn, SharedPrefill
 from .scheduling.steps import STEPS_MAX, EngineSteps, Step
-from .scheduling.transfer_builder import TransferBuilder
+from .scheduling.transfer_builder import PagesByGroup, TransferBuilder
 from .segment_format import SegmentFormat
 
 if TYPE_CHECKING:
@@ -167,8 +168,8 @@ class Scheduler:
         self.cache_manager: KVCacheManager
         """vLLM's owner of all pages, which vLLM passes before the first step."""
         self._loads: list[PlannedLoad] = []
-        # The saves of the requests that have ended since the last step was planned.
-        self._last_saves: list[tuple[Request, SegmentTransfer]] = []
+        # The requests that have ended since the last step was planned.
+        self._ended: list[TrackedRequest] = []
         self._admission = LoadAdmission(config, cache)
         self._stats = HearthStats()
         self._finished_hints = FinishedHints(settings.save_timeout_ms)
@@ -586,8 +587,9 @@ class Scheduler:
         saves = self._plan_requests(scheduled, step_tokens)
         if self._groups.states:
             saves += self._plan_states(output)
-        saves += [transfer for request, transfer in self._last_saves if self._is_still_cached(request, transfer)]
-        self._last_saves.clear()
+        for tracked in self._ended:
+            saves += self._plan_last_saves(tracked)
+        self._ended.clear()
         # This starts the measurement of the step's duration, which `take_output` ends. The time to compute a prompt is
         # estimated from such durations, as a function of the step's tokens and its attention work (`count_pairs`).
         self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
@@ -914,7 +916,7 @@ class Scheduler:
 
         # Keys do not depend on the weights, so a recent save under the former layout would suppress one under the new layout.
         self._recent_saves.clear()
-        self._last_saves.clear()
+        self._ended.clear()
         # The next step then passes each running request to `_plan_request`, which records its prompt as stale.
         self._idle_until_token.clear()
         for tracked in self._requests.values():
@@ -942,7 +944,7 @@ class Scheduler:
         # The computed blocks stay in vLLM's own cache. The first one may have got its hash after the last step was planned.
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
-        self._plan_last_saves(tracked)
+        self._ended.append(tracked)
         # The keys of a stale request name blocks of the current weights, which the request has neither loaded nor saved.
         if self._format and not tracked.is_stale:
             if tracked.hints:
@@ -959,14 +961,14 @@ class Scheduler:
             self._report_staging(is_skipped=bool(tracked.save_queue.skipped))
         del self._requests[request.request_id]
 
-    def _plan_last_saves(self, tracked: TrackedRequest) -> None:
-        """Keeps for the next step the saves of the blocks that vLLM has hashed only after it has planned a request's last step.
+    def _plan_last_saves(self, tracked: TrackedRequest) -> list[SegmentTransfer]:
+        """Returns the saves of the blocks that vLLM has hashed only after it has planned the last step of an ended request.
 
         Hashes are late with asynchronous scheduling, and if they include the next token for a draft model. vLLM runs a further
-        step after a request has ended. A model with windows or states could not continue after these blocks alone.
+        step after a request has ended. It keeps no windows for these blocks.
         """
-        if tracked.save_queue is None or self._groups.needs_checkpoints or not self._may_save(tracked):
-            return
+        if tracked.save_queue is None or self._groups.windows or not self._may_save(tracked):
+            return []
         request = tracked.request
         # The last token is never computed.
         computed_tokens = min(request.num_computed_tokens, request.num_tokens - 1)
@@ -974,17 +976,7 @@ class Scheduler:
         transfers = self._plan_saves(tracked, tracked.save_queue, end, retried_segments_max=0)
         if tracked.checkpoint_queue:
             transfers += self._plan_checkpoints(tracked, tracked.checkpoint_queue.take(end))
-        self._last_saves += [(request, transfer) for transfer in transfers]
-
-    def _is_still_cached(self, request: "Request", transfer: SegmentTransfer) -> bool:
-        """Returns whether the pages of a save still have the blocks of a request that has released them (INV-SAME)."""
-        first = transfer.depth * self._geometry.segment_tokens
-        for group, pages in zip(self._groups.in_segments, transfer.pages, strict=True):
-            for page_count, page in enumerate(pages, start=1):
-                prefix_hash = self._geometry.hash_before(request, first + page_count * self._groups.page_tokens[group])
-                if not is_cached_page(self.cache_manager, group, page, prefix_hash):
-                    return False
-        return True
+        return transfers
 
     def _execute_hints(self, tracked: TrackedRequest) -> None:
         """Starts to execute the hints of a finished request for its segments and for its checkpoints."""
@@ -1065,7 +1057,7 @@ class Scheduler:
 
         transfers = []
         for first_segment, end_segment in runs:
-            pages = self._pages_of(tracked.request.request_id)
+            pages = self._pages_of(tracked.request)
             run = self._transfers.segments(tracked, pages, range(first_segment, end_segment))
             for transfer in self._without_released_pages(run):
                 transfers += self._plan_run(tracked, transfer)
@@ -1119,7 +1111,7 @@ class Scheduler:
             return
         # vLLM releases pages from the start of a prompt, so the later segments have their pages if the first one has.
         first = missing_runs[0].start
-        first_segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
+        first_segment = self._transfers.segments(tracked, self._pages_of(tracked.request), range(first, first + 1))
         if not first_segment.has_all_pages():
             # The segment is behind the window of its layers, so the engine has no pages from which to save it.
             return
@@ -1164,7 +1156,7 @@ class Scheduler:
 
         `states` has the page with the state at that position, for each group of recurrent layers.
         """
-        pages = self._pages_of(tracked.request.request_id)
+        pages = self._pages_of(tracked.request)
         checkpoint = self._transfers.saved_checkpoint(tracked, pages, states, end)
         if not all(transfer.has_all_pages() for transfer in checkpoint):
             self._report_released_pages()
@@ -1239,6 +1231,12 @@ class Scheduler:
             self._requests[name] = TrackedRequest(request, hints, adapter_of(request), traceparent)
         return self._requests[name]
 
-    def _pages_of(self, request: str) -> list[LazyPageNumbers]:
+    def _pages_of(self, request: "Request") -> PagesByGroup:
         """Returns the pages of a request, by group of layers."""
-        return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request).blocks]
+        if request.is_finished():
+            # Other requests may have taken its pages, so only those that vLLM still has in its cache are safe (INV-SAME).
+            return {
+                group: CachedPageNumbers(self.cache_manager, group, request.block_hashes, page_tokens // self._hash_tokens)
+                for group, page_tokens in self._groups.page_tokens.items()
+            }
+        return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request.request_id).blocks]

@@ -52,6 +52,7 @@ import hearth
 from hearth.client import AdapterClient
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import CopyStream, DirectStream
+from hearth.vllm.connector.geometry import BlockGeometry
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.scheduling import shared_prefill
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
@@ -313,6 +314,23 @@ def test_a_conversation_moves_between_two_engines(engine: Callable[..., Engine],
         cached = engines[turn % 2].serve(tokens, new_tokens=60)
         assert cached > known - SEGMENT_TOKENS or not turn
         tokens += [5] * 60
+
+
+@pytest.mark.parametrize(("next_prompt_tokens", "stored_tokens"), [(100, 512), (590, 496)])
+def test_a_block_with_a_late_hash_is_saved_after_its_request_unless_its_page_is_reused(
+    engine: Callable[..., Engine], monkeypatch: pytest.MonkeyPatch, next_prompt_tokens: int, stored_tokens: int
+):
+    """The longer of the next prompts needs the released pages in the step that would save them."""
+    ours, tokens = engine(pages=140), prompt(512)
+    pool = ours.scheduler.kv_cache_manager.block_pool
+    pool.get_new_blocks(pool.get_num_free_blocks() - 40)
+    with monkeypatch.context() as patch:
+        patch.setattr(BlockGeometry, "hashed_tokens", lambda _, request: (request.num_tokens - 1) // PAGE_TOKENS * PAGE_TOKENS)
+        ours.answer(tokens)
+    # Without a lookup, the next request starts in the next step.
+    monkeypatch.setattr(ours.scheduler.connector._scheduler, "_is_loading_disabled", True)
+    ours.serve(prompt(next_prompt_tokens))
+    assert engine().serve(tokens + prompt(50)) == stored_tokens
 
 
 def test_a_load_writes_only_the_pages_between_the_cached_blocks_and_the_last_token(engine: Callable[..., Engine]):

@@ -1,7 +1,7 @@
 """The keys and the page numbers of a request's segments and checkpoints. The scheduler decides which to transfer."""
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import ceil
 
@@ -12,6 +12,8 @@ from ..caches import LayerGroups
 from ..geometry import BlockGeometry
 from ..segment_format import CHECKPOINT_PREFIX
 from .request_state import TrackedRequest
+
+PagesByGroup = Sequence[PageNumbers] | Mapping[int, PageNumbers]
 
 
 class TransferBuilder:
@@ -40,7 +42,7 @@ class TransferBuilder:
         return [prefix + hashes[end // hash_tokens - 1] for end in ends]
 
     def segments(
-        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
+        self, tracked: TrackedRequest, pages: PagesByGroup, segments: range, wanted: range | None = None
     ) -> SegmentTransfer:
         """Returns the transfer that loads or saves a request's segments at the positions `segments`.
 
@@ -58,9 +60,7 @@ class TransferBuilder:
             traceparent=tracked.traceparent,
         )
 
-    def load(
-        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], wanted: range, *, has_checkpoint: bool
-    ) -> list[SegmentTransfer]:
+    def load(self, tracked: TrackedRequest, pages: PagesByGroup, wanted: range, *, has_checkpoint: bool) -> list[SegmentTransfer]:
         """Returns the transfers that load the tokens `wanted`: their segments, and the checkpoint at their end if there is one.
 
         Only the pages of these tokens are written. Other requests may be reading the earlier ones.
@@ -80,7 +80,7 @@ class TransferBuilder:
         return [_without_unneeded_start(self.segments(tracked, pages, segments, wanted)), *checkpoint]
 
     def saved_checkpoint(
-        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], end: int
+        self, tracked: TrackedRequest, pages: PagesByGroup, states: dict[int, int], end: int
     ) -> list[SegmentTransfer]:
         """Returns the transfers that save a checkpoint after `end` tokens. `states` has the page of each group with a state."""
         return self._checkpoint(tracked, states, end, partial(self._select_to_save, pages, end=end))
@@ -126,7 +126,7 @@ class TransferBuilder:
         page_tokens = self._groups.page_tokens[group]
         return range(tokens.start // page_tokens, ceil(tokens.stop / page_tokens))
 
-    def _select(self, pages: Sequence[PageNumbers], group: int, positions: range, wanted: range) -> Sequence[int]:
+    def _select(self, pages: PagesByGroup, group: int, positions: range, wanted: range) -> Sequence[int]:
         """Returns a group's page numbers at `positions`. A page with none of the tokens `wanted` gets the number 0."""
         wanted_positions = self._positions(group, wanted)
         first = max(positions.start, wanted_positions.start)
@@ -136,7 +136,7 @@ class TransferBuilder:
         # Unlike a list, an array reaches the workers without an object for each number.
         return array("i", before + pages[group][first:end] + after)
 
-    def _select_to_save(self, pages: Sequence[PageNumbers], group: int, positions: range, end: int) -> Sequence[int]:
+    def _select_to_save(self, pages: PagesByGroup, group: int, positions: range, end: int) -> Sequence[int]:
         """Returns a group's page numbers at `positions` for the checkpoint after `end` tokens.
 
         The size of a part follows from `end`, so another page of the request takes the place of one that vLLM has not allocated.
