@@ -11,6 +11,9 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, patch
 
+TOKEN_SECONDS = 0.05
+"""The time for a token that the connector assumes. A step without a model is so fast that no load would be worthwhile."""
+
 KERNEL_PACKAGES = (
     "cuda",
     "cutlass",
@@ -72,8 +75,9 @@ def patch_hearth() -> None:
     from .host_memory import compute_copies_on_host
 
     Scheduler._worker_count = property(lambda _: 1, do_nothing)
-    # A step without a model is faster than any load, so the connector would rightly prefer to compute.
-    replace("hearth.vllm.connector.scheduling.load_cost.ComputeSpeed.seconds", lambda _, first, last: float(last - first))
+    replace(
+        "hearth.vllm.connector.scheduling.load_cost.ComputeSpeed.seconds", lambda _, first, last: TOKEN_SECONDS * (last - first)
+    )
     # The child would lack these patches. The worker still runs the self-test in its own process.
     replace("hearth.engine.device.self_test.check_in_child", lambda *_: SelfTestResult())
     compute_copies_on_host()
