@@ -82,6 +82,8 @@ class RunningLoad:
     """The gets without a result, from the oldest on."""
     copy_count: int = 0
     """Number of copies to the device that may still run."""
+    is_cancelled: bool = False
+    """Whether the engine no longer needs the load, whose missing blocks are then no failure."""
 
     @property
     def is_finished(self) -> bool:
@@ -208,8 +210,9 @@ class SegmentLoader:
         self._release_finished_copies()
 
         for load in self._loads:
+            load.is_cancelled |= load.planned.request in cancelled_requests
             is_late = load.deadline is not None and now > load.deadline.at
-            if is_late or load.planned.request in cancelled_requests:
+            if is_late or load.is_cancelled:
                 # The cancelled gets still pass through `_receive`, which shortens the load to the blocks that have arrived.
                 self._stop(load, load.requested_end, load.jobs)
             elif load.deadline is None and all(_has_passed(event) for event in load.start_events):
@@ -322,8 +325,9 @@ class SegmentLoader:
         hits_end = batch.first + hit_count
         # A miss at or after `load.end` changes nothing, because the load was already shortened.
         if hit_count < len(batch.rows) and hits_end < load.end:
+            if not load.is_cancelled:
+                self._failed_loads.check(load.planned.request, job)
             # The blocks after a gap are useless.
-            self._failed_loads.check(load.planned.request, job)
             later_jobs = [other for other in load.jobs if self._batches[other].first > batch.first]
             self._stop(load, hits_end, later_jobs)
 

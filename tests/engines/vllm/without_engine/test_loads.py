@@ -203,6 +203,24 @@ def test_a_load_ends_before_a_missing_block_and_logs_its_trace(loads: Loads, cap
     assert f"request='request' trace_id={'a' * 32}" in caplog.text
 
 
+@pytest.mark.parametrize(("loads", "is_aborted"), [(500, False), (30_000, True)], indirect=["loads"])
+def test_a_stalled_load_is_logged_unless_its_request_is_aborted(
+    loads: Loads, cluster: list[Node], caplog: pytest.LogCaptureFixture, *, is_aborted: bool
+):
+    loads.stream.load_buffers = Mock(wraps=loads.stream.load_buffers)
+    try:
+        for node in cluster:
+            node.pause()
+        loads.submit(("request", "normal"))
+        until(lambda: loads.stream.load_buffers.called)
+        loads.loader.cancel(["request"] * is_aborted)
+        assert loads.wait() == [("request", 0)]
+    finally:
+        for node in cluster:
+            node.resume()
+    assert ("a load from Hearth failed" in caplog.text) != is_aborted
+
+
 def test_an_error_of_the_device_is_a_miss_and_later_loads_work(loads: Loads):
     loads.stream.to_device = Mock(side_effect=torch.OutOfMemoryError())
     loads.submit(("failed", "normal"))
