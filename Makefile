@@ -224,7 +224,7 @@ check:
 check-all:
 	$(MAKE) --keep-going check $(CHECK_PARTS)
 
-check-vllm-kinds: test-vllm-kinds
+check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm-recipes: test-vllm-recipes test-vllm-newest-server
 check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm

@@ -91,7 +91,7 @@ test-lmcache-adapter: lmcache-environment
 INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
-.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-lmcache test-indexers test-agents
+.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
 .PHONY: test-vllm-recipes test-vllm-newest-server test-dynamo test-sglang-server
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
@@ -103,11 +103,19 @@ test-vllm-sharing: vllm-environment
 
 # Runs the tests of vLLM that no other target runs.
 test-vllm: vllm-environment
-	$(VLLM_TESTS) --ignore test_kinds.py --ignore test_sharing.py --ignore without_engine $(PYTEST_FLAGS)
+	$(VLLM_TESTS) --ignore test_kinds.py --ignore test_sharing.py --ignore without_engine --ignore gpu_host $(PYTEST_FLAGS)
 
 # Runs an engine of each kind of attention for an hour, while the nodes stall and requests are aborted.
 test-soak: vllm-environment
 	export SOAK_SECONDS=$(or $(SOAK_SECONDS),3600) && $(VLLM_TESTS) test_faults.py -k soak -s -o faulthandler_timeout=0
+
+# Runs the connector on a model of a host with eight GPUs (docs/internals/adapters.md).
+test-gpu-host: vllm-newest-environment
+	$(VLLM_NEWEST_TESTS) gpu_host $(PYTEST_FLAGS)
+
+# Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
+gpu-host-figures: vllm-newest-environment
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
 
 # Runs vLLM's CUDA worker on the fake driver with each published recipe (docs/internals/adapters.md).
 test-vllm-recipes: vllm-recipes-environment

@@ -1,0 +1,216 @@
+"""The store of the model, which replaces the native classes of the package `hearth` and ends jobs in virtual time.
+
+It keeps only the size of each block.
+"""
+
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Any, Self
+
+from hearth import ClosedError, logs
+
+from .clock import clock, now
+
+GET_BYTES_PER_SECOND = 6e9
+"""The measured speed at which the client of one rank copies the blocks of gets."""
+PUT_BYTES_PER_SECOND = 3.9e9
+"""The measured speed at which the client of one rank copies the blocks of puts."""
+
+
+@dataclass
+class Store:
+    """The blocks and the speeds of the store. With the speeds that it has by default, every job ends at once."""
+
+    get_bytes_per_second: float = inf
+    """Speed of the gets of each rank. With 0, the store answers lookups but no gets."""
+    put_bytes_per_second: float = inf
+    sizes: dict[tuple[bytes, bytes, int], int] = field(default_factory=dict)
+    """The size of each entry, by its layout, key and part."""
+
+
+class Results(list[bool]):
+    """The form of `BlockResults` in the model."""
+
+    def __init__(self, statuses: list[str]) -> None:
+        super().__init__(status in ("host", "stored", "claimed") for status in statuses)
+        self.statuses = statuses
+        self.prefix = self.index(False) if False in self else len(self)
+
+
+class CompletionQueue:
+    """The form of `hearth.CompletionQueue` in the model."""
+
+    def __init__(self) -> None:
+        self._jobs: list[Job] = []
+        self._eventfd = os.eventfd(0)
+
+    def fileno(self) -> int:
+        return self._eventfd
+
+    def add(self, job: "Job") -> None:
+        self._jobs.append(job)
+        os.eventfd_write(self._eventfd, 1)
+
+    def drain(self) -> list["Job"]:
+        jobs = self._jobs
+        self._jobs = []
+        if jobs:
+            os.eventfd_read(self._eventfd)
+        return jobs
+
+
+class Job:
+    """The form of `hearth.Job` in the model. If a job is cancelled or late, all its blocks are misses."""
+
+    trace_id = ""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._results = None
+        self._queue = None
+
+    def end(self, execute: Callable[[], Results]) -> None:
+        if self._results is None:
+            self._results = execute()
+            self.notify(self._queue)
+
+    def cancel(self) -> None:
+        self.end(lambda: Results(["deadline"] * self._count))
+
+    def notify(self, queue: CompletionQueue | None) -> None:
+        self._queue = queue
+        if queue and self.done():
+            queue.add(self)
+
+    def done(self) -> bool:
+        return self._results is not None
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return clock.wait(self.done, timeout)
+
+    def result(self) -> Results:
+        self.wait()
+        return self._results
+
+
+class StoreClient:
+    """The form of `NativeClient` in the model. It copies the blocks of one get and of one put at a time."""
+
+    def __init__(self, store: Store, *_: object) -> None:
+        self._store = store
+        self._parts = range(1)
+        # When the last get and the last put end.
+        self._idle_at: dict[str, float] = defaultdict(float)
+
+    def with_parts(self, first: int, end: int, count: int) -> Self:
+        other = copy(self)
+        other._parts = range(first, end)
+        return other
+
+    def with_trace(self, traceparent: str) -> Self:
+        return self
+
+    def close(self) -> None:
+        """Does nothing, because the model has no connections."""
+
+    def report_bandwidth(self, *_: object) -> None:
+        """Does nothing, because the model has no router."""
+
+    def report_engine(self, *_: object) -> None:
+        """Ends the reporting thread, which does not run on the model's clock."""
+        raise ClosedError
+
+    def submit_lookup(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
+        keys = list(keys)
+        return self._answer(keys, partial(self._look_up, layout, keys))
+
+    submit_locate = submit_lookup
+
+    def submit_claim(self, layout: bytes, keys: Iterable[bytes], *_: object) -> Job:
+        """Grants every claim, because the model has one engine at a time."""
+        keys = list(keys)
+
+        def claim() -> Results:
+            stored = self._look_up(layout, keys).prefix
+            statuses = ["stored"] * stored + ["not_stored"] * (len(keys) - stored)
+            if stored < len(keys):
+                statuses[stored] = "claimed"
+            return Results(statuses)
+
+        return self._answer(keys, claim)
+
+    def submit_get(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, urgency: str) -> Job:
+        def get(keys: list[bytes], sizes: list[int]) -> Results:
+            return self._look_up(layout, keys)
+
+        return self._transfer("get", get, self._store.get_bytes_per_second, keys, buffers, deadline_ms)
+
+    def submit_put(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, *options: Any) -> Job:
+        def put(keys: list[bytes], sizes: list[int]) -> Results:
+            (part,) = self._parts
+            for key, size_bytes in zip(keys, sizes, strict=True):
+                self._store.sizes[layout, key, part] = size_bytes
+            return Results(["stored"] * len(keys))
+
+        return self._transfer("put", put, self._store.put_bytes_per_second, keys, buffers, deadline_ms)
+
+    def _look_up(self, layout: bytes, keys: list[bytes]) -> Results:
+        statuses = []
+        for key in keys:
+            has_all_parts = all((layout, key, part) in self._store.sizes for part in self._parts)
+            statuses.append("host" if has_all_parts else "not_stored")
+        return Results(statuses)
+
+    def _answer(self, keys: list[bytes], execute: Callable[[], Results]) -> Job:
+        """Returns a job that has already ended with the results of `execute`."""
+        with clock.counting_cpu(counts_cpu=False):
+            job = Job(len(keys))
+            job.end(execute)
+            return job
+
+    def _transfer(
+        self, direction: str, execute: Callable[..., Results], bytes_per_second: float, keys: Any, buffers: Any, deadline_ms: int
+    ) -> Job:
+        """Returns a job that calls `execute` when its blocks are copied, after those of earlier jobs in the same direction."""
+        with clock.counting_cpu(counts_cpu=False):
+            keys = list(keys)
+            job = Job(len(keys))
+            sizes = [buffer.nbytes for buffer in buffers]
+            deadline = now() + deadline_ms / 1_000
+            if bytes_per_second == 0:
+                clock.call_at(deadline, job.cancel)
+                return job
+
+            starts_at = max(now(), self._idle_at[direction])
+            ends_at = starts_at + sum(sizes) / bytes_per_second
+            self._idle_at[direction] = min(ends_at, deadline)
+
+            copy_blocks = partial(execute, keys, sizes)
+            if ends_at > deadline:
+                clock.call_at(deadline, job.cancel)
+            elif bytes_per_second == inf:
+                job.end(copy_blocks)
+            else:
+                clock.call_at(ends_at, partial(job.end, copy_blocks))
+            return job
+
+
+def use_store(store: Store) -> None:
+    """Makes all clients that are created from now on use a store."""
+    # The thread that reads the native log waits in real time, so it would never let another virtual thread run.
+    logs.start_reader = lambda descriptor: None
+
+    replacements = {"NativeClient": partial(StoreClient, store), "CompletionQueue": CompletionQueue}
+    # Each module that has imported a class has a name of its own for it.
+    for module_name, module in list(sys.modules.items()):
+        if module_name.partition(".")[0] != "hearth":
+            continue
+        for name, replacement in replacements.items():
+            if name in vars(module):
+                setattr(module, name, replacement)
