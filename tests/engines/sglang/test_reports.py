@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
-from engine import PROMPT_TOKENS, Engine, prompt
+from engine import PROMPT_TOKENS, Engine, of_rank, prompt
 from models import PAGE_TOKENS
 from renaming import renamed
 from scheduler import finish_request
@@ -74,8 +74,10 @@ def test_a_setting_that_limits_sharing_is_a_finding(named_engine, node, options,
 def test_saves_that_do_not_arrive_are_a_finding_until_one_does(named_engine, node):
     ours = named_engine(save_timeout_ms=100)
     node.pause()
-    for _ in range(LOST_SAVES_MIN):
-        ours.save(prompt())
+    # The report names the rank, which a real process has all the time.
+    with of_rank(0, 1):
+        for _ in range(LOST_SAVES_MIN):
+            ours.save(prompt())
     node.resume()
     until(lambda: SAVES_FAIL.cause in node.findings().get("engine_limited", ""))
     ours.set_timeouts(save_timeout_ms=10_000)

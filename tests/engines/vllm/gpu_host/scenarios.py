@@ -55,7 +55,8 @@ class Scenarios:
         entries = len(self._store.sizes) / len(PROMPTS)
         stored_bytes = sum(self._store.sizes.values()) / len(PROMPTS)
         yield "entries for a prompt", entries
-        yield "pages of all ranks for an entry", RANKS * (PROMPT_TOKENS // self._shape.block_tokens) / entries
+        # The checkpoint at the end of a prompt has one further entry for each shard.
+        yield "tokens of a shard for an entry", PROMPT_TOKENS / (entries / self._shape.shards - 1)
         yield "stored GB for a prompt", stored_bytes / 1e9
         yield "stored / distinct bytes", stored_bytes / self._shape.distinct_bytes(PROMPT_TOKENS)
 

@@ -67,8 +67,8 @@ def test_each_distinct_shard_is_stored_once(model: str) -> None:
 
 
 @all_models
-def test_a_prompt_has_sixteen_times_fewer_entries_than_pages(model: str) -> None:
-    assert figures(model)["fill"]["pages of all ranks for an entry"] >= 16
+def test_a_prompt_has_at_most_one_entry_for_256_tokens_of_a_shard(model: str) -> None:
+    assert figures(model)["fill"]["tokens of a shard for an entry"] >= 256
 
 
 @policy_models
