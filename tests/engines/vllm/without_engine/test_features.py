@@ -423,6 +423,8 @@ def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engin
         running = ours.add(prompt(1_500))
         ours.step()
     assert not reporter._problems
+    # These steps take no time, so a request could otherwise end before the lookup of its start.
+    ours.scheduler.connector._scheduler._wait_for = lambda job, is_new: job.wait()
     waiting = ours.add(prompt(10))
     until(lambda: ours.step() or (running.is_finished() and waiting.is_finished()))
     assert ours.serve(stored) == 512
