@@ -41,6 +41,15 @@ class LoadDeadline:
             slack_seconds = max(SLACK_SECONDS_MIN, SLACK * self.compute_seconds)
         self.at = self.began + min(slack_seconds, self.stall_seconds)
 
+    @property
+    def batch_bytes_max(self) -> int:
+        """Limit of one get. Only a finished get counts as progress, so a larger one could miss the deadline although its bytes
+        arrive faster than they could be computed.
+        """
+        if self.compute_seconds is None or self.compute_seconds <= SLACK_SECONDS_MIN:
+            return self.size_bytes
+        return int(self.size_bytes * max(SLACK, SLACK_SECONDS_MIN / self.compute_seconds))
+
     def saved_seconds(self, size_bytes: int) -> float:
         """Returns the time that `size_bytes` of this load save, which is the time that the engine needs to compute them."""
         if self.compute_seconds is None:

@@ -276,6 +276,8 @@ class SegmentLoader:
 
     def _request(self, load: RunningLoad, bytes_max: int) -> None:
         """Starts gets for the next keys of a load, until the load has `bytes_max` in flight or the staging memory is full."""
+        assert load.deadline is not None, "a load has a deadline before its first get"
+        batch_bytes = min(self._stream.batch_bytes, load.deadline.batch_bytes_max)
         # The positions in `load` count the keys of all its transfers, one transfer after the other.
         transfer_start = 0
         for transfer, client in zip(load.planned.transfers, load.clients, strict=True):
@@ -284,7 +286,7 @@ class SegmentLoader:
             while load.requested_end < min(transfer_end, load.end):
                 if load.in_flight_bytes >= bytes_max:
                     return
-                batch_keys_max = max(1, self._stream.batch_bytes // key_bytes)
+                batch_keys_max = max(1, batch_bytes // key_bytes)
                 key_count = min(transfer_end - load.requested_end, batch_keys_max, KEYS_MAX)
                 rows = self._staging.take(key_count, key_bytes)
                 if rows is None:

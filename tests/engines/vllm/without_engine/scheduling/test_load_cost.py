@@ -123,6 +123,16 @@ def test_a_load_ends_when_computing_would_be_faster():
     assert LoadDeadline(1_000, 0.01, 2, NOW).at == NOW + SLACK_SECONDS_MIN
 
 
+@pytest.mark.parametrize("seconds", [0.01, 0.2, 1])
+def test_a_load_that_is_slightly_faster_than_computing_meets_its_deadline(seconds: float):
+    deadline = LoadDeadline(1_000, seconds, 2, NOW)
+    batch_bytes = deadline.batch_bytes_max
+    for arrived_bytes in range(batch_bytes, 1_001, batch_bytes):
+        now = NOW + 0.9 * seconds * arrived_bytes / 1_000
+        assert now < deadline.at
+        deadline.record_progress(batch_bytes, now)
+
+
 def test_no_load_outlasts_a_stall_of_the_timeout():
     for seconds in (None, 100):
         deadline = LoadDeadline(8 << 30, seconds, 2, NOW)
