@@ -66,6 +66,28 @@ def test_a_restarted_engine_loads_its_prompt(engine: Callable[..., Engine], clus
     restarted.end()
 
 
+@pytest.mark.parametrize("unit", [None, 128])
+def test_a_loaded_state_gives_the_answer_of_a_hit_in_the_own_cache(engine: Callable[..., Engine], unit: int | None):
+    """Without a unit, five sessions have one system prompt. With one, a conversation continues within pages."""
+    options = KINDS["gated delta network"] | {"block_size": None, "enable_prefix_caching": True, "prefix_match_unit": unit}
+    if unit:
+        prompts = [prompt(30, 1_500)[:length] for length in (700, 900, 1_200, 1_500)]
+    else:
+        prompts = [prompt(31, 1_100) + prompt(32 + session, 600) for session in range(5)]
+    plain = engine(with_hearth=False, **options)
+    ours = engine(**options)
+    plain.wait()
+    ours.wait()
+    for index, asked in enumerate(prompts):
+        expected = plain.serve(asked)
+        ours.clear_cache()
+        answer = ours.serve(asked)
+        assert (answer["cached"], answer["tokens"]) == (expected["cached"], expected["tokens"])
+        assert answer["cached"] > 0 or index < 2
+    plain.end()
+    ours.end()
+
+
 @pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="vLLM continues prompts of this model only on a CPU with AMX")
 def test_latent_attention_answers_after_a_load_as_after_a_hit_in_the_own_cache(
     engine: Callable[..., Engine], cluster: list[Node]
