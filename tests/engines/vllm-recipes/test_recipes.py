@@ -131,7 +131,9 @@ def draw_turns(recipe: Recipe, random: Random) -> list[Turn]:
     for length in lengths:
         # The first prompt is computed in the longest steps.
         step_tokens_max = random.choice([0, random.randint(100, 1_000)]) if turns else 0
-        turns.append(Turn(length, step_tokens_max, is_answer_kept=random.random() < 0.75))
+        # With a draft model, the last hash of a prompt that ends with a unit includes the first token of its answer.
+        is_answer_kept = random.random() < 0.75 or length % ROUND_TOKENS == 0
+        turns.append(Turn(length, step_tokens_max, is_answer_kept))
     return turns
 
 

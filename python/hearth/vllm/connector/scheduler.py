@@ -965,9 +965,9 @@ class Scheduler:
         """Returns the saves of the blocks that vLLM has hashed only after it has planned the last step of an ended request.
 
         Hashes are late with asynchronous scheduling, and if they include the next token for a draft model. vLLM runs a further
-        step after a request has ended. It keeps no windows for these blocks.
+        step after a request has ended.
         """
-        if tracked.save_queue is None or self._groups.windows or not self._may_save(tracked):
+        if tracked.save_queue is None or not self._may_save(tracked):
             return []
         request = tracked.request
         # The last token is never computed.
@@ -1158,6 +1158,10 @@ class Scheduler:
         """
         pages = self._pages_of(tracked.request)
         checkpoint = self._transfers.saved_checkpoint(tracked, pages, states, end)
+        has_whole_pages = end % self._block_tokens == 0
+        if self._groups.windows and has_whole_pages and not all(transfer.has_all_pages() for transfer in checkpoint):
+            # If the hash was late, a short window has moved on. vLLM's cache may still have its pages.
+            checkpoint = self._transfers.saved_checkpoint(tracked, self._cached_pages_of(tracked.request), states, end)
         if not all(transfer.has_all_pages() for transfer in checkpoint):
             self._report_released_pages()
             return []
@@ -1235,8 +1239,12 @@ class Scheduler:
         """Returns the pages of a request, by group of layers."""
         if request.is_finished():
             # Other requests may have taken its pages, so only those that vLLM still has in its cache are safe (INV-SAME).
-            return {
-                group: CachedPageNumbers(self.cache_manager, group, request.block_hashes, page_tokens // self._hash_tokens)
-                for group, page_tokens in self._groups.page_tokens.items()
-            }
+            return self._cached_pages_of(request)
         return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request.request_id).blocks]
+
+    def _cached_pages_of(self, request: "Request") -> PagesByGroup:
+        """Returns the pages that vLLM's own cache has for the tokens of a request, by group of layers."""
+        return {
+            group: CachedPageNumbers(self.cache_manager, group, request.block_hashes, page_tokens // self._hash_tokens)
+            for group, page_tokens in self._groups.page_tokens.items()
+        }
