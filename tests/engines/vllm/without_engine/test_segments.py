@@ -394,6 +394,9 @@ def test_requests_that_are_aborted_during_their_loads_release_all_pages(engine: 
     until(lambda: ours.step() or request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
     ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     until(lambda: ours.step() or not ours.used_pages)
+    for worker in ours.workers:
+        staging = worker._worker._transfers.loader._staging
+        assert staging.free_bytes == staging.size_bytes
     assert ours.serve(tokens) == 1_488
 
 
@@ -447,7 +450,7 @@ def test_an_engine_continues_after_its_gpu_transport_has_failed(engine, monkeypa
     for worker in ours.workers:
         worker._worker._transfers.saver._stream._gpu = Mock(**{"snapshot.side_effect": hearth.DeviceError("the GPU is gone")})
     fake_gpu.inject("FlippedBit")
-    assert ours.serve(tokens + prompt(600)) < 592
+    assert ours.serve(tokens + prompt(600)) < 512
     assert ours.counters["load_failed_blocks"] and ours.counters["save_failed_blocks"] and "the GPU is gone" in caplog.text
 
 
