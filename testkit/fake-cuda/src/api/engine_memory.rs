@@ -58,6 +58,7 @@ pub unsafe extern "C" fn cuMemCreate(handle: *mut u64, len: usize) -> u32 {
 pub unsafe extern "C" fn cuMemMap(address: u64, len: usize) -> u32 {
     in_context(|driver, device| {
         check_free_bytes(driver, device, len)?;
+        // SAFETY: `mprotect` needs a mapping that Rust does not use. The caller passes a range that it has reserved.
         unsafe { mprotect(pointer(address), len, MprotectFlags::READ | MprotectFlags::WRITE) }
             .map_err(|_| INVALID_VALUE)?;
         driver.memories.insert(address, Memory { device, len, kind: MemoryKind::Mapped });
@@ -70,7 +71,9 @@ pub unsafe extern "C" fn cuMemUnmap(address: u64) -> u32 {
     in_context(|driver, device| {
         driver.synchronize_device(device)?;
         let memory = driver.memories.remove(address).expect("memory is freed that is not allocated");
+        // SAFETY: `zero` needs writable memory without other users. It is still mapped, and the device is idle.
         unsafe { zero(address, memory.len) };
+        // SAFETY: `mprotect` needs a mapping that Rust does not use, and the driver has just forgotten this one.
         unsafe { mprotect(pointer(address), memory.len, MprotectFlags::empty()) }.map_err(|_| INVALID_VALUE)
     })
 }
@@ -79,6 +82,7 @@ pub unsafe extern "C" fn cuMemUnmap(address: u64) -> u32 {
 pub unsafe extern "C" fn cudaMalloc(address: *mut u64, len: usize) -> u32 {
     enter_context();
     let start = reserve(len);
+    // SAFETY: `cuMemMap` needs a reserved range, which this is.
     let result = unsafe { cuMemMap(start, len) };
     if result == SUCCESS {
         unsafe { address.write(start) };
