@@ -20,7 +20,10 @@ pub(crate) fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<St
     table.set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(header.iter().map(Cell::new));
     for row in rows {
-        table.add_row(row);
+        // Tenants choose some texts, such as the names of engines, and must not control an operator's terminal.
+        table.add_row(
+            row.iter().map(|cell| cell.replace(|each: char| each.is_control() && each != '\n', " ")),
+        );
     }
     print_line(table);
 }

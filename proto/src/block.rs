@@ -6,12 +6,16 @@ use std::str::FromStr;
 
 use crate::hex;
 use crate::ids::{IdError, NamespaceId};
-use crate::layout::LayoutId;
+use crate::layout::{LayoutId, ModelTag};
 use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN, SEGMENT_PARTS_MAX};
 use crate::retention::Tier;
 
-/// The place of the layout's tag in a key. The rest of a key is a digest: 192 bits, or 144 in the key of a part.
+/// The place of the layout's tag in a key. Apart from it and the fields below, a key is a digest of at least 128 bits.
 const TAG_BYTES: Range<usize> = 16..24;
+/// Marks a key whose tag ends with a purge epoch.
+const EPOCH_MARKER: [u8; 2] = [0xe9, 0x0c];
+/// The place of [`EPOCH_MARKER`] in such a key.
+const EPOCH_MARKER_BYTES: Range<usize> = 24..26;
 /// Marks the key of a part of a segment. Another key may contain these bytes by chance or by intent, which at worst
 /// lowers the rank of blocks in its own namespace.
 const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
@@ -80,7 +84,23 @@ impl BlockKey {
         let mut key = *hasher.finalize().as_bytes();
         // The tag replaces a part of the digest, so that a store can find the blocks of a layout by their keys alone.
         key[TAG_BYTES].copy_from_slice(layout.tag());
+        if layout.has_epoch() {
+            key[EPOCH_MARKER_BYTES].copy_from_slice(&EPOCH_MARKER);
+        } else if key[EPOCH_MARKER_BYTES] == EPOCH_MARKER {
+            // The digest has these bytes by chance, and a purge would take the key for that of an engine.
+            key[EPOCH_MARKER_BYTES].fill(0);
+        }
         Self(key)
+    }
+
+    /// Returns the model tag and the purge epoch of an engine's key; `None` if its layout has no
+    /// [epoch](LayoutId::in_epoch).
+    pub fn model_and_epoch(&self) -> Option<(ModelTag, u32)> {
+        if self.0[EPOCH_MARKER_BYTES] != EPOCH_MARKER {
+            return None;
+        }
+        let (model_tag, epoch) = self.tag().split_first_chunk()?;
+        Some((*model_tag, u32::from_be_bytes(*epoch.first_chunk()?)))
     }
 
     /// The tag of the key's layout, by which a store finds the blocks of a model or a layout without any metadata.

@@ -1,6 +1,7 @@
 //! Layouts: the properties that decide whether engines can use each other's blocks.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use crate::hex;
@@ -10,6 +11,13 @@ use crate::ids::IdError;
 const MODEL_TAG_BYTES: usize = 4;
 /// Length of the tag of a layout: the start of its id, including the tag of the model.
 const LAYOUT_TAG_BYTES: usize = 8;
+/// Marks the id of a layout that has a purge epoch.
+const EPOCH_MARKER: [u8; 8] = *b"in epoch";
+/// The place of [`EPOCH_MARKER`] in such an id.
+const EPOCH_MARKER_BYTES: Range<usize> = 8..16;
+
+/// A short hash of [`Layout::model`], which is part of every key.
+pub type ModelTag = [u8; MODEL_TAG_BYTES];
 
 /// Digest of a [`Layout`] in canonical form. Equal digests mean interchangeable blocks.
 ///
@@ -24,8 +32,24 @@ impl LayoutId {
         &self.0[..LAYOUT_TAG_BYTES]
     }
 
+    /// Returns the id of this layout in a purge epoch. Nodes neither store nor serve its blocks once a purge has given
+    /// the model a higher epoch (INV-REVOKE).
+    ///
+    /// *Shapes*: the tag of the model, `epoch` in big-endian order, a marker of 8 bytes, and 16 bytes of the digest.
+    #[must_use]
+    pub fn in_epoch(mut self, epoch: u32) -> Self {
+        self.0[MODEL_TAG_BYTES..LAYOUT_TAG_BYTES].copy_from_slice(&epoch.to_be_bytes());
+        self.0[EPOCH_MARKER_BYTES].copy_from_slice(&EPOCH_MARKER);
+        self
+    }
+
+    /// Whether this is a result of [`Self::in_epoch`].
+    pub fn has_epoch(&self) -> bool {
+        self.0[EPOCH_MARKER_BYTES] == EPOCH_MARKER
+    }
+
     /// Returns the tag of a model: a short hash of its name, with which the tags of all of its layouts begin.
-    pub fn model_tag(model: &str) -> [u8; MODEL_TAG_BYTES] {
+    pub fn model_tag(model: &str) -> ModelTag {
         let digest = blake3::derive_key("hearth.v1 model", model.as_bytes());
         *digest.first_chunk().expect("a digest has 32 bytes")
     }
@@ -121,6 +145,7 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{BlockKey, PrefixHash};
 
     fn layout() -> Layout {
         Layout {
@@ -139,6 +164,20 @@ mod tests {
     fn layout_ids_are_stable_across_versions() {
         let golden = "4885be8d3b8f7231eaedd04aa4aebf5fb36fa3901f21754022797eb4053bcc46";
         assert_eq!(layout().id().to_string(), golden);
+    }
+
+    #[test]
+    fn only_the_keys_of_a_layout_in_an_epoch_have_one() {
+        let id = layout().id();
+        // Some of these digests have the two bytes of the marker by chance.
+        for number in 0..200_000_u64 {
+            let prefix = PrefixHash::new(&number.to_le_bytes()).unwrap();
+            assert_eq!(BlockKey::derive(id, &prefix).model_and_epoch(), None);
+        }
+
+        let key = BlockKey::derive(id.in_epoch(7), &PrefixHash::new(&[0; 8]).unwrap());
+        assert_eq!(key.model_and_epoch(), Some((LayoutId::model_tag("m"), 7)));
+        assert_eq!(key.part(1, 8).model_and_epoch(), key.model_and_epoch());
     }
 
     #[test]

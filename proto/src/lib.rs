@@ -45,7 +45,7 @@ pub use ids::{
     ClusterEpoch, ClusterId, ClusterLabel, ClusterName, Generation, GroupId, IdError, Incarnation, LogIndex,
     NamespaceId, NodeId, TraceId, TraceParent, WrongCluster,
 };
-pub use layout::{Layout, LayoutId};
+pub use layout::{Layout, LayoutId, ModelTag};
 pub use prefetch::{prefetch, prefetch_address};
 pub use retention::{AckLevel, CopyPurpose, Priority, Retention, Tier, Urgency};
 pub use text::{hex, json, size};
@@ -73,6 +73,13 @@ impl v1::Node {
     /// replaced it.
     pub fn is_retired(&self) -> bool {
         self.state() == v1::NodeState::Removed || self.is_replaced
+    }
+}
+
+impl v1::Purge {
+    /// Whether the purge selects the blocks of all namespaces that were deleted.
+    pub fn is_for_deleted_namespaces(&self) -> bool {
+        self.tag.is_empty() && self.model.is_none()
     }
 }
 

@@ -563,6 +563,14 @@ class AdapterClient(Client):
         """
         return self._native.report_engine(json.dumps(report), self._deadline(deadline_ms))
 
+    def fetch_epochs(self, cluster_formed_at_ms: int, latest: int, *, deadline_ms: int | None = None) -> dict[str, Any] | None:
+        """Returns the fields of the protocol's `Epochs` for this namespace, with bytes in hexadecimal digits.
+
+        The arguments are from the caller's last result, or 0. Returns `None` if no node has answered with newer epochs.
+        """
+        epochs = self._native.epochs(cluster_formed_at_ms, latest, self._deadline(deadline_ms))
+        return None if epochs is None else json.loads(epochs)
+
 
 def _check_pin_id(pin_id: bytes) -> None:
     if len(pin_id) != PIN_ID_BYTES:

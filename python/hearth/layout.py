@@ -30,6 +30,8 @@ class Layout:
     """Shape of a block, outermost dimension first, such as layers, K and V, tokens, heads, head size."""
     page_order: str = "raw"
     """Memory order within a block, such as `page_first`."""
+    epoch: int = 0
+    """The purge epoch, which engine adapters get from the cluster. With 0, `hearth purge --model` does not affect the blocks."""
 
     @cached_property
     def id(self) -> bytes:
@@ -44,5 +46,6 @@ class Layout:
                 self.pipeline_parallel,
                 self.shape,
                 self.page_order,
+                self.epoch,
             )
         )

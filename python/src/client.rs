@@ -183,6 +183,19 @@ impl NativeClient {
         }
     }
 
+    /// Returns the `Epochs` of the namespace in JSON; `None` if no node has answered with newer ones than the given ones.
+    fn epochs(
+        &self,
+        py: Python<'_>,
+        cluster_formed_at_ms: u64,
+        latest: u32,
+        deadline_ms: u32,
+    ) -> Result<Option<String>, ClientError> {
+        let known = router::GetEpochsRequest { cluster_formed_at_ms, latest };
+        let epochs = py.detach(|| self.jobs.epochs(known, Duration::from_millis(deadline_ms.into())))?;
+        Ok(epochs.map(|epochs| serde_json::json!(epochs).to_string()))
+    }
+
     fn submit_lookup(
         &self,
         layout: &[u8],
@@ -418,6 +431,7 @@ pub(crate) fn layout_id(
     pipeline_parallel: (u32, u32),
     shape: Vec<u64>,
     page_order: String,
+    epoch: u32,
 ) -> [u8; 32] {
     let layout = Layout {
         model,
@@ -429,5 +443,5 @@ pub(crate) fn layout_id(
         shape,
         page_order,
     };
-    layout.id().0
+    if epoch == 0 { layout.id().0 } else { layout.id().in_epoch(epoch).0 }
 }

@@ -386,8 +386,11 @@ impl<'a> Injector<'a> {
         let client = self.cluster.processes.client(survivor).await?;
         let fault = self.kill(&[node]).await?;
         // `hearth purge` would wait for the nodes without a process that some checks register.
-        let request =
-            StartPurgeRequest { tag: layout.tag().to_vec().into(), subject: format!("layout {layout}") };
+        let request = StartPurgeRequest {
+            tag: layout.tag().to_vec().into(),
+            subject: format!("layout {layout}"),
+            ..Default::default()
+        };
         let is_started = async || client.admin().start_purge(request.clone()).await.is_ok();
         TestCluster::wait_until("the purge starts", READY_TIMEOUT, is_started).await?;
         self.hold(fault).await?;

@@ -26,20 +26,25 @@ pub(crate) enum NamespaceCommand {
 #[command(group = clap::ArgGroup::new("blocks").required(true))]
 #[command(after_help = "Examples:\n  hearth purge --model llama\n  hearth purge --status")]
 pub(crate) struct PurgeArgs {
-    /// Erases the blocks of all layouts that engines have registered under this served name.
+    /// Revokes and erases all that engines with this served name have stored, and lists the engines whose own caches must
+    /// be emptied. Other names of the same weights are affected too.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) model: Option<String>,
-    /// The namespace of the engines that have this served name. Other namespaces also lose their blocks of the same weights.
-    #[arg(long, default_value = "default", requires = "model", value_name = "NAME")]
+    /// Like --model, for all engines of the namespace.
+    #[arg(long, group = "blocks")]
+    pub(crate) all_models: bool,
+    /// The namespace of the engines.
+    #[arg(long, default_value = "default", conflicts_with_all = ["layout_model", "layout"], value_name = "NAME")]
     pub(crate) namespace: String,
-    /// Erases all layouts with this `Layout.model` of the Python package, or this --model of `put`. It needs no
-    /// registration. Engines log the value when they start.
+    /// Erases all layouts with this `Layout.model` of the Python package, or this --model of `put`, in all namespaces.
+    /// Clients can store the blocks again.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) layout_model: Option<String>,
     /// Erases one layout (`Layout.id` of the Python package).
     #[arg(long, value_name = "HEX", group = "blocks")]
     pub(crate) layout: Option<LayoutId>,
-    /// Erases nothing, and shows the earlier purges. The exit status is 1 while a node has not finished them.
+    /// Erases nothing, and shows the earlier purges and the engines that must be emptied. The exit status is 1 while a
+    /// node has not finished them.
     #[arg(long, group = "blocks")]
     status: bool,
     #[command(flatten)]

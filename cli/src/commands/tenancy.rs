@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
 use hearth_client::{Chain, ChangeResult, Client, Freshness, PrefetchResult, PrefetchTarget};
 use hearth_proto::{BlockKey, NodeId, Priority, Retention, Tier, hex, v1};
 use serde_json::json;
@@ -97,8 +96,7 @@ async fn delete_namespace(
         output::print_line("the namespace was deleted");
     }
 
-    // The purge of deleted namespaces has the empty tag.
-    purge::follow(client, format, &[Bytes::new()], wait).await
+    purge::follow(client, format, v1::Purge::is_for_deleted_namespaces, wait).await
 }
 
 async fn list_namespaces(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {

@@ -38,6 +38,20 @@ impl EngineRegistry {
         self.cluster.call_any(report, timeout, RetryPolicy::FewNodes, call).await
     }
 
+    /// Returns the purge epochs of the client's namespace; `None` if the node has none that are newer than `known`.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn epochs(
+        &self,
+        known: router::GetEpochsRequest,
+        timeout: Option<Duration>,
+    ) -> Result<Option<router::Epochs>, CallError> {
+        let call = async |channel, request| service(channel).get_epochs(request).await;
+        let answer = self.cluster.call_any(known, timeout, RetryPolicy::FewNodes, call).await?;
+        Ok(answer.epochs)
+    }
+
     /// Lists the layouts that engines have registered under a served name in the client's namespace, the most recently
     /// used one first.
     ///

@@ -1,12 +1,13 @@
 //! The blocks that a node has to erase, according to its copy of the control state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hearth_proto::{BlockId, GroupId, v1};
+use hearth_proto::{BlockId, GroupId, NamespaceId, v1};
 
 use crate::node::{ControlState, Leaders, NodeParts};
+use crate::state::PurgeEpochs;
 
 /// Some of the cluster's purges, with everything that selects their blocks.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +18,7 @@ pub struct PurgePlan {
     namespace_ids: BTreeSet<u32>,
     /// The highest id that a namespace has ever had.
     last_namespace_id: u32,
+    epochs: BTreeMap<NamespaceId, Arc<PurgeEpochs>>,
 }
 
 impl PurgePlan {
@@ -25,9 +27,13 @@ impl PurgePlan {
         self.purges.iter().rposition(|purge| self.selects(purge, id))
     }
 
-    /// Whether a purge erases a block. A purge without a tag erases the blocks of all deleted namespaces.
+    /// Whether a purge erases a block. That of a served model erases all revoked blocks of its namespace.
     fn selects(&self, purge: &v1::Purge, id: &BlockId) -> bool {
-        if purge.tag.is_empty() {
+        if let Some(model) = &purge.model {
+            let is_revoked = self.epochs.get(&id.namespace).is_some_and(|epochs| epochs.revokes(&id.key));
+            return is_revoked && model.namespace_id == id.namespace.0;
+        }
+        if purge.is_for_deleted_namespaces() {
             return self.is_namespace_deleted(id);
         }
         id.key.tag().starts_with(&purge.tag)
@@ -72,7 +78,16 @@ impl Purges {
             purges: purges.to_vec(),
             namespace_ids: control.tenancy().namespaces().all().map(|spec| spec.namespace_id).collect(),
             last_namespace_id: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
+            epochs: control.epochs().all(),
         })
+    }
+
+    pub(crate) fn epochs(&self, namespace: NamespaceId) -> Arc<PurgeEpochs> {
+        self.control.read().epochs().find(namespace).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn is_revoked(&self, id: &BlockId) -> bool {
+        self.control.read().epochs().find(id.namespace).is_some_and(|epochs| epochs.revokes(&id.key))
     }
 
     /// Records that the blocks of all purges up to this one have left this node's store.

@@ -37,6 +37,7 @@ use crate::node::replicas::assignment::{NodeReplica, ReplicaAssignment};
 use crate::node::replicas::{LookupResult, OfflineReplica, ReplicaTotals, ReplicationPolicy, assignment_of};
 use crate::raft::StopReason;
 use crate::roles::Role;
+use crate::state::PurgeEpochs;
 
 /// A running member of the cluster. Clones are handles to the same member.
 #[derive(Clone, Debug)]
@@ -151,6 +152,11 @@ impl Cluster {
         self.0.node.config.node_id
     }
 
+    /// When the cluster was formed, in milliseconds since 1970. It differs from that of an earlier cluster with this name.
+    pub fn formed_at_ms(&self) -> u64 {
+        self.0.node.config.epoch.formed_at_ms()
+    }
+
     /// The name of this node.
     pub fn name(&self) -> &str {
         &self.0.node.config.name
@@ -221,6 +227,17 @@ impl Cluster {
     /// Whether the block is selected by a purge that is newer than the last one passed to [`Self::record_removal`].
     pub fn awaits_removal(&self, id: &BlockId) -> bool {
         self.0.purges.awaits_removal(id)
+    }
+
+    /// Whether an engine has computed this block before a purge of its model, according to this node's copy of the
+    /// control state. Such a block is never stored or served again (INV-REVOKE).
+    pub fn is_revoked(&self, id: &BlockId) -> bool {
+        self.0.purges.is_revoked(id)
+    }
+
+    /// The purge epochs of a namespace, according to this node's copy of the control state.
+    pub fn purge_epochs(&self, namespace: NamespaceId) -> Arc<PurgeEpochs> {
+        self.0.purges.epochs(namespace)
     }
 
     /// Whether this node may send a block to another one. It may not if the block [awaits its
@@ -512,7 +529,7 @@ impl Cluster {
         self.0.tenancy.delete_namespace(name, deadline).await
     }
 
-    /// Commits the order to erase the blocks with a tag. Each node erases its blocks later, and [`Self::purges`] shows
+    /// Commits the order to erase some blocks. Each node erases its blocks later, and [`Self::purges`] shows
     /// which nodes have not finished.
     ///
     /// # Errors

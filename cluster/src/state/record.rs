@@ -16,6 +16,7 @@ const CLAIM: u8 = 19;
 const OBSOLETE_RETENTION: u8 = 20;
 const ENGINE: u8 = 21;
 const LAYOUT: u8 = 22;
+const EPOCHS: u8 = 23;
 
 /// The id that a caller chooses for a pin.
 pub(crate) type PinId = [u8; 16];
@@ -45,6 +46,8 @@ pub(crate) enum RecordKey {
     Claim(BlockId),
     /// Control: one layout of a namespace's engines.
     Layout(NamespaceId, LayoutRecordId),
+    /// Control: the purge epochs of a namespace.
+    Epochs(NamespaceId),
 }
 
 /// A record that is damaged, or belongs to another kind of group. The text describes the defect.
@@ -90,6 +93,10 @@ impl RecordKey {
                 out.extend_from_slice(&namespace.0.to_be_bytes());
                 out.extend_from_slice(layout);
             }
+            Self::Epochs(namespace) => {
+                out.push(EPOCHS);
+                out.extend_from_slice(&namespace.0.to_be_bytes());
+            }
             Self::Clock => out.push(CLOCK),
             Self::Claim(id) => {
                 out.push(CLAIM);
@@ -118,10 +125,8 @@ impl RecordKey {
                 Ok(Self::ReplicaNode(u16::from_be_bytes(number)))
             }
             BLOCKS if rest.is_empty() => Ok(Self::Blocks),
-            NAMESPACE => match decode_namespace(rest)? {
-                (namespace, []) => Ok(Self::Namespace(namespace)),
-                _ => Err(RecordError("a namespace id of the wrong length")),
-            },
+            NAMESPACE => decode_only_namespace(rest).map(Self::Namespace),
+            EPOCHS => decode_only_namespace(rest).map(Self::Epochs),
             PIN => {
                 let (namespace, pin) = decode_namespace(rest)?;
                 let pin = pin.try_into().map_err(|_| RecordError("a pin id of the wrong length"))?;
@@ -154,6 +159,13 @@ pub(super) fn encode_if_present(record: Option<&impl Message>, out: &mut Vec<u8>
 fn decode_namespace(bytes: &[u8]) -> Result<(NamespaceId, &[u8]), RecordError> {
     let (namespace, rest) = bytes.split_first_chunk::<4>().ok_or(RecordError("a key without a namespace"))?;
     Ok((NamespaceId(u32::from_be_bytes(*namespace)), rest))
+}
+
+fn decode_only_namespace(bytes: &[u8]) -> Result<NamespaceId, RecordError> {
+    match decode_namespace(bytes)? {
+        (namespace, []) => Ok(namespace),
+        _ => Err(RecordError("a namespace id of the wrong length")),
+    }
 }
 
 fn decode_block(bytes: &[u8]) -> Result<BlockId, RecordError> {

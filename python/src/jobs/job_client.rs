@@ -273,6 +273,19 @@ impl JobClient {
         Ok(runtime.block_on(client.engines().report(report, Some(timeout))))
     }
 
+    /// Runs [`hearth_client::EngineRegistry::epochs`] and waits for it. The result is also `None` if the call fails.
+    ///
+    /// # Errors
+    /// [`ClientError::Closed`].
+    pub(crate) fn epochs(
+        &self,
+        known: router::GetEpochsRequest,
+        timeout: Duration,
+    ) -> Result<Option<router::Epochs>, ClientError> {
+        let (runtime, client) = self.runtime_and_client()?;
+        Ok(runtime.block_on(client.engines().epochs(known, Some(timeout))).ok().flatten())
+    }
+
     /// Runs [`Client::unpin`] and waits for it. The result is `None` if the call fails or the store is unavailable.
     ///
     /// # Errors

@@ -32,7 +32,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 89] = [
+pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -83,6 +83,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 89] = [
     ("/hearth.v1.StatusRelay/ListStatuses", Membership),
     ("/hearth.v1.StatusRelay/ReportStatus", Membership),
     ("/hearth.router.v1.Engines/ListLayouts", Blocks),
+    ("/hearth.router.v1.Engines/GetEpochs", Blocks),
     ("/hearth.router.v1.Engines/ListModels", Status),
     ("/hearth.router.v1.Engines/ReportEngine", Blocks),
     ("/hearth.router.v1.Router/ExplainMiss", Router),

@@ -123,8 +123,18 @@ impl Operate for OperateService {
         request: Request<v1::StartPurgeRequest>,
     ) -> Result<Response<v1::StartPurgeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
-        let v1::StartPurgeRequest { tag, subject } = request.into_inner();
-        let purge = v1::Purge { tag, subject, ..Default::default() };
+        let request = request.into_inner();
+        let mut model = None;
+        if !request.namespace.is_empty() {
+            if request.model.is_empty() != request.is_for_all_models {
+                return Err(status::malformed("a purge is either for one served name or for all models"));
+            }
+            let Some(namespace) = self.cluster.find_namespace(&request.namespace) else {
+                return Err(status::malformed("there is no such namespace; see `hearth namespace list`"));
+            };
+            model = Some(v1::PurgedModel { namespace_id: namespace.0, name: request.model });
+        }
+        let purge = v1::Purge { tag: request.tag, subject: request.subject, model, ..Default::default() };
         let started = self.cluster.start_purge(purge, deadline).await;
         started.map_err(|error| status::status_of(&error))?;
         Ok(Response::new(v1::StartPurgeResponse {}))

@@ -112,6 +112,11 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<GetHit<GetLease>, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
+        // The store removes revoked blocks a little later (INV-REVOKE).
+        if self.cluster.is_revoked(&id) {
+            GET_MISSES.record(BlockStatus::Miss);
+            return Err(BlockStatus::Miss);
+        }
         let started_at = Instant::now();
         let miss_status = match self.store.get_with(&id, request.urgency, deadline).await {
             Ok(GetOutcome::Hit(lease)) => return Ok(self.record_hit(&id, lease, started_at)),

@@ -140,9 +140,13 @@ impl Purger {
         Ok(purger)
     }
 
-    /// Refuses a put that conflicts with a purge: the block's namespace was deleted, another node sends a copy of a
-    /// recently purged block, or this node has not carried out a purge of the block yet.
+    /// Refuses a put that conflicts with a purge: the block is revoked, its namespace was deleted, another node sends a
+    /// copy of a recently purged block, or this node has not carried out a purge of the block yet.
     pub(crate) fn check_put(&self, id: &BlockId, sender: PutSender) -> Result<(), BlockStatus> {
+        // An engine that has not learnt of the purge would bring the block back (INV-REVOKE).
+        if self.cluster.is_revoked(id) {
+            return Err(BlockStatus::BadRequest);
+        }
         let all_purges = self.all_purges.read();
         // Open connections of a tenant outlive its namespace.
         if all_purges.is_namespace_deleted(id) {

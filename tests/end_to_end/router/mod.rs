@@ -5,6 +5,7 @@ mod engine;
 mod explain;
 mod indexer;
 mod placement;
+mod revocation;
 pub(crate) mod stored;
 mod takeover;
 

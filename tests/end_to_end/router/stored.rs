@@ -9,7 +9,7 @@ use hearth_proto::router::{
     self, EngineLayout, HashFunction, KeySeries, LookupPrefixResponse, MissReason, PlacePromptRequest,
     PrefixHashing, PromptTokens, ReportEngineRequest, ReportMeasurementsRequest,
 };
-use hearth_proto::{AckLevel, hex};
+use hearth_proto::{AckLevel, LayoutId, hex};
 use hearth_router::stored::{HashedPrompt, StoredLayout};
 use serde_json::json;
 
@@ -23,11 +23,17 @@ const SEGMENT_BYTES: usize = 4_096;
 
 /// Returns a layout of the model "m". Layouts with different numbers have different weights.
 pub(crate) fn engine_layout(number: u8) -> EngineLayout {
-    let layout_id = vec![number; 32].into();
+    engine_layout_in(number, 1)
+}
+
+/// Returns such a layout in a purge epoch.
+pub(crate) fn engine_layout_in(number: u8, epoch: u32) -> EngineLayout {
+    let layout_id = LayoutId([number; 32]).in_epoch(epoch).0.to_vec().into();
     let function = HashFunction::VllmSha256Cbor.into();
     EngineLayout {
         models: vec!["m".into()],
-        purge_tag: vec![number; 4].into(),
+        model_tag: vec![number; 4].into(),
+        epoch,
         block_tokens: BLOCK,
         token_bytes: 128 << 10,
         hashing: Some(PrefixHashing {
@@ -195,14 +201,15 @@ async fn two_layouts_of_one_name_have_separate_answers_and_are_erased_together()
     let explained = client.routing().explain(chain(13), Some(TIMEOUT)).await.expect("the model is known");
     let miss = explained.lookup.and_then(|found| found.miss).expect("a block is missing");
     assert!(
-        miss.reason() == MissReason::LayoutDiffers && miss.detail.contains(&hex::encode(&[1; 32])),
+        miss.reason() == MissReason::LayoutDiffers
+            && miss.detail.contains(&hex::encode(&engine_layout(1).series[0].layout_id)),
         "{miss:?}"
     );
 
     hearth(&address, &["put", "/etc/passwd", "--model=m"]).assert_refused("engines serve");
     hearth(&address, &["purge", "--model=n"]).assert_refused(r#"the served names are ["m"]"#);
     let purged = hearth_ok(&address, &["purge", "--model=m", "-o", "json"]).json();
-    assert_eq!([&purged["purges"][0]["blocks"], &purged["purges"][1]["blocks"]], [3, 1]);
+    assert_eq!(purged["purges"][0]["blocks"], 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]

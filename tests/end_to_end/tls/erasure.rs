@@ -176,7 +176,7 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
         .report(report_of("forged", Some(forged)), Some(TIMEOUT))
         .await
         .expect("the report is valid");
-    hearth(&node.control_address(), &[&tls, "purge", "--model=other"]).assert_refused("no node had blocks");
+    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=other"]);
     assert!(has_traces(&node, &blocks));
 
     hearth_ok(&node.control_address(), &[&tls, "purge", "--model=m", "--namespace=alice"]);

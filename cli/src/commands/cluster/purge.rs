@@ -1,12 +1,12 @@
 //! `purge`, and the progress of the purge that `namespace delete` starts.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
 use futures::future::join_all;
 use hearth_client::Client;
+use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{LayoutId, v1};
 use serde::Serialize;
 use serde_json::json;
@@ -37,6 +37,14 @@ struct PendingNode {
     progress: String,
 }
 
+/// An engine whose own caches may still have revoked blocks.
+#[derive(Serialize)]
+struct EngineToEmpty {
+    name: String,
+    model: String,
+    namespace: String,
+}
+
 /// Runs `hearth purge`: makes all nodes erase the blocks of a model or a layout, and waits for the running nodes. With
 /// `--status`, only shows the state of earlier purges.
 pub(crate) async fn purge(
@@ -44,29 +52,34 @@ pub(crate) async fn purge(
     format: OutputFormat,
     args: PurgeArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let tags;
-    let subject;
-    if let Some(model) = args.model {
-        tags = tags_of_served_model(client, &args.namespace, &model).await?;
-        subject = format!("model {model}");
+    let mut request = v1::StartPurgeRequest::default();
+    if args.model.is_some() || args.all_models {
+        request.subject = subject_of(&args.namespace, args.model.as_deref());
+        request.namespace = args.namespace;
+        request.model = args.model.unwrap_or_default();
+        request.is_for_all_models = args.all_models;
     } else if let Some(model) = args.layout_model {
-        tags = vec![Bytes::copy_from_slice(&LayoutId::model_tag(&model))];
-        subject = format!("model {model}");
+        request.tag = Bytes::copy_from_slice(&LayoutId::model_tag(&model));
+        request.subject = format!("layouts of {model}");
     } else if let Some(layout) = args.layout {
-        tags = vec![Bytes::copy_from_slice(layout.tag())];
-        subject = format!("layout {layout}");
+        request.tag = Bytes::copy_from_slice(layout.tag());
+        request.subject = format!("layout {layout}");
     } else {
         // clap requires one of the flags above, or `--status`.
         return show_earlier_purges(client, format).await;
     }
-
-    for tag in &tags {
-        client
-            .admin()
-            .start_purge(v1::StartPurgeRequest { tag: tag.clone(), subject: subject.clone() })
-            .await?;
+    while request.subject.len() > NODE_TEXT_BYTES_MAX {
+        request.subject.pop();
     }
-    follow(client, format, &tags, &args.wait).await
+
+    client.admin().start_purge(request.clone()).await?;
+    follow(client, format, |purge| purge.subject == request.subject, &args.wait).await
+}
+
+/// Describes a served model of a namespace, or all its models.
+fn subject_of(namespace: &str, model: Option<&str>) -> String {
+    let models = model.map_or("all models".to_owned(), |name| format!("model {name}"));
+    if namespace == "default" { models } else { format!("{models} in namespace {namespace}") }
 }
 
 /// Prints the state of the purges that were started earlier. The exit status is "failed" while a node that was not
@@ -77,46 +90,23 @@ async fn show_earlier_purges(client: &Client, format: OutputFormat) -> anyhow::R
     Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed })
 }
 
-/// Returns the tags that select the blocks of the model `name` for a purge, or fails if there are none. A tag is the part
-/// of a block key that identifies its model or layout.
+/// Waits for the purges that `is_followed` selects, and prints their result. Nodes that are down are not awaited.
 ///
-/// Only the layouts that engines of this `namespace` have registered count, because another tenant could register any tag
-/// under the same name.
-async fn tags_of_served_model(client: &Client, namespace: &str, name: &str) -> anyhow::Result<Vec<Bytes>> {
-    let mut models = client.engines().served_models().await?;
-    models.retain(|model| model.namespace == namespace && !model.purge_tags.is_empty());
-
-    let models_with_name = models.iter().filter(|model| model.name == name);
-    let tags: BTreeSet<&Bytes> = models_with_name.flat_map(|model| &model.purge_tags).collect();
-    if tags.is_empty() {
-        let served_names: BTreeSet<&str> = models.iter().map(|model| model.name.as_str()).collect();
-        let problem = format!(
-            "no engine of the namespace {namespace:?} has registered the model {name:?}, so nothing was erased; the served \
-             names are {:?}. For a tenant's model, use --namespace, and for blocks that no engine has stored, --layout-model",
-            Vec::from_iter(served_names)
-        );
-        return Err(BadRequest(problem).into());
-    }
-    Ok(tags.into_iter().cloned().collect())
-}
-
-/// Waits for the purges that were started for these `tags`, and prints their result. Nodes that are down are not awaited.
-///
-/// The exit status is "failed" if a running node has not finished in time. A finished purge of a model or layout that has
+/// The exit status is "failed" if a running node has not finished in time. A finished purge of a tag that has
 /// found no blocks is an error, because the name is probably wrong.
 pub(crate) async fn follow(
     client: &Client,
     format: OutputFormat,
-    tags: &[Bytes],
+    is_followed: impl Fn(&v1::Purge) -> bool,
     wait: &PurgeWaitArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let state = wait_for_running_nodes(client, tags, wait).await?;
+    let state = wait_for_running_nodes(client, is_followed, wait).await?;
     print_state(client, format, &state, ReportedPurges::New).await?;
     if first_running_pending_node(&state).is_some() {
         return Ok(ExitStatus::Failed);
     }
 
-    // The purge of a deleted namespace has an empty tag. That namespace existed, so its name was right.
+    // Other purges have an empty tag. The cluster has checked the name of their namespace or served model.
     let has_found_nothing = is_finished(&state) && state.purges.iter().all(|purge| purge.blocks == 0);
     if has_found_nothing
         && let Some(purge) = state.purges.first()
@@ -128,11 +118,11 @@ pub(crate) async fn follow(
     Ok(ExitStatus::Done)
 }
 
-/// Polls the purges of these `tags` until every running node has finished them, or until the time limit in `wait`. Prints
+/// Polls the followed purges until every running node has finished them, or until the time limit in `wait`. Prints
 /// the progress to standard error meanwhile. Returns the last state of these purges, also at the time limit.
 async fn wait_for_running_nodes(
     client: &Client,
-    tags: &[Bytes],
+    is_followed: impl Fn(&v1::Purge) -> bool,
     wait: &PurgeWaitArgs,
 ) -> anyhow::Result<v1::ListPurgesResponse> {
     let started = Instant::now();
@@ -143,7 +133,7 @@ async fn wait_for_running_nodes(
             .purges()
             .await
             .context("the purge continues; follow it with `hearth purge --status`")?;
-        state.purges.retain(|purge| tags.contains(&purge.tag));
+        state.purges.retain(&is_followed);
         let Some(node) = first_running_pending_node(&state) else { return Ok(state) };
         if started.elapsed().as_secs() >= wait.timeout_seconds {
             return Ok(state);
@@ -197,7 +187,7 @@ async fn describe_pending_nodes(client: &Client, nodes: &[v1::Node]) -> Vec<Pend
     pending_nodes
 }
 
-/// Prints the erased blocks of each purge, and the progress of the pending nodes.
+/// Prints the erased blocks of each purge, the progress of the pending nodes, and the engines that must be emptied.
 async fn print_state(
     client: &Client,
     format: OutputFormat,
@@ -205,11 +195,12 @@ async fn print_state(
     reported: ReportedPurges,
 ) -> anyhow::Result<()> {
     let pending_nodes = describe_pending_nodes(client, &state.pending_nodes).await;
+    let engines = find_engines_to_empty(client, state).await;
 
     if format == OutputFormat::Json {
         let changed = reported == ReportedPurges::New;
         let purges: Vec<_> = state.purges.iter().map(purge_json).collect();
-        let document = json!({ "changed": changed, "purges": purges, "pending_nodes": pending_nodes });
+        let document = json!({ "changed": changed, "purges": purges, "pending_nodes": pending_nodes, "engines_to_empty": engines });
         return output::print_json(&document);
     }
 
@@ -222,7 +213,46 @@ async fn print_state(
         output::print_table(&["PENDING NODE", "PROGRESS"], node_rows);
         output::print_line("follow these nodes with `hearth purge --status`");
     }
+    print_engines(engines);
     Ok(())
+}
+
+/// Returns the engines that must be emptied; `None` if the router does not answer, which a purge does not need.
+async fn find_engines_to_empty(
+    client: &Client,
+    state: &v1::ListPurgesResponse,
+) -> Option<Vec<EngineToEmpty>> {
+    let mut engines = Vec::new();
+    if state.purges.iter().any(|purge| purge.model.is_some()) {
+        // Engines with other served names may have the purged weights too.
+        for model in client.engines().served_models().await.ok()? {
+            for name in model.engines_to_empty {
+                engines.push(EngineToEmpty {
+                    name,
+                    model: model.name.clone(),
+                    namespace: model.namespace.clone(),
+                });
+            }
+        }
+    }
+    Some(engines)
+}
+
+fn print_engines(engines: Option<Vec<EngineToEmpty>>) {
+    let Some(engines) = engines else {
+        output::print_line(
+            "the router does not answer; `hearth purge --status` later lists the engines to empty",
+        );
+        return;
+    };
+    if !engines.is_empty() {
+        let rows = engines.into_iter().map(|engine| vec![engine.name, engine.model, engine.namespace]);
+        output::print_table(&["ENGINE TO EMPTY", "MODEL", "NAMESPACE"], rows);
+        output::print_line(
+            "these engines may still answer from their own caches; empty or restart them, one at a time (see \"Answers are \
+             wrong\" in Troubleshooting)",
+        );
+    }
 }
 
 fn purge_json(purge: &v1::Purge) -> serde_json::Value {

@@ -169,9 +169,9 @@ impl NodeCall<'_> {
             Ok(PutAck { existed, .. }) => {
                 self.put.report(block.position, PutResult::Stored { node: self.peer.node, existed });
             }
-            // `BadRequest` means that the key is stored with another length. That is final, because a second node must
-            // not store another version. A new block of a durable put is retried, because a node without a disk gives the
-            // same answer.
+            // `BadRequest` means that the key is revoked, or stored with another length. That is final, because a second
+            // node must not store the block. A new block of a durable put is retried, because a node without a disk gives
+            // the same answer.
             Err(BlockStatus::BadRequest) if block.is_listed || self.put.ack == AckLevel::Host => {
                 self.put.report(block.position, PutResult::NotStored(NotStoredReason::Failed));
             }

@@ -1,6 +1,6 @@
 //! The layouts in which engines store blocks, by namespace.
 //!
-//! A layout outlives its engines, because its blocks do: operators look them up and erase them by the served name.
+//! A layout outlives its engines, because its blocks do: operators look them up by the served name.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

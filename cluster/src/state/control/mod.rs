@@ -2,6 +2,7 @@
 
 mod directory_size;
 mod engines;
+pub(crate) mod epochs;
 mod layouts;
 mod membership;
 pub(super) mod namespaces;
@@ -15,13 +16,14 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use bytes::Bytes;
-use hearth_proto::{ClusterId, DirectoryGroups, Incarnation, NodeId, limits, planted_bug, v1};
+use hearth_proto::{ClusterId, DirectoryGroups, Incarnation, NamespaceId, NodeId, limits, planted_bug, v1};
 use prost::Message;
 use rustc_hash::FxHashMap;
 use v1::command::Body;
 use v1::{NodeState, RefusalReason};
 
 use self::engines::Engines;
+use self::epochs::EpochTable;
 use self::layouts::Layouts;
 use self::node_index::NodeIndex;
 use self::tenancy::Tenancy;
@@ -47,6 +49,7 @@ pub(crate) struct Control {
     by_name: NodeIndex,
     engines: Engines,
     layouts: Layouts,
+    epochs: EpochTable,
     tenancy: Tenancy,
 }
 
@@ -173,7 +176,17 @@ impl Control {
         match body {
             Body::PutEngine(put) => self.engines.put(put, &mut cluster.engine_revision),
             Body::RemoveEngine(remove) => self.engines.remove(remove, &mut cluster.engine_revision),
-            Body::PutLayout(record) => self.layouts.put(record, cluster.time_ms),
+            Body::PutLayout(record) => {
+                self.epochs.record_uses(record);
+                self.layouts.put(record, cluster.time_ms)
+            }
+            Body::DeleteNamespace(delete) => {
+                let result = self.tenancy.apply(cluster, body);
+                if result == outcome::done(true) {
+                    self.epochs.remove(NamespaceId(delete.namespace_id));
+                }
+                result
+            }
             _ => self.tenancy.apply(cluster, body),
         }
     }
@@ -208,6 +221,11 @@ impl Control {
     /// The layouts that engines have registered.
     pub(crate) fn layouts(&self) -> &Layouts {
         &self.layouts
+    }
+
+    /// The purge epochs of the namespaces.
+    pub(crate) fn epochs(&self) -> &EpochTable {
+        &self.epochs
     }
 
     /// Namespaces and pins.
@@ -405,6 +423,7 @@ impl Control {
             RecordKey::Node(id) => encode_if_present(self.nodes.get(id), out),
             RecordKey::Engine(revision) => self.engines.read_record(*revision, out),
             RecordKey::Layout(namespace, id) => self.layouts.read_record(*namespace, id, out),
+            RecordKey::Epochs(namespace) => self.epochs.read_record(*namespace, out),
             _ => self.tenancy.read_record(key, out),
         }
     }
@@ -416,6 +435,7 @@ impl Control {
             RecordKey::Node(id) => self.restore_node(id, value),
             RecordKey::Engine(revision) => self.engines.restore(revision, value),
             RecordKey::Layout(namespace, id) => self.layouts.restore(namespace, id, value),
+            RecordKey::Epochs(namespace) => self.epochs.restore(namespace, value),
             _ => self.tenancy.restore(key, value),
         }
     }
@@ -466,6 +486,7 @@ impl Control {
         keys.extend(self.engines.record_keys());
         keys.extend(self.tenancy.record_keys());
         keys.extend(self.layouts.record_keys());
+        keys.extend(self.epochs.record_keys());
         keys
     }
 }

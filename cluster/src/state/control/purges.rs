@@ -1,7 +1,9 @@
 //! Purges: the orders to erase blocks, and how far each node has carried them out.
 
-use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
-use hearth_proto::{NodeId, v1};
+use std::collections::BTreeSet;
+
+use hearth_proto::limits::{NODE_TEXT_BYTES_MAX, PARTITION_NAME_BYTES_MAX};
+use hearth_proto::{NamespaceId, NodeId, v1};
 use v1::RefusalReason;
 
 use super::Control;
@@ -9,9 +11,11 @@ use crate::state::outcome::{done, not_bootstrapped, refused};
 
 /// Purges that are remembered. Beyond that, the oldest one is forgotten if all members have finished it.
 const PURGES_MAX: usize = 1_024;
+/// Limit of the served names that the refusal of an unknown name lists.
+const LISTED_NAMES_MAX: usize = 8;
 
 impl Control {
-    /// The latest purge of each tag, oldest first.
+    /// The latest purge of each tag and served model, oldest first.
     pub(crate) fn purges(&self) -> &[v1::Purge] {
         self.cluster.as_ref().map_or(&[], |cluster| &cluster.purges)
     }
@@ -22,16 +26,23 @@ impl Control {
         self.nodes_not_removed().filter(move |node| node.purge_id < id)
     }
 
-    /// Records an order to all nodes to erase the blocks of a model (a tag of 4 bytes) or of a layout (8 bytes). The
-    /// nodes carry it out later, and report that with `ReportPurges`.
+    /// Records an order to all nodes to erase the blocks with a tag, or those of a served model, which it also revokes.
+    /// The nodes carry it out later, and report that with `ReportPurges`.
     ///
     /// If the list of purges is full, the oldest purge is forgotten. The command is refused while a node has not finished
     /// that purge.
     pub(super) fn start_purge(&mut self, purge: &v1::Purge) -> v1::Outcome {
-        if ![4, 8].contains(&purge.tag.len()) || purge.subject.len() > NODE_TEXT_BYTES_MAX {
-            let detail =
-                format!("a purge has a tag of 4 or 8 bytes, and a subject of at most {NODE_TEXT_BYTES_MAX}");
+        let tag_lengths: &[usize] = if purge.model.is_some() { &[0] } else { &[4, 8] };
+        if !tag_lengths.contains(&purge.tag.len()) || purge.subject.len() > NODE_TEXT_BYTES_MAX {
+            let detail = format!(
+                "a purge has a model or a tag of 4 or 8 bytes, and a subject of at most {NODE_TEXT_BYTES_MAX}"
+            );
             return refused(RefusalReason::Malformed, detail);
+        }
+        if let Some(model) = &purge.model
+            && let Err(refusal) = self.check_purged_model(model)
+        {
+            return refusal;
         }
 
         let forgotten_id = self.purge_to_forget();
@@ -47,8 +58,41 @@ impl Control {
         if let Some(id) = forgotten_id {
             cluster.purges.retain(|purge| purge.id != id);
         }
+        if let Some(model) = &purge.model {
+            self.epochs.raise(model, cluster.time_ms);
+        }
         append(cluster, purge.clone());
         done(true)
+    }
+
+    /// Refuses the purge of a served name that is unknown, or whose blocks it might not cover.
+    fn check_purged_model(&self, model: &v1::PurgedModel) -> Result<(), v1::Outcome> {
+        let namespace = NamespaceId(model.namespace_id);
+        if model.name.is_empty() {
+            return Ok(());
+        }
+        if model.name.len() > PARTITION_NAME_BYTES_MAX {
+            let detail = format!("a served name has at most {PARTITION_NAME_BYTES_MAX} bytes");
+            return Err(refused(RefusalReason::Malformed, detail));
+        }
+        if self.epochs.is_incomplete(namespace) {
+            let detail = "the engines of this namespace have had more weights than the cluster can tell apart, so \
+                nothing was erased; use `hearth purge --all-models`";
+            return Err(refused(RefusalReason::Quota, detail));
+        }
+
+        // A purge ends the uses of its name. The layouts remain, so that it can be repeated.
+        let names: BTreeSet<&String> =
+            self.layouts.of_namespace(namespace).flat_map(|layout| &layout.models).collect();
+        if !names.contains(&model.name) && self.epochs.tags_of(model).is_empty() {
+            let listed_names: Vec<_> = names.into_iter().take(LISTED_NAMES_MAX).collect();
+            let detail = format!(
+                "no engine of the namespace has registered this model, so nothing was erased; the served names are \
+                 {listed_names:?}. For a tenant's model, use --namespace, and for blocks of other clients, --layout-model"
+            );
+            return Err(refused(RefusalReason::Malformed, detail));
+        }
+        Ok(())
     }
 
     /// The id of the purge that a new one displaces; `None` while the list is not full.
@@ -56,8 +100,8 @@ impl Control {
         if self.purges().len() < PURGES_MAX {
             return None;
         }
-        // The purge without a tag stands for all deleted namespaces, and is never forgotten.
-        let oldest = self.purges().iter().find(|purge| !purge.tag.is_empty())?;
+        // The purge of all deleted namespaces is never forgotten.
+        let oldest = self.purges().iter().find(|purge| !purge.is_for_deleted_namespaces())?;
         Some(oldest.id)
     }
 
@@ -72,7 +116,7 @@ impl Control {
             return done(false);
         }
 
-        // The list has at most `PURGES_MAX` purges with a tag and one without, which bounds the search (INV-BOUND).
+        // The list has at most `PURGES_MAX` purges and that of deleted namespaces, which bounds the search (INV-BOUND).
         let removals = &report.removed[..report.removed.len().min(PURGES_MAX + 1)];
         for purge in &mut cluster.purges {
             let was_reported_before = purge.id <= node.purge_id;
@@ -88,12 +132,12 @@ impl Control {
     }
 }
 
-/// Adds a purge to the cluster's list, and removes an earlier purge with the same tag. The id of the new purge is the
+/// Adds a purge to the cluster's list, and removes an earlier purge of the same blocks. The id of the new purge is the
 /// replicated time, or higher if the ids would otherwise not increase. A counter would repeat ids after a recovery that
 /// has lost entries, and nodes would skip those purges.
 pub(super) fn append(cluster: &mut v1::ClusterRecord, purge: v1::Purge) {
     let id = cluster.time_ms.max(last_purge_id(cluster) + 1);
-    cluster.purges.retain(|earlier| earlier.tag != purge.tag);
+    cluster.purges.retain(|earlier| earlier.tag != purge.tag || earlier.model != purge.model);
     cluster.purges.push(v1::Purge { id, blocks: 0, ..purge });
 }
 

@@ -12,8 +12,8 @@ use hearth_proto::limits::LAYOUT_LIFETIME_MS;
 use hearth_proto::router::engines_client::EnginesClient;
 use hearth_proto::router::engines_server::Engines;
 use hearth_proto::router::{
-    EngineLayout, ListLayoutsRequest, ListLayoutsResponse, ListModelsRequest, ListModelsResponse,
-    ReportEngineRequest, ReportEngineResponse,
+    EngineLayout, Epochs, GetEpochsRequest, GetEpochsResponse, ListLayoutsRequest, ListLayoutsResponse,
+    ListModelsRequest, ListModelsResponse, ReportEngineRequest, ReportEngineResponse, TagEpoch,
 };
 use hearth_proto::{NamespaceId, v1};
 use hearth_service_common::grpc::request::{deadline_of, namespace_of};
@@ -22,7 +22,9 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::forwarding::{Destination, Forwarder, RouterUnavailable};
-use crate::ingest::{EngineReports, REPORT_INTERVAL_MS_MIN, check_report, decode_layout, registration_id};
+use crate::ingest::{
+    EngineReports, REPORT_INTERVAL_MS_MIN, check_report, decode_layout, model_tag_of, registration_id,
+};
 use crate::node::OwnNode;
 use crate::unix_ms;
 
@@ -74,6 +76,32 @@ impl Engines for EnginesApi {
         let interval_ms = self.deliver_report(namespace, report, deadline).await?;
         registration_result.map_err(|error| status_of(&error))?;
         Ok(Response::new(ReportEngineResponse { interval_ms, other_traits }))
+    }
+
+    async fn get_epochs(
+        &self,
+        request: Request<GetEpochsRequest>,
+    ) -> Result<Response<GetEpochsResponse>, Status> {
+        let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
+        let cluster_formed_at_ms = cluster.formed_at_ms();
+        let epochs = cluster.purge_epochs(namespace_of(&request));
+        // A node that lags must not take an engine back to a revoked epoch.
+        let known = request.get_ref();
+        if known.cluster_formed_at_ms == cluster_formed_at_ms && known.latest >= epochs.latest {
+            return Ok(Response::new(GetEpochsResponse { epochs: None }));
+        }
+
+        let spared = epochs
+            .spared
+            .iter()
+            .map(|(tag, epoch)| TagEpoch { model_tag: tag.to_vec().into(), epoch: *epoch });
+        let epochs = Epochs {
+            cluster_formed_at_ms,
+            latest: epochs.latest,
+            spared: spared.collect(),
+            now_ms: unix_ms(),
+        };
+        Ok(Response::new(GetEpochsResponse { epochs: Some(epochs) }))
     }
 
     async fn list_layouts(
@@ -161,6 +189,7 @@ async fn register_layout(
         traits,
         // The cluster sets the time when it applies the command.
         used_at_ms: 0,
+        model_tag: u32::from_be_bytes(model_tag_of(layout)),
     };
     // The commit may take half of the remaining time, because the caller passes the report to the router afterwards.
     let now = Instant::now();

@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hearth_cluster::PurgeEpochs;
 use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEngineRequest, SharingState};
-use hearth_proto::{NamespaceId, NodeId};
+use hearth_proto::{ModelTag, NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
-use super::report_format::{RegistrationId, SharedLayout};
+use super::report_format::{RegistrationId, SharedLayout, model_tag_of};
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
 /// Interval of the reports while a namespace has few engines. A new router knows all engines after this time.
@@ -52,6 +53,8 @@ pub(crate) struct ReportingEngine {
     pub(super) recent_tokens: RecentTokens,
     pub(super) engine_id: String,
     pub(super) dp_rank: u32,
+    model_tag: Option<ModelTag>,
+    cache_epoch: u32,
     instance: String,
     host: String,
     pid: u32,
@@ -94,6 +97,12 @@ impl ReportingEngine {
     /// Whether the engine has reported within `RUNNING_MS`, and has not announced that it is stopping.
     pub(crate) fn is_running(&self, now_ms: u64) -> bool {
         !self.has_stopped && now_ms < self.last_report_ms + RUNNING_MS
+    }
+
+    /// Whether the engine's own caches may still have blocks from before a purge of its model.
+    pub(super) fn must_be_emptied(&self, epochs: &PurgeEpochs) -> bool {
+        let Some(model_tag) = self.model_tag else { return false };
+        !self.has_stopped && self.cache_epoch.max(PurgeEpochs::FIRST) < epochs.of(model_tag)
     }
 
     /// Whether the engine has been silent for so long that the table forgets it.
@@ -180,6 +189,8 @@ impl EngineTable {
             recent_tokens,
             engine_id: report.engine_id.clone(),
             dp_rank: report.dp_rank,
+            model_tag: report.layout.as_ref().map(model_tag_of),
+            cache_epoch: report.cache_epoch,
             instance: report.instance.clone(),
             host: report.host.clone(),
             pid: report.pid,

@@ -25,7 +25,7 @@ use metrics::counter;
 pub(super) use self::address::{AddressError, PublisherAddress};
 pub(super) use self::engines::{REPORT_INTERVAL_MS_MIN, ReportingEngine};
 pub(super) use self::registry::{EngineKey, REGISTER_TIMEOUT, Registration, Registry, WorkerView};
-pub(super) use self::report_format::{check_report, decode_layout, registration_id};
+pub(super) use self::report_format::{check_report, decode_layout, model_tag_of, registration_id};
 pub(super) use self::reports::EngineReports;
 pub use self::sharing::RunningEngine;
 

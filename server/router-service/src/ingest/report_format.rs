@@ -2,7 +2,7 @@
 
 use hearth_proto::limits::{PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
 use hearth_proto::router::{EngineLayout, ReportEngineRequest};
-use hearth_proto::v1;
+use hearth_proto::{ModelTag, v1};
 use hearth_router::stored::{LayoutError, StoredLayout};
 use prost::Message;
 
@@ -79,8 +79,8 @@ fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
     if layout.encoded_len() > LAYOUT_BYTES_MAX {
         return Err(ApiError::TooLarge { what: "a layout", bytes_max: LAYOUT_BYTES_MAX });
     }
-    if ![4, 8].contains(&layout.purge_tag.len()) {
-        return Err(LayoutError::Invalid("purge tag").into());
+    if layout.model_tag.len() != size_of::<ModelTag>() {
+        return Err(LayoutError::Invalid("model tag").into());
     }
     match StoredLayout::parse(layout) {
         Ok(_) | Err(LayoutError::UnknownHashes) => Ok(()),
@@ -101,6 +101,11 @@ fn check_served_names(models: &[String]) -> Result<(), ApiError> {
 pub(crate) fn registration_id(layout: &EngineLayout) -> RegistrationId {
     let digest = blake3::hash(&layout.encode_to_vec());
     *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
+}
+
+/// Returns the model tag of a layout that [`check_report`] has accepted.
+pub(crate) fn model_tag_of(layout: &EngineLayout) -> ModelTag {
+    layout.model_tag.first_chunk().copied().unwrap_or_default()
 }
 
 /// Returns the layout of a record; `None` if this build cannot read it.

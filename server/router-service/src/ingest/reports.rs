@@ -144,7 +144,13 @@ impl EngineReports {
             .collect();
         let traits_of =
             |id: &RegistrationId| cluster.layout(namespace, id).map(|record| record.traits.clone());
-        sharing::running_engines(namespace_name, processes, traits_of, now_ms)
+        sharing::running_engines(
+            namespace_name,
+            processes,
+            traits_of,
+            &cluster.purge_epochs(namespace),
+            now_ms,
+        )
     }
 
     /// Returns the models of a namespace by their served names. The fields `name` and `namespace` are left empty.
@@ -160,11 +166,16 @@ impl EngineReports {
         for layout in cluster.layouts(namespace).iter().filter_map(|record| decode_layout(record)) {
             first_names.extend(layout.models.first().cloned());
             for name in layout.models {
-                let tags = &mut models.entry(name).or_default().purge_tags;
-                if !tags.contains(&layout.purge_tag) {
-                    tags.push(layout.purge_tag.clone());
-                }
+                models.entry(name).or_default().layouts += 1;
             }
+        }
+
+        let epochs = cluster.purge_epochs(namespace);
+        let now_ms = self.node.clock.now_ms();
+        for engine in self.table.lock().engines(namespace).filter(|engine| engine.must_be_emptied(&epochs)) {
+            let remark = if engine.is_running(now_ms) { "" } else { " (silent)" };
+            let model = models.entry(engine.models[0].clone()).or_default();
+            model.engines_to_empty.push(engine.name() + remark);
         }
 
         let totals = self.table.lock().totals(namespace);

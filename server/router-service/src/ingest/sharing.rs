@@ -1,11 +1,12 @@
 //! Whether each running engine shares its blocks, is alone or is off, and why (INV-VISIBLE). Pure.
 //!
-//! Engines report the problems that they can observe. This module adds the one that only the router can observe: no
-//! other engine of the model has the same layout.
+//! Engines report the problems that they can observe. This module adds those that only the router can observe: no
+//! other engine of the model has the same layout, or the engine's caches are older than a purge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use hearth_cluster::PurgeEpochs;
 use hearth_proto::router::{EngineProblem, PromptTokens, SharingState};
 
 use super::engines::ReportingEngine;
@@ -44,6 +45,7 @@ pub(super) fn running_engines(
     namespace: &str,
     mut processes: Vec<Arc<ReportingEngine>>,
     traits_of: impl Fn(&RegistrationId) -> Option<String>,
+    epochs: &PurgeEpochs,
     now_ms: u64,
 ) -> Vec<RunningEngine> {
     // The main process of an engine comes first, so that its workers find it.
@@ -66,17 +68,28 @@ pub(super) fn running_engines(
             index_by_id.insert(id, engines.len());
         }
         main_processes.push(process);
+        let mut problems = process.problems.clone();
+        if process.must_be_emptied(epochs) {
+            problems.push(EngineProblem {
+                state: SharingState::Sharing.into(),
+                cause: "its own cache is older than a purge, so its answers may be wrong, and it does not share the \
+                    prompts in that cache".into(),
+                fix: "empty the engine's caches or restart it; see \"Answers are wrong\" in Troubleshooting".into(),
+            });
+        }
         engines.push(RunningEngine {
             namespace: namespace.to_owned(),
             model: process.models[0].clone(),
             name: process.name(),
-            problems: process.problems.clone(),
+            problems,
             recent_tokens: process.recent_tokens.sum(now_ms),
         });
     }
 
     let traits_at = |index: usize| traits_of(&main_processes[index].layout?);
-    for (position, (lone, other)) in find_lone_engines(&engines, &main_processes).into_iter().enumerate() {
+    for (position, (lone, other)) in
+        find_lone_engines(&engines, &main_processes, epochs).into_iter().enumerate()
+    {
         let mut differences = None;
         if position < COMPARED_ENGINES_MAX
             && let Some(own_traits) = traits_at(lone)
@@ -98,12 +111,18 @@ pub(super) fn running_engines(
 /// Returns the index of each engine whose layout differs from those of all other engines of its model, with the index of
 /// an engine that has the commonest other layout. The only engine of a model is not alone, because the next one can
 /// load its blocks. `processes` has the main process of each engine.
-fn find_lone_engines(engines: &[RunningEngine], processes: &[&ReportingEngine]) -> Vec<(usize, usize)> {
+fn find_lone_engines(
+    engines: &[RunningEngine],
+    processes: &[&ReportingEngine],
+    epochs: &PurgeEpochs,
+) -> Vec<(usize, usize)> {
     type IndicesByLayout<'a> = BTreeMap<&'a [u8], Vec<usize>>;
     let mut by_model_and_kind: BTreeMap<(&str, &str), IndicesByLayout<'_>> = BTreeMap::new();
     for (index, (engine, process)) in engines.iter().zip(processes).enumerate() {
         if let Some(layout) = &process.shared_layout
             && engine.state() == SharingState::Sharing
+            // An idle engine keeps its layout from before a purge until its next request.
+            && !process.must_be_emptied(epochs)
         {
             let layouts = by_model_and_kind.entry((engine.model.as_str(), layout.kind.as_str())).or_default();
             layouts.entry(layout.id.as_slice()).or_default().push(index);

@@ -1,0 +1,81 @@
+"""The purge epochs, by which an engine learns that the blocks of its model were revoked (INV-REVOKE, ADR 58)."""
+
+import time
+import weakref
+from collections.abc import Mapping
+from dataclasses import dataclass
+from threading import Event, Thread
+
+from ..client import AdapterClient
+from ..errors import ClosedError
+from ..layout import Layout
+from .reports.layouts import MODEL_TAG_BYTES
+
+POLL_SECONDS = 0.5
+"""Pause between two questions to the node. `hearth purge` takes longer, so a connected engine knows of it when it returns."""
+DEADLINE_MS = 2_000
+"""Deadline of one question."""
+
+
+@dataclass(frozen=True)
+class Epochs:
+    """The epochs of all weights in a namespace. Each one but the first is the time of its purge, in seconds since 1970."""
+
+    cluster_formed_at_ms: int
+    latest: int
+    """The epoch of all model tags that are not in `spared`."""
+    spared: Mapping[bytes, int]
+    clock_offset_seconds: float
+    """The node's time minus `time.monotonic()`."""
+
+    def of(self, layout_model: str) -> int:
+        """Returns the epoch for layouts with this `Layout.model`."""
+        return self.spared.get(Layout(layout_model).id[:MODEL_TAG_BYTES], self.latest)
+
+    def was_purged_since(self, layout_model: str, monotonic_seconds: float) -> bool:
+        """Returns whether the last purge of such layouts may be later than a value of `time.monotonic()`."""
+        return self.of(layout_model) >= monotonic_seconds + self.clock_offset_seconds
+
+
+class EpochWatcher:
+    """Asks for new epochs from a thread of its own, until it is closed or no longer referenced."""
+
+    def __init__(self, client: AdapterClient) -> None:
+        self.current: Epochs | None = None
+        """`None` until a node has answered. Each purge replaces the object."""
+        self._client = client
+        self._has_asked = Event()
+        self._is_closed = Event()
+        Thread(target=_run, args=(weakref.ref(self), self._is_closed), name="hearth-epochs", daemon=True).start()
+
+    def wait(self, timeout_seconds: float) -> None:
+        """Waits until the first question is answered or has failed."""
+        self._has_asked.wait(timeout_seconds)
+
+    def close(self) -> None:
+        """Ends the thread, without waiting for it."""
+        self._is_closed.set()
+
+    def _refresh(self) -> None:
+        known = (self.current.cluster_formed_at_ms, self.current.latest) if self.current else (0, 0)
+        answer = self._client.fetch_epochs(*known, deadline_ms=DEADLINE_MS)
+        if answer:
+            self.current = Epochs(
+                cluster_formed_at_ms=answer["cluster_formed_at_ms"],
+                latest=answer["latest"],
+                spared={bytes.fromhex(spared["model_tag"]): spared["epoch"] for spared in answer["spared"]},
+                clock_offset_seconds=answer["now_ms"] / 1_000 - time.monotonic(),
+            )
+        self._has_asked.set()
+
+
+def _run(reference: "weakref.ref[EpochWatcher]", is_closed: Event) -> None:
+    while watcher := reference():
+        try:
+            watcher._refresh()
+        except ClosedError:
+            return
+        # A reference during the pause would keep the watcher alive.
+        del watcher
+        if is_closed.wait(POLL_SECONDS):
+            return
