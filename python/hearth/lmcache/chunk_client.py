@@ -13,11 +13,11 @@ from weakref import WeakSet
 
 from .. import BlockResults, CompletionQueue, Error, Job
 from ..client import AdapterClient, key_batches
+from ..engine.identity.used_blocks import UsedBlocks
 from ..engine.reports.causes import EngineProblem, LostSaves
 from ..engine.reports.compatibility import report_untested
 from ..engine.reports.layouts import LAYOUT_TAG_BYTES, EngineLayout
 from ..engine.reports.reporter import EngineReporter
-from ..engine.weight_versions import UsedBlocks
 from ..engine.weights import digest_of
 from ..errors import ConfigError
 from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, ChunkDescription, describe_chunk, key_of, layout_of

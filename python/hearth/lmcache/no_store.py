@@ -15,7 +15,7 @@ from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 
 from ..engine.reports.causes import EngineProblem
-from ..engine.reports.problem_reporter import EngineIdentity, ProblemReporter
+from ..engine.reports.problem_reporter import EngineNames, ProblemReporter
 from .layout import memory_tags
 from .settings import Settings
 
@@ -61,7 +61,7 @@ class NoStoreAdapter(L2AdapterInterface):
     def __init__(self, options: Mapping[str, Any], *_args: Any, **_kwargs: Any) -> None:
         super().__init__()
         # Only the names of chunks would show the server's models.
-        self._problems = ProblemReporter(lambda: EngineIdentity(Settings.read(options), "(LMCache)"))
+        self._problems = ProblemReporter(lambda: EngineNames(Settings.read(options), "(LMCache)"))
         self._problems.set_problem("adapter", self.problem)
         self._tags = None
         # The tags may be what this release lacks.

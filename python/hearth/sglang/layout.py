@@ -26,8 +26,7 @@ CLASSIFICATION = Path(__file__).with_name("classification.toml")
 def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Settings) -> dict[str, str]:
     """Returns the traits of the storage backend's pages, which are the properties that determine their bytes.
 
-    The result is equal on all ranks of a pipeline stage. The caller adds the traits of the files with weights. `pool` is the host
-    pool of keys and values.
+    The result is equal on all ranks of a pipeline stage. `pool` is the host pool of keys and values.
     """
     return {
         "revision": settings.revision,
@@ -101,7 +100,7 @@ def layout_of(
     # Engines with different numbers of ranks share groups of heads, so that number is not in their layout.
     shard_count = 1 if has_groups else shard_of(config, name, pool).count
     return Layout(
-        model=traits["weights"],
+        model="SGLang",
         revision=traits["revision"],
         dtype=str(pool.dtype),
         block_tokens=pool.page_size,

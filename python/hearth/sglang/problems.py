@@ -8,11 +8,11 @@ import socket
 from collections.abc import Callable
 
 from ..engine.interface import Guard
-from ..engine.reports.problem_reporter import EngineIdentity, ProblemReporter
+from ..engine.reports.problem_reporter import EngineNames, ProblemReporter
 from ..engine.settings import EngineSettings
 
 
-def identify_engine(settings: EngineSettings) -> EngineIdentity:
+def identify_engine(settings: EngineSettings) -> EngineNames:
     """Returns the names of the engine to which this rank belongs."""
     from sglang.srt.runtime_context import get_context, get_parallel
 
@@ -22,7 +22,7 @@ def identify_engine(settings: EngineSettings) -> EngineIdentity:
     replica = get_parallel().dp_rank if arguments["dp_size"] > 1 else 0
     dp_rank = get_parallel().attn_dp_rank or replica or 0
     # SGLang has no id for an engine, but one process starts all its ranks on a host.
-    return EngineIdentity(settings, model, f"{socket.gethostname()}/{os.getppid()}", dp_rank)
+    return EngineNames(settings, model, f"{socket.gethostname()}/{os.getppid()}", dp_rank)
 
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:

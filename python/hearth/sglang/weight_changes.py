@@ -9,18 +9,17 @@ import time
 import traceback
 from collections.abc import Callable
 from functools import partial
-from threading import Lock
 from typing import Any, Self
 from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
 from sglang.srt.runtime_context import get_context, get_exec, get_lora, get_model, get_serving, get_spec
 
+from ..engine.identity.identity import EngineIdentity
+from ..engine.identity.weight_versions import WeightVersions
 from ..engine.interface import InterfaceError, require_members, require_parameters
 from ..engine.reports.causes import EngineProblem
-from ..engine.reports.reporter import EngineReporter
 from ..engine.settings import EngineSettings
-from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 
 log = logging.getLogger("hearth")
@@ -87,7 +86,7 @@ _observers: "WeakSet[WeightChanges]" = WeakSet()
 
 
 class WeightChanges:
-    """The id of the weights of one scheduler, and whether the pages in its caches were computed with them."""
+    """Observes one scheduler, and records the changes of its weights and its caches in `identity`."""
 
     def __init__(self, pool: Any, settings: EngineSettings) -> None:
         """Identifies the weights with which SGLang has started, and begins to observe the requests to its scheduler.
@@ -101,15 +100,15 @@ class WeightChanges:
         # A release of memory then loses the weights, and a trainer has to load them again.
         self._discards_weights = features.enable_memory_saver and not features.enable_weights_cpu_backup
         self._settings = settings
-        self._lock = Lock()
-        self._versions = WeightVersions(settings, _identify_model)
-        self._model_path = model.model_path
-        self._further_paths = _further_paths()
-        self._further_weights: dict[str, WeightVersions] = {}
-        for name, path in self._further_paths.items():
+        self._versions = WeightVersions(settings, _identify_model, model.model_path)
+        further_weights = {}
+        for name, path in _further_paths().items():
             revision = get_spec().speculative_draft_model_revision if name == "speculative_draft_model_path" else None
             # This class supplies the fallback for files that cannot be identified: the setting `revision`, or a random id.
-            self._further_weights[name] = WeightVersions(settings, partial(_identify_at_start, path, revision))
+            further_weights[name] = WeightVersions(settings, partial(_identify_at_start, path, revision), path)
+        self.identity = EngineIdentity(self._versions, further_weights)
+        self._cache = self.identity.cache
+        self._lock = self.identity.lock
         self._version = get_serving().weight_version
 
         # An update may consist of many requests, so the change and its version are recorded when the id is next needed.
@@ -121,10 +120,6 @@ class WeightChanges:
         self._is_in_session = False
         # Whether the last update had no version, so that a later `UpdateWeightVersionReqInput` names its weights.
         self._awaits_version = False
-
-        # Whether the caches may have any pages since the last flush, and whether some may be from earlier weights.
-        self._has_pages = False
-        self._has_old_pages = False
         self._has_warned = False
 
         clear = pool.clear
@@ -132,15 +127,13 @@ class WeightChanges:
         # Updates before this moment were not observed, so neither the weights nor the cached pages can be trusted.
         if is_engine_running:
             self._pending_change = "Hearth was attached to a running engine, whose weights may have been replaced"
-            self._has_pages = True
-            self._has_old_pages = True
+            self._cache.stale.add_unknown()
         _observers.add(self)
 
         def clear_and_record(*args: Any, **kwargs: Any) -> None:
             # SGLang has emptied its tree and stopped the threads that call the backend.
             clear(*args, **kwargs)
-            self._has_pages = False
-            self._has_old_pages = False
+            self._cache.remove_blocks()
 
         pool.clear = clear_and_record
 
@@ -155,58 +148,31 @@ class WeightChanges:
         return pool.hearth_weight_changes
 
     @property
-    def is_unknown(self) -> bool:
-        """Whether the last result of `weights_id` is random, so that no other process has it."""
-        return self._versions.is_unknown
-
-    @property
     def problem(self) -> EngineProblem | None:
-        """Why the engine shares or stores no pages, as of the last call of `weights_id`."""
-        for weights in (self._versions, *self._further_weights.values()):
-            if weights.problem:
-                return weights.problem
-        return OLD_PAGES if self._has_old_pages else None
+        """Why the engine stores no pages, as of the last call of `may_transfer`."""
+        return OLD_PAGES if self._cache.stale.has_blocks else None
 
-    def file_traits(self) -> dict[str, str]:
-        """Returns the traits of the model's configuration and code, and of further weights such as a draft model.
+    def may_transfer(self, *, is_save: bool = False) -> bool:
+        """Refreshes the identity, and returns whether pages may be loaded now, or saved if `is_save`. Thread-safe.
 
-        Each trait is a digest of files, so that equal files at different paths match, and replaced files do not. The traits are
-        valid once `weights_id` has returned an id.
-        """
-        # If files cannot be read, their path stands for the configuration in them.
-        traits = {"other files of the model": digest_of(self._versions.other_files or self._model_path)}
-        for name, weights in self._further_weights.items():
-            traits[name] = digest_of([weights.id, weights.other_files or self._further_paths[name]])
-        return traits
-
-    def report_identification(self, reporter: EngineReporter) -> None:
-        """Reports the engine as off for as long as the files with which it has started are being read."""
-        with self._lock:
-            for weights in (self._versions, *self._further_weights.values()):
-                weights.report_identification(reporter)
-
-    def weights_id(self, *, is_save: bool = False) -> str | None:
-        """Returns the id under which pages are loaded, or saved if `is_save`. Thread-safe.
-
-        The result is `None` until the first weights are identified, and during an update. For a save it is also `None` while the
-        caches may have pages of earlier weights, because SGLang computes new pages from those.
+        They may not until the identity is known, and during an update. They may not be saved either while the caches may have
+        stale pages, because SGLang computes new pages from those.
         """
         with self._lock:
             # A save shows that the caches have pages, even if no observed request has computed them.
             if is_save:
-                self._has_pages = True
+                self._cache.current.add_unknown()
             if self._is_updating or self._is_in_session:
-                return None
-            for weights in (self._versions, *self._further_weights.values()):
-                if not weights.poll_identity():
-                    return None
-            if is_save and self._has_old_pages:
+                return False
+            self._apply_pending_update()
+            if self.identity.refresh() is None:
+                return False
+            if is_save and (problem := self.problem):
                 if not self._has_warned:
                     self._has_warned = True
-                    log.warning("SGLang's cache may have pages of earlier weights; none is stored until /flush_cache")
-                return None
-            self._apply_pending_update()
-            return self._versions.id
+                    log.warning("%s; %s", problem.cause, problem.fix)
+                return False
+            return True
 
     def observe(self, request: Any, handle: Callable[[], Any]) -> Any:
         """Calls `handle`, SGLang's handler of a request, and returns its reply. Records how the request affects weights and
@@ -216,7 +182,7 @@ class WeightChanges:
         """
         kind = type(request).__name__
         if kind in COMPUTING_REQUESTS:
-            self._has_pages = True
+            self._cache.current.add_unknown()
             return handle()
         if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
             return handle()
@@ -230,13 +196,12 @@ class WeightChanges:
     def _observe_update(self, kind: str, request: Any, handle: Callable[[], Any]) -> Any:
         """Calls `handle`, the handler of a request of the class `kind` that may change the weights, and returns its reply.
 
-        `weights_id` has no id meanwhile, and the pages in SGLang's caches count as old from now on. A failed update counts as a
+        No page is transferred meanwhile, and the pages in SGLang's caches count as old from now on. A failed update counts as a
         change too, because it may have replaced some tensors.
         """
         with self._lock:
             self._is_updating = True
-            if self._has_pages:
-                self._has_old_pages = True
+            self.identity.make_cache_stale()
 
         began_ns = time.time_ns()
         has_succeeded = False
@@ -273,7 +238,7 @@ class WeightChanges:
         """Records what is known about the weights after a request of the class `kind` that may have changed them.
 
         Weights that were read from disk since `began_ns` are identified by their files now. Any other change, and the request's
-        weight version, stay pending until `weights_id` is next called. A *session* is an update that consists of several
+        weight version, stay pending until `may_transfer` is next called. A *session* is an update that consists of several
         requests, between SGLang's requests to begin and to end it.
         """
         # Updates have the first field, and `UpdateWeightVersionReqInput` has the second.

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ..engine.reports.problem_reporter import EngineIdentity
+from ..engine.reports.problem_reporter import EngineNames
 from .settings import Settings
 
 
@@ -19,12 +19,12 @@ def engine_id_of(config: Any) -> str:
     return re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)
 
 
-def identity_of(config: Any, options: Mapping[str, Any] | None = None) -> EngineIdentity:
+def identity_of(config: Any, options: Mapping[str, Any] | None = None) -> EngineNames:
     """Returns where and as what an engine reports its problems. `options` are by default those of its connector."""
     if options is None:
         options = config.kv_transfer_config.kv_connector_extra_config
     model = config.model_config.served_model_name
-    return EngineIdentity(report_settings(options), model, engine_id_of(config), config.parallel_config.data_parallel_index)
+    return EngineNames(report_settings(options), model, engine_id_of(config), config.parallel_config.data_parallel_index)
 
 
 def report_settings(options: Mapping[str, Any]) -> Settings:

@@ -1,7 +1,7 @@
 """Layouts of vLLM's blocks, which determine whose blocks are interchangeable (INV-SAME).
 
 A layout includes every setting and environment variable of vLLM that `classification.toml` does not list as harmless, so
-engines that differ in one never find each other's blocks. The weights can change while an engine runs, so `with_weights`
+engines that differ in one never find each other's blocks. The weights can change while an engine runs, so `with_origin`
 adds them later. The texts here are part of the keys: changing them makes stored blocks unreachable.
 """
 
@@ -10,7 +10,6 @@ import os
 import platform
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from importlib.metadata import entry_points, version
 from itertools import groupby
 from pathlib import Path
@@ -44,8 +43,6 @@ log = logging.getLogger("hearth")
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
 DRAFT_RANKS_TRAIT = "speculative_config.draft_tensor_parallel_size"
-LAYOUTS_MAX = 256
-"""Limit of cached layouts with weights. An engine uses one for each version of its weights."""
 
 
 WorkerRank = tuple[int, ...]
@@ -73,22 +70,6 @@ class WorkerRegistration:
     """The parts of its layers that are stored in segments."""
     window_caches: list[CacheId] = field(default_factory=list)
     state_caches: list[CacheId] = field(default_factory=list)
-
-
-@lru_cache(LAYOUTS_MAX)
-def with_weights(layout: Layout, weights: str) -> Layout:
-    """Returns `layout` for the blocks that are computed with certain weights. `weights` is an `EngineWeights.name`.
-
-    The first call for these weights logs the command that erases their blocks.
-    """
-    _log_model(layout.model + weights)
-    return replace(layout, model=layout.model + weights)
-
-
-@lru_cache(maxsize=16)
-def _log_model(model: str) -> None:
-    """Logs how the blocks of a model are erased. The cache prevents a repeated line for each of its layouts."""
-    log.info("`hearth purge --layout-model %r` erases the blocks of these weights", model)
 
 
 def worker_registration(

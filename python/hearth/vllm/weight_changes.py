@@ -8,8 +8,8 @@ writes to the tensors of an engine in its own process.
 import logging
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any
 
@@ -18,10 +18,9 @@ from vllm.config import LoadConfig, ModelConfig, VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from ..engine.identity.identity import EngineIdentity
+from ..engine.identity.weight_versions import WeightVersions
 from ..engine.interface import require_members, require_parameters
-from ..engine.reports.causes import EngineProblem
-from ..engine.reports.reporter import EngineReporter
-from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from .internals import EngineMethod, has_draft_model, running_core, weight_methods_of
@@ -64,70 +63,43 @@ OTHER_FILE_FORMATS = {"bitsandbytes", "gguf", "mistral", "npcache", "pt", "runai
 """The load formats that may select other files of the model's folder. Formats in neither set get their weights from elsewhere."""
 MODEL_WEIGHTS_FORMATS = {"runai_streamer", "runai_streamer_sharded", "sharded_state"}
 """The load formats that read the files at `model_weights` instead of `model`, if it is set."""
-PROMPTS_MAX = 1 << 16
-"""Limit of the remembered prompts. If an engine has had more, all prompts in its cache count as stale after a change."""
-
-
-@dataclass
-class CachedPrompts:
-    """A superset of the prompts in an engine's own caches. Each is represented by the hash of its first block."""
-
-    first_blocks: set[bytes] = field(default_factory=set)
-    has_others: bool = False
-    """Whether the caches may have further prompts, which were left out because of `PROMPTS_MAX`."""
-    has_media: bool = False
-    """Whether the cache of the encoder has embeddings, such as those of images."""
-
-    def add(self, first_blocks: Iterable[bytes], *, has_media: bool) -> None:
-        """Adds prompts, up to the limit."""
-        self.has_media |= has_media
-        if len(self.first_blocks) < PROMPTS_MAX:
-            self.first_blocks.update(first_blocks)
-        else:
-            self.has_others = True
 
 
 class EngineWeights:
-    """The current weights of an engine, and the prompts for which its own cache may have blocks of earlier weights.
+    """Observes an engine, and records the changes of its weights and its caches in `identity`.
 
-    vLLM keeps such blocks until its cache is reset. A request that may use them is *stale*: the blocks that it computes mix two
-    versions of the weights, and must not be stored.
+    vLLM keeps blocks of earlier weights until its cache is reset. A request that may use them is *stale*: the blocks that it
+    computes mix two versions of the weights, and must not be stored.
     """
 
     def __init__(
-        self, config: VllmConfig, settings: Settings, on_change: Callable[[], None], *, has_host_cache: bool = False
+        self, config: VllmConfig, settings: Settings, on_stale: Callable[[], None], *, has_host_cache: bool = False
     ) -> None:
-        """Begins to identify the weights, and watches the running engine. `name` is valid once `poll_identity` returns true.
+        """Begins to identify the weights, and watches the running engine.
 
-        `on_change` is called on the engine's thread after `name` has changed. `has_host_cache` is whether vLLM's
+        `on_stale` is called on the engine's thread when all requests have become stale. `has_host_cache` is whether vLLM's
         connector has a cache of its own, which only a reset of external caches empties.
 
         Raises:
             AttributeError: The engine lacks a method through which its weights can change.
             InterfaceError: Such a method has other parameters.
         """
-        self._on_change = on_change
         self._has_host_cache = has_host_cache
         self._harmless = HARMLESS_METHODS | set(settings.harmless)
         self._source = _source_of(config.model_config, config.load_config)
 
         began_ns = _creation_time_ns(config)
         # The thread that identifies the files gets a copy, because the settings may change meanwhile.
-        self._versions = WeightVersions(settings, partial(_identify, dict(self._source), began_ns))
-        self._first_path = _path_of(self._source)
-        self._draft: WeightVersions | None = None
+        self._versions = WeightVersions(settings, partial(_identify, dict(self._source), began_ns), _path_of(self._source))
+        further_weights = {}
         if has_draft_model(config):
             speculative = config.speculative_config
             draft_source = _source_of(speculative.draft_model_config, speculative.draft_load_config or config.load_config)
-            self._draft = WeightVersions(settings, partial(_identify, draft_source, began_ns))
-            self._draft_path = _path_of(draft_source)
-        self._changed_settings: dict[str, str] = {}
-        self.name = self._name()
-        """The part of a layout that identifies the current weights."""
+            identify_draft = partial(_identify, draft_source, began_ns)
+            further_weights["draft model"] = WeightVersions(settings, identify_draft, _path_of(draft_source))
+        self.identity = EngineIdentity(self._versions, further_weights, on_stale)
+        self._cache = self.identity.cache
 
-        # The content of the engine's caches that depends on the current weights, and on earlier ones.
-        self._current = CachedPrompts()
-        self._stale = CachedPrompts()
         self._has_warned = False
         self._is_reloading = False
         self._is_pausing = False
@@ -147,43 +119,12 @@ class EngineWeights:
         """Whether the weights have changed or are expected to. Blocks from other connectors may then belong to other weights."""
         return self._is_in_named_run or self._versions.changes > 0
 
-    @property
-    def problem(self) -> EngineProblem | None:
-        """Why no other engine shares blocks of the current weights; `None` if others can."""
-        if self._draft and self._draft.problem:
-            return self._draft.problem
-        return self._versions.problem
-
-    def traits(self) -> dict[str, str]:
-        """Returns the properties that identify the current weights. `name` is their digest."""
-        # Without readable files, the path separates models with the same `revision`. Only its digest is used, because the path
-        # may contain a secret.
-        traits = {"weights": self._versions.id, "files of the model": self._versions.other_files or digest_of(self._first_path)}
-        if self._draft:
-            traits["draft model"] = digest_of([self._draft.id, self._draft.other_files or self._draft_path])
-        return traits | self._changed_settings
-
-    def poll_identity(self) -> bool:
-        """Updates `name` with the digests that have become known since the start. Returns whether all are known.
-
-        This is no change of the weights, so the prompts in the engine's cache stay valid.
-        """
-        is_identified = self._versions.poll_identity() and (self._draft is None or self._draft.poll_identity())
-        self.name = self._name()
-        return is_identified
-
-    def report_identification(self, reporter: EngineReporter) -> None:
-        """Reports the engine as off for as long as the files of its model or its draft model are being read."""
-        self._versions.report_identification(reporter)
-        if self._draft:
-            self._draft.report_identification(reporter)
-
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
         """Records that vLLM's own cache may now have blocks of a request, so that `is_stale` recognizes its prompt later.
 
         The argument `is_stale` is whether these blocks already depend on earlier weights. The others do after the next change.
         """
-        prompts = self._stale if is_stale else self._current
+        prompts = self._cache.stale if is_stale else self._cache.current
         prompts.add(request.block_hashes[:1], has_media=bool(request.mm_features))
 
     def is_stale(self, request: Request, *, is_cached: bool) -> bool:
@@ -192,9 +133,9 @@ class EngineWeights:
         Such results are the blocks of a prompt with the same first block, and the embeddings of media such as images. `is_cached`
         is whether the request may find any blocks in vLLM's cache. The first stale request logs a warning.
         """
-        has_stale_blocks = self._stale.has_others or not self._stale.first_blocks.isdisjoint(request.block_hashes[:1])
-        uses_stale_media = self._stale.has_media and bool(request.mm_features)
-        is_stale = (is_cached and has_stale_blocks) or uses_stale_media
+        is_stale = self._cache.stale.may_supply(
+            request.block_hashes[:1], is_cached=is_cached, has_media=bool(request.mm_features)
+        )
         if is_stale and not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -271,8 +212,7 @@ class EngineWeights:
             return self._call_with_arguments(run, method, args or (), kwargs or {})
         elif method == "reset_encoder_cache":
             # The embeddings of all weights are removed, so requests with media can no longer reuse stale ones.
-            self._current.has_media = False
-            self._stale.has_media = False
+            self._cache.remove_media()
         elif method not in self._harmless:
             self._record_change(f"the workers have run {method}, which may change the weights")
         return run()
@@ -334,8 +274,8 @@ class EngineWeights:
             self._is_reloading = False
 
         if is_from_files and arguments.get("is_checkpoint_format", True):
-            self._versions.record_checkpoint(partial(_identify, self._source, began_ns))
-            self._apply_change()
+            with self.identity.changing():
+                self._versions.record_checkpoint(partial(_identify, self._source, began_ns))
         else:
             self._record_change("the engine has loaded tensors that are not a checkpoint")
         return result
@@ -363,14 +303,14 @@ class EngineWeights:
         """Records new values in one section of vLLM's configuration.
 
         A setting that selects the model's files is kept for the next reload. Any other setting may affect blocks, so it changes
-        `name` at once.
+        the identity at once.
         """
         for name, value in values.items():
             if name in self._source:
                 self._source[name] = value
             else:
-                self._changed_settings[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
-                self._apply_change()
+                with self.identity.changing():
+                    self.identity.changed_settings[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
 
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The hook for the model's `load_weights`, which a trainer in the engine's process may call directly.
@@ -382,15 +322,10 @@ class EngineWeights:
         return load(*args, **kwargs)
 
     def _set_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
-        """The hook for `set_weight_version`, with which a trainer names the weights that it has loaded.
-
-        This may change `name`.
-        """
+        """The hook for `set_weight_version`, with which a trainer names the weights that it has loaded."""
         set_version(weight_version)
-        former_changes = self._versions.changes
-        self._versions.record_version(weight_version)
-        if self._versions.changes != former_changes:
-            self._apply_change()
+        with self.identity.changing():
+            self._versions.record_version(weight_version)
 
     def _reset_for_pause(self, reset: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """The hook for `_reset_caches`, with which vLLM empties its caches when it pauses or sleeps.
@@ -429,40 +364,22 @@ class EngineWeights:
             is_explicit: Whether a caller has asked for the reset of the connector, which may imply a change.
             is_empty: Whether the engine has succeeded in emptying its own cache.
         """
-        former_changes = self._versions.changes
         # vLLM also resets its connector for each pause, which is no sign of a change. So only an explicit reset counts here.
-        self._versions.record_reset(includes_store=is_explicit)
+        with self.identity.changing():
+            self._versions.record_reset(includes_store=is_explicit)
         forget_unknown_adapters()
-        if self._versions.changes != former_changes:
-            self._apply_change()
 
         # Until the connector is reset too, requests can still get chunks of earlier weights from its host memory.
         keeps_host_cache = self._has_host_cache and not includes_store
         if is_empty and not keeps_host_cache:
             # `ChunkStore` watches this number, to let its stale requests load and store again.
             self.resets += 1
-            # The cache of the encoder has a reset of its own.
-            self._current = CachedPrompts(has_media=self._current.has_media)
-            self._stale = CachedPrompts(has_media=self._stale.has_media)
+            self._cache.remove_blocks()
 
     def _record_change(self, cause: str) -> None:
-        """Gives the weights a random id after an unknown change, and updates `name`. `cause` is a clause for the log."""
-        self._versions.record_change(cause)
-        self._apply_change()
-
-    def _apply_change(self) -> None:
-        """Updates `name`. If it has changed, all cached prompts become stale, and `on_change` is called."""
-        former_name = self.name
-        self.name = self._name()
-        if self.name == former_name:
-            return
-        self._stale.add(self._current.first_blocks, has_media=self._current.has_media)
-        self._stale.has_others |= self._current.has_others
-        self._current = CachedPrompts()
-        self._on_change()
-
-    def _name(self) -> str:
-        return digest_of(self.traits())
+        """Gives the weights a random id after an unknown change. `cause` is a clause for the log."""
+        with self.identity.changing():
+            self._versions.record_change(cause)
 
 
 def _creation_time_ns(config: VllmConfig) -> int | None:

@@ -15,7 +15,7 @@ from hearth.client import AdapterClient
 from hearth.engine.interface import Guard, InterfaceError, UnsupportedError
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL, LostSaves, split_by_cause
 from hearth.engine.reports.layouts import EngineLayout, KeySeries
-from hearth.engine.reports.problem_reporter import EngineIdentity, ProblemReporter
+from hearth.engine.reports.problem_reporter import EngineNames, ProblemReporter
 from hearth.engine.settings import EngineSettings
 from hearth_testkit import Node, until
 
@@ -57,7 +57,7 @@ def test_the_doctor_names_an_engine_that_is_off_with_the_cause_and_the_fix(node,
     guard = Guard("pytest")
     with guard:
         raise error
-    with closing(ProblemReporter(lambda: EngineIdentity(EngineSettings(node.addr), "m"))) as problems:
+    with closing(ProblemReporter(lambda: EngineNames(EngineSettings(node.addr), "m"))) as problems:
         guard.report_to(problems)
         until(lambda: "engine_off" in node.findings())
         output = run(node, "doctor")
@@ -68,7 +68,7 @@ def test_the_doctor_names_an_engine_that_is_off_with_the_cause_and_the_fix(node,
 
 
 def test_a_problem_that_cannot_be_reported_does_not_reach_the_engine(caplog):
-    ProblemReporter(lambda: EngineIdentity(EngineSettings("nowhere"), "m")).set_problem("saves", SAVES_FAIL)
+    ProblemReporter(lambda: EngineNames(EngineSettings("nowhere"), "m")).set_problem("saves", SAVES_FAIL)
     assert "cannot show the problems" in caplog.text
 
 

@@ -53,7 +53,7 @@ def test_tokens_and_layouts_of_an_outage_arrive_afterwards(node, start):
         reporter.count_saved(0.5)
         reporter.set_layout(layout(number), {})
     node.start()
-    until(lambda: len(node.models().get("x", {}).get("purge_tags", ())) == 3)
+    until(lambda: node.models().get("x", {}).get("layouts") == 3)
     reporter.count_prompt(engine=0, hearth=0, computed=7)
     reporter.close()
     until(lambda: node.models()["x"]["engines"] == 0)

@@ -13,8 +13,10 @@ from threading import Event
 import pytest
 
 from hearth.client import AdapterClient
-from hearth.engine import weight_versions, weights
-from hearth.engine.weight_versions import UsedBlocks, WeightVersions
+from hearth.engine import weights
+from hearth.engine.identity import weight_versions
+from hearth.engine.identity.used_blocks import UsedBlocks
+from hearth.engine.identity.weight_versions import WeightVersions
 from hearth.engine.weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, identify_checkpoint
 from hearth.vllm import Settings
 from hearth_testkit import start_node, until

@@ -6,7 +6,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from hearth.engine import weight_versions, weights
+from hearth.engine import weights
+from hearth.engine.identity import weight_versions
 
 
 @contextmanager

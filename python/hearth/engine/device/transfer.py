@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from ..hints import Retention, Urgency
+from ..identity.origin import BlockOrigin
 
 SEGMENT_GROUPS = -1
 """Stands for all groups of layers that are stored in segments."""
@@ -63,8 +64,8 @@ class SegmentTransfer:
     cache: CacheId = SEGMENT_CACHE
     """The scheduler names only the group. A worker repeats the transfer for each of its pieces."""
     is_checkpoint: bool = False
-    weights: str = ""
-    """Name of the weights with which the blocks are computed."""
+    origin: BlockOrigin = field(default_factory=BlockOrigin)
+    """The origin of the blocks, for workers in other processes than the engine's identity."""
     is_awaited: bool = False
     """Whether other engines wait for the first segment. It is stored last, so that they find all others."""
     traceparent: str | None = None

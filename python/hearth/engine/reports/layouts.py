@@ -5,7 +5,7 @@ description only misleads the router, because engines never use the keys that it
 """
 
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import Literal
 
 from ...layout import Layout
 
@@ -44,21 +44,13 @@ class EngineLayout:
     """How an engine stores prompts with its current weights."""
 
     kind: str
-    purge_tag: str
+    model_tag: str = ""
     weights: str = ""
     block_tokens: int = 0
     token_bytes: int = 0
     hashing: PrefixHashing | None = None
     hashing_problem: str = ""
     series: list[KeySeries] = field(default_factory=list)
-
-    @classmethod
-    def of_weights(cls, kind: str, layout: Layout, weights: str) -> Self:
-        """Returns a description that has only the kind of adapter, the weights and the purge tag. The caller adds the keys.
-
-        The purge tag is the start of the id that all layouts with the `model` of `layout` have, so a purge erases them all.
-        """
-        return cls(kind, purge_tag=layout.id[:MODEL_TAG_BYTES].hex(), weights=weights)
 
 
 @dataclass(frozen=True)
@@ -68,3 +60,8 @@ class EngineAdapter:
     name: str
     path: str
     id: str
+
+
+def model_tag_of(layout_model: str) -> bytes:
+    """Returns the start of the ids of all layouts with this `Layout.model`."""
+    return Layout(layout_model).id[:MODEL_TAG_BYTES]

@@ -13,7 +13,7 @@ log = logging.getLogger("hearth")
 
 
 @dataclass(frozen=True)
-class EngineIdentity:
+class EngineNames:
     """Where an engine reports, and under which names. Processes with the same id and rank are shown as one engine."""
 
     settings: EngineSettings
@@ -28,7 +28,7 @@ class ProblemReporter:
     It connects only at the first problem, so healthy workers send no reports. No method raises an error (INV-HARMLESS).
     """
 
-    def __init__(self, identify: Callable[[], EngineIdentity]) -> None:
+    def __init__(self, identify: Callable[[], EngineNames]) -> None:
         """`identify` is called at the first problem. It may fail, because it reads the engine's configuration."""
         self._identify = identify
         self._may_start = True

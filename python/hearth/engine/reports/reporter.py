@@ -105,7 +105,7 @@ class EngineReporter:
             elif self._layouts[-1] == layout:
                 # Adapters may repeat the current layout, which needs no early report.
                 return
-            elif self._layouts[-1].purge_tag == layout.purge_tag:
+            elif self._layouts[-1].model_tag == layout.model_tag:
                 # The previous layout needs no registration, because a purge of the new one erases its blocks too.
                 self._layouts.pop()
             self._layouts.append(layout)

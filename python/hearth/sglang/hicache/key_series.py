@@ -10,13 +10,13 @@ from ..host_pool import PagePool
 from .radix_tree import TreeSettings
 
 
-def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings, weights: str) -> EngineLayout:
+def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings) -> EngineLayout:
     """Describes how the engine stores prompts, so that the cluster's router can compute their keys.
 
-    `pools` are those of the engine's first rank by their names, and `weights` is the id of its current weights.
+    `pools` are those of the engine's first rank by their names.
     """
     kv_pool = pools[PoolName.KV]
-    layout = EngineLayout.of_weights("SGLang", kv_pool.layout, weights)
+    layout = EngineLayout("SGLang")
 
     series = []
     checkpoint_pools = [name for name in pools if name not in tree.prefix_pools]

@@ -13,7 +13,6 @@ from contextlib import ExitStack
 from functools import wraps
 from importlib import import_module
 from itertools import groupby
-from threading import Lock
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
@@ -33,10 +32,11 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 from ... import Job
 from ...client import AdapterClient
 from ...engine.hints import FinishedHints, Hints
+from ...engine.identity.identity import LayoutDescription
+from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
-from ...engine.weight_versions import UsedBlocks
 from ..host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
@@ -124,8 +124,6 @@ class HearthHiCache(HiCacheStorage):
         self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._resources.callback(self._client.close)
         self._pools: dict[str, PagePool] = {}
-        self._pools_lock = Lock()
-        self._used = UsedBlocks()
         self._hints = FinishedHints(self._settings.save_timeout_ms)
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
@@ -133,6 +131,7 @@ class HearthHiCache(HiCacheStorage):
         self._full_batches: dict[str, tuple[str, float]] = {}
         self._stats = StorageMetrics()
         self._tree_settings = TreeSettings()
+        self._has_all_pools = False
         self._tree = TreeReader(storage_config, self._guard, self._use_tree_settings)
         self._resources.callback(self._tree.close)
 
@@ -157,15 +156,12 @@ class HearthHiCache(HiCacheStorage):
         """
         super().register_mem_pool_host(mem_pool_host)
         self._weights = WeightChanges.for_pool(mem_pool_host, self._settings)
-        if self._reporter:
-            self._weights.report_identification(self._reporter)
-        self._traits = {
-            # The id may not be known yet. `_current_pools` then sets it before the first transfer.
-            "weights": self._weights.weights_id() or "",
-            **self._weights.file_traits(),
-            **traits_of(self._config, mem_pool_host, self._settings),
-        }
+        self._identity = self._weights.identity
+        self._traits = traits_of(self._config, mem_pool_host, self._settings)
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
+        self._identity.attach(self._use_origin)
+        if self._reporter:
+            self._identity.report_to(self._reporter, self._describe_layout)
 
     @guarded
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
@@ -173,9 +169,10 @@ class HearthHiCache(HiCacheStorage):
 
         SGLang calls this for each pool of a model that has several, such as one for sliding windows or for states.
         """
-        with self._pools_lock:
+        with self._identity.lock:
             super().register_mem_host_pool_v2(host_pool, host_pool_name)
-            self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name)
+            # No page is transferred until the origin is known, and `_use_origin` then replaces the pool.
+            self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name, self._identity.origin or BlockOrigin())
 
     @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
@@ -378,7 +375,7 @@ class HearthHiCache(HiCacheStorage):
 
         def submit_get(batch: BlockBatch) -> Job:
             # The keys are remembered, so that their blocks can be demoted after a change of the weights.
-            self._used.add(batch.page_keys)
+            self._identity.used_blocks.add(batch.page_keys)
             buffers = memory[batch.pool_name][batch.block_positions]
             return batch.client.submit_get(batch.page_keys, buffers, deadline_ms=self._settings.load_timeout_ms, urgency=urgency)
 
@@ -396,7 +393,7 @@ class HearthHiCache(HiCacheStorage):
 
         def submit_put(batch: BlockBatch) -> Job:
             # The keys are remembered, so that their blocks can be demoted after a change of the weights.
-            self._used.add(batch.page_keys)
+            self._identity.used_blocks.add(batch.page_keys)
             buffers = memory[batch.pool_name][batch.block_positions]
             # A put states the position of its pages in the prompt, because Hearth evicts the ends of prompts first.
             depth = pages_before + batch.first_page
@@ -457,49 +454,39 @@ class HearthHiCache(HiCacheStorage):
         Returns `None` if no page may be transferred now: during an update of the weights, and for a save also while SGLang's
         caches may have pages of earlier weights.
         """
-        with self._pools_lock:
-            weights = self._weights.weights_id(is_save=is_save)
+        with self._identity.lock:
+            may_transfer = self._weights.may_transfer(is_save=is_save)
             if self._reporter:
-                self._reporter.set_problem("weights", self._weights.problem)
-            if weights is None:
-                return None
-            if weights != self._traits["weights"]:
-                self._change_weights(weights)
-            return self._pools
+                self._reporter.set_problem("own cache", self._weights.problem)
+            return self._pools if may_transfer and not self._guard.has_failed else None
 
-    def _change_weights(self, weights: str) -> None:
-        """Demotes the pages of the former weights, and creates layouts for the new ones. The caller holds the pools' lock."""
-        former_clients = []
-        for pool in self._pools.values():
-            former_clients += pool.clients
-        self._used.demote(former_clients)
-
-        self._traits = self._traits | {"weights": weights} | self._weights.file_traits()
-        # A new dictionary, because running calls keep the former layouts.
-        self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
-        self._register_layout()
+    def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
+        """Makes later lookups and transfers concern the pages of `origin`, and returns their clients."""
+        with self._guard:
+            # A new dictionary, because running calls keep the former layouts.
+            self._pools = {name: self._page_pool(pool, name, origin) for name, pool in self.registered_pools.items()}
+        return [client for pool in self._pools.values() for client in pool.clients]
 
     def _use_tree_settings(self, settings: TreeSettings) -> None:
         """Reports the layout and the problems of the engine. This runs in its first step, when all pools are registered."""
         if settings.problem:
             log.warning("%s; %s", settings.problem.cause, settings.problem.fix)
-        with self._pools_lock:
+        with self._identity.lock:
             self._tree_settings = settings
-            self._register_layout()
+            self._has_all_pools = True
+            self._identity.rebuild()
+            # An idle engine thus reports unknown weights too.
+            self._weights.may_transfer()
             if self._reporter:
                 self._reporter.set_problem("flags", settings.problem)
-                self._reporter.set_problem("weights", self._weights.problem)
 
-    def _register_layout(self) -> None:
-        """Passes the layout of the current weights to the reporter, if this rank has one.
+    def _describe_layout(self) -> LayoutDescription | None:
+        if not self._has_all_pools:
+            return None
+        return describe_layout(self._pools, self._tree_settings), self._traits
 
-        The caller holds the lock of the pools.
-        """
-        if self._reporter and self._traits["weights"]:
-            self._reporter.set_layout(describe_layout(self._pools, self._tree_settings, self._traits["weights"]), self._traits)
-
-    def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
-        """Returns the mapping of SGLang's host pool `name` to blocks of Hearth, with the layout of the current weights."""
+    def _page_pool(self, host_pool: HostKVCache, name: str, origin: BlockOrigin) -> PagePool:
+        """Returns the mapping of SGLang's host pool `name` to the blocks of one origin in Hearth."""
         part_bytes = part_bytes_of(host_pool)
         head_groups = head_groups_of(self._config, host_pool)
         # Each group of heads is stored apart, and has an equal share of every part.
@@ -507,9 +494,8 @@ class HearthHiCache(HiCacheStorage):
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
 
         layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, has_groups=bool(head_groups))
-        log.info("`hearth purge --layout-model %r` erases the pages of these weights", layout.model)
         shard = shard_of(self._config, name, host_pool)
-        return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
+        return PagePool(self._client.with_layout(with_origin(layout, origin)), host_pool, part_bytes, shard, head_groups)
 
     def _record_stats(self, results: PageResults, seconds: float, page_counts: list[int], bandwidths: list[float]) -> None:
         """Adds a finished load or save to SGLang's metrics, if these are enabled and any page was transferred.

@@ -3,11 +3,9 @@
 A segment has a fixed number of SGLang's pages under the hash of the last one, and one part for each rank with distinct pages.
 """
 
-import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
 from itertools import count
 
 import sglang
@@ -18,6 +16,8 @@ from ...client import AdapterClient, key_batches
 from ...engine.device.reserve import ReservedTransport, take_reserved
 from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers
+from ...engine.identity.identity import LayoutDescription
+from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import Guard
 from ...engine.reports.causes import LostSaves
 from ...engine.reports.compatibility import format_traits
@@ -25,7 +25,6 @@ from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.reports.reporter import EngineReporter
 from ...engine.segments import count_segment_blocks
-from ...engine.weight_versions import UsedBlocks
 from ...engine.weights import digest_of
 from ...layout import Layout
 from ..host_pool import key_of
@@ -37,8 +36,6 @@ from ..weight_changes import WeightChanges
 from .device_pool import DevicePool
 from .loader import RankLoads
 from .saver import WAIT_SECONDS_MAX, RankSaves, completed_save
-
-log = logging.getLogger("hearth")
 
 RecordEvents = Callable[[], list[torch.Event]]
 """Returns device events (`torch.Event`) that pass when the work that the engine has queued so far is done."""
@@ -64,13 +61,11 @@ class SegmentStore:
         self._pool = pool
         self._problems = problems
         self._weights = weights
+        self._identity = weights.identity
         self._settings = settings
         self._segment_pages = count_segment_blocks(pool.page_tokens, pool.pages.block_bytes, settings.segment_tokens)
         self._segment_bytes = self._segment_pages * pool.pages.block_bytes
         self._traits = {
-            # The id may not be known yet. `_follow_weights` then sets it before the first transfer.
-            "weights": weights.weights_id() or "",
-            **weights.file_traits(),
             "revision": settings.revision,
             "SGLang": sglang.__version__,
             "type of the cache": pool.dtype,
@@ -80,18 +75,17 @@ class SegmentStore:
             "tensor parallel ranks": "any" if pool.is_latent else f"{pool.rank_count} with {pool.part_count} parts",
             **argument_traits(settings),
         }
-        self._used = UsedBlocks()
         self._transfer_numbers = count()
         self._start_transfers(resources)
         self._lookups = resources.enter_context(ThreadPoolExecutor(1, "hearth-lookups"))
+        self._identity.attach(self._use_origin)
         self._reporter: EngineReporter | None = None
         # Every rank has a linker, but the cluster must see the engine and its tokens only once.
         if pool.rank == 0:
             check_release()
             self._reporter = start_reports(self._transfers.load_client, settings, guard)
             resources.callback(self._reporter.close)
-            weights.report_identification(self._reporter)
-        self._set_layout()
+            self._identity.report_to(self._reporter, self._describe_layout)
         self._report_problems()
 
     @property
@@ -109,7 +103,7 @@ class SegmentStore:
         ends = self._segment_ends(pages_before, len(hashes))
         if not ends:
             return None
-        if not self._follow_weights():
+        if not self._may_transfer():
             record_causes(request_id, [("not_allowed", PROMPT_END)])
             return None
 
@@ -130,7 +124,7 @@ class SegmentStore:
         `slots` are the positions of the pages' tokens in the device's pool. The future's result is whether all pages have
         arrived.
         """
-        if not self._follow_weights():
+        if not self._may_transfer():
             return None
 
         # The load ends with a segment, but may begin within one, whose first pages the engine already has. These get the number
@@ -152,14 +146,14 @@ class SegmentStore:
         pages. The future's result is whether the segments were copied to staging memory. It is false at once while the pages may
         depend on earlier weights.
         """
-        if not self._follow_weights(is_save=True):
+        if not self._may_transfer(is_save=True):
             return completed_save(is_saved=False)
 
         pages_before = len(prompt_slots) // self._pool.page_tokens - len(hashes)
         keys = _segment_keys(hashes, self._segment_ends(pages_before, len(hashes)))
         depth = pages_before // self._segment_pages
         part = self._pool.part
-        if self._weights.is_unknown:
+        if self._identity.problem:
             # Each rank then has its own random id for the weights, and cannot load what another rank has stored. So each writes
             # all segments, instead of taking turns.
             part = WorkerPart(part.index)
@@ -219,7 +213,7 @@ class SegmentStore:
 
     def _report_problems(self) -> None:
         if self._reporter:
-            self._reporter.set_problem("weights", self._weights.problem)
+            self._reporter.set_problem("own cache", self._weights.problem)
         self._transfers.report_problems(self._problems)
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
@@ -243,41 +237,28 @@ class SegmentStore:
         after this method, and the transfer must wait for the resulting device events before it reads the numbers.
         """
         # The keys are remembered, so that their blocks can be demoted after a change of the weights.
-        self._used.add(keys)
+        self._identity.used_blocks.add(keys)
         # The scheduler's thread does not wait for this copy.
         on_host = pages.to("cpu", non_blocking=True).numpy()
         # SGLang does not name the request of a transfer.
         name = f"transfer {next(self._transfer_numbers)}"
-        return SegmentTransfer(name, keys, [on_host], self._segment_pages, depth, weights=self._traits["weights"])
+        return SegmentTransfer(name, keys, [on_host], self._segment_pages, depth)
 
     def _for_own_part(self, client: AdapterClient) -> AdapterClient:
         """Returns a client for this rank's part of the segments of the current weights."""
         return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part.index)
 
-    def _follow_weights(self, *, is_save: bool = False) -> bool:
-        """Switches to the layout of the current weights if they have changed. Returns whether pages may be transferred now.
-
-        They may not during an update of the weights. They may not be saved either while SGLang's cache may have pages of earlier
-        weights.
-        """
-        weights = self._weights.weights_id(is_save=is_save)
+    def _may_transfer(self, *, is_save: bool = False) -> bool:
+        """Returns whether pages may be loaded now, or saved if `is_save`. The layout may change in this call."""
         self._report_problems()
-        if weights is None:
-            return False
-        if weights != self._traits["weights"]:
-            # The demotion comes first, because it needs a client with the former layout.
-            self._used.demote([self._for_own_part(self._transfers.save_client)])
-            self._traits = self._traits | {"weights": weights} | self._weights.file_traits()
-            self._set_layout()
-        return True
+        return self._weights.may_transfer(is_save=is_save)
 
-    def _set_layout(self) -> None:
-        """Derives `_layout` from the current traits. The first rank also reports it, so that the router can compute its keys."""
+    def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
+        """Makes later lookups and transfers concern the segments of `origin`, and returns the client for this rank's part."""
         pool = self._pool
-        weights = self._traits["weights"]
         segment_tokens = self._segment_pages * pool.page_tokens
-        self._layout = Layout(
-            model=weights,
+        layout = Layout(
+            model="SGLang",
             revision=self._settings.revision,
             dtype=pool.dtype,
             block_tokens=segment_tokens,
@@ -285,19 +266,22 @@ class SegmentStore:
             shape=(self._segment_bytes,),
             page_order=format_traits(self._traits),
         )
-        if self._reporter is None or not weights:
-            return
+        self._layout = with_origin(layout, origin)
+        return [self._for_own_part(self._transfers.save_client)]
 
-        log.info("`hearth purge --layout-model %r` erases the pages of these weights", weights)
+    def _describe_layout(self) -> LayoutDescription:
+        """Describes the current layout, so that the cluster's router can compute this engine's keys."""
+        pool = self._pool
+        segment_tokens = self._layout.block_tokens
         series = KeySeries(self._layout.id.hex(), segment_tokens, parts=pool.part_count, stored_parts=pool.part_count)
-        description = replace(
-            EngineLayout.of_weights("SGLang", self._layout, weights),
+        description = EngineLayout(
+            "SGLang",
             block_tokens=segment_tokens,
             token_bytes=pool.pages.block_bytes * pool.part_count // pool.page_tokens,
             hashing=PrefixHashing("sglang_sha256", pool.page_tokens),
             series=[series],
         )
-        self._reporter.set_layout(description, self._traits)
+        return description, self._traits
 
 
 def _segment_keys(hashes: list[str], ends: range) -> list[bytes]:

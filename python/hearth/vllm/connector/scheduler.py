@@ -18,11 +18,12 @@ from ... import Job
 from ...client import KEYS_MAX, AdapterClient
 from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
+from ...engine.identity.identity import LayoutDescription
+from ...engine.identity.origin import BlockOrigin
 from ...engine.reports.causes import EngineProblem, SkippedSaves
 from ...engine.reports.layouts import EngineLayout
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
-from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..internals import (
     CachedPageNumbers,
@@ -40,7 +41,7 @@ from ..internals import (
     returns_routed_experts,
     stops_at_pages_after_partial_hits,
 )
-from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
+from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..lookup import ChainLookup
 from ..settings import Settings
 from ..weight_changes import EngineWeights
@@ -181,12 +182,12 @@ class Scheduler:
         self._has_reported_released_pages = False
         # When a save began that other requests might repeat, by its first key.
         self._recent_saves: dict[bytes, float] = {}
-        self._used_blocks = UsedBlocks()
 
-        self._weights = EngineWeights(config, settings, self._use_new_weights)
+        self._weights = EngineWeights(config, settings, self._make_requests_stale)
+        self._identity = self._weights.identity
+        self._identity.attach(self._use_origin)
         self._reporter = start_reports(self._client, config, settings)
-        self._reporter.set_problem("weights", self._weights.problem)
-        self._weights.report_identification(self._reporter)
+        self._identity.report_to(self._reporter, self._describe_layout)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
 
     def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
@@ -570,7 +571,7 @@ class Scheduler:
         self._shared_loads.add(tracked, first, end)
         # The keys are remembered so that their blocks can be demoted after a change of the weights.
         for transfer in transfers:
-            self._used_blocks.add(transfer.keys)
+            self._identity.used_blocks.add(transfer.keys)
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
         """Returns the loads and saves that the workers start in the step that vLLM has just scheduled as `output`.
@@ -836,8 +837,7 @@ class Scheduler:
 
     def _complete_start(self) -> None:
         """Begins to use the store once all workers have registered and the weights are identified."""
-        if self._format is None and not self._lacks_workers and self._weights.poll_identity():
-            self._reporter.set_problem("weights", self._weights.problem)
+        if self._format is None and not self._lacks_workers and self._identity.refresh():
             self._use_format([self._workers[rank] for rank in sorted(self._workers)])
 
     def _use_format(self, workers: list[WorkerRegistration]) -> None:
@@ -857,8 +857,6 @@ class Scheduler:
         self._shared_prefill = SharedPrefill(
             self._cost, step_tokens, self._settings.lookup_timeout_ms, self._geometry.segment_tokens
         )
-        self._transfers = TransferBuilder(self._geometry, self._groups, self._weights)
-        self._create_clients(self._format)
 
         # Ranks with equal data count once.
         block_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers))
@@ -871,51 +869,35 @@ class Scheduler:
         self._stats.count(token_bytes=self._token_bytes)
 
         self._traits = workers[0].traits | {"tokens of a segment": str(self._geometry.segment_tokens)}
-        self._register_layout(self._format)
+        self._identity.rebuild()
 
-    def _register_layout(self, segment_format: SegmentFormat) -> None:
-        """Passes the layout of the current weights to the reporter, so that the cluster's router can compute this engine's
-        keys.
-        """
-        weights = self._weights.traits()
-        layout = with_weights(segment_format.layout, self._weights.name)
-        description = replace(
-            EngineLayout.of_weights(self._layout_kind, layout, weights["weights"]),
-            block_tokens=self._match_tokens,
-            token_bytes=self._token_bytes,
-            series=segment_format.key_series(self._weights.name),
-        )
-        self._reporter.set_layout(with_hashing(description, self._config, self._hash_tokens), self._traits | weights)
-
-    def _create_clients(self, segment_format: SegmentFormat) -> None:
-        """Creates the clients for the current weights: for all parts of segments, for all parts of checkpoints, and for the first
-        part of either.
-        """
-        weights = self._weights.name
-        self._segments = segment_format.client_for(self._client, weights, is_checkpoint=False)
-        # Segments and checkpoints share their layout, so this client finds the first part of both.
-        self._first_parts = segment_format.client_for(self._client, weights, is_checkpoint=False, part=0)
-        if segment_format.checkpoint_parts:
-            self._checkpoints = segment_format.client_for(self._client, weights, is_checkpoint=True)
-
-    def _use_new_weights(self) -> None:
-        """Switches to the layout of the new weights, and marks the blocks of the former ones for early eviction.
-
-        `EngineWeights` calls this after a change. All requests become stale, so that those with pages of the former weights save
-        nothing more. `loadable_tokens` checks the waiting ones again.
-        """
-        self._reporter.set_problem("weights", self._weights.problem)
-        # Without a format there are no clients or blocks yet, and `_use_format` will use the new weights.
-        if self._format:
-            former_clients = [self._segments]
-            if self._format.checkpoint_parts:
-                former_clients.append(self._checkpoints)
-            self._used_blocks.demote(former_clients)
-            self._create_clients(self._format)
-            self._register_layout(self._format)
-
-        # Keys do not depend on the weights, so a recent save under the former layout would suppress one under the new layout.
+    def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
+        """Makes later lookups and transfers concern the blocks of `origin`. Returns the clients for segments and checkpoints."""
+        if self._format is None:
+            return []
+        self._transfers = TransferBuilder(self._geometry, self._groups, origin)
+        self._series = self._format.key_series(origin)
+        # Keys do not depend on the origin, so a recent save under the former layout would suppress one under the new layout.
         self._recent_saves.clear()
+        self._segments = self._format.client_for(self._client, origin, is_checkpoint=False)
+        # Segments and checkpoints share their layout, so this client finds the first part of both.
+        self._first_parts = self._format.client_for(self._client, origin, is_checkpoint=False, part=0)
+        if not self._format.checkpoint_parts:
+            return [self._segments]
+        self._checkpoints = self._format.client_for(self._client, origin, is_checkpoint=True)
+        return [self._segments, self._checkpoints]
+
+    def _describe_layout(self) -> LayoutDescription | None:
+        """Describes the current layout, so that the cluster's router can compute this engine's keys."""
+        if self._format is None:
+            return None
+        layout = EngineLayout(
+            self._layout_kind, block_tokens=self._match_tokens, token_bytes=self._token_bytes, series=self._series
+        )
+        return with_hashing(layout, self._config, self._hash_tokens), self._traits
+
+    def _make_requests_stale(self) -> None:
+        """Keeps all requests from saving anything more. `loadable_tokens` checks the waiting ones again."""
         self._ended.clear()
         # The next step then passes each running request to `_plan_request`, which records its prompt as stale.
         self._idle_until_token.clear()
@@ -1095,7 +1077,7 @@ class Scheduler:
             transfer = run.cut(start - first, stop - first)
             transfers.append(replace(transfer, retention=retention))
 
-        self._used_blocks.add(run.keys)
+        self._identity.used_blocks.add(run.keys)
         return transfers
 
     def _queue_missing_saves(self, tracked: TrackedRequest, save_queue: SaveQueue, lookup: RequestLookup) -> None:
@@ -1166,7 +1148,7 @@ class Scheduler:
             self._report_released_pages()
             return []
         # The key is remembered so that the checkpoint can be demoted after a change of the weights.
-        self._used_blocks.add(checkpoint[0].keys)
+        self._identity.used_blocks.add(checkpoint[0].keys)
         tracked.saved_checkpoint = max(tracked.saved_checkpoint, end)
         return checkpoint
 

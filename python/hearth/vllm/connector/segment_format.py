@@ -14,11 +14,12 @@ from dataclasses import dataclass, replace
 
 from ...client import PARTS_MAX, AdapterClient
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId, SegmentTransfer, WorkerPart
+from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import UnsupportedError
 from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
 from ...layout import Layout
-from ..layout import WorkerRank, WorkerRegistration, with_weights
+from ..layout import WorkerRank, WorkerRegistration
 from .geometry import BlockGeometry
 
 CHECKPOINT_PREFIX = b"c"
@@ -89,12 +90,14 @@ class SegmentFormat:
         """Number of the parts in every key."""
         return max(self.checkpoint_parts, self.segment_parts)
 
-    def client_for(self, client: AdapterClient, weights: str, *, is_checkpoint: bool, part: int | None = None) -> AdapterClient:
-        """Returns a client with the connections of `client` for the segments or the checkpoints of the weights named `weights`.
+    def client_for(
+        self, client: AdapterClient, origin: BlockOrigin, *, is_checkpoint: bool, part: int | None = None
+    ) -> AdapterClient:
+        """Returns a client with the connections of `client` for the segments or the checkpoints of one origin.
 
         Its calls concern only the part with the index `part`, or by default all parts that a segment or a checkpoint uses.
         """
-        client = client.with_layout(with_weights(self.layout, weights))
+        client = client.with_layout(with_origin(self.layout, origin))
         if part is not None:
             return client.with_parts(self.part_count, part)
         used_parts = self.checkpoint_parts if is_checkpoint else self.segment_parts
@@ -106,15 +109,15 @@ class SegmentFormat:
         if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:
             # In a checkpoint, the parts with the last blocks follow those with windows and states.
             index += self.window_and_state_parts
-        client = self.client_for(client, transfer.weights, is_checkpoint=transfer.is_checkpoint, part=index)
+        client = self.client_for(client, transfer.origin, is_checkpoint=transfer.is_checkpoint, part=index)
         return client.with_trace(transfer.traceparent)
 
-    def key_series(self, weights: str) -> list[KeySeries]:
-        """Describes at which positions of a prompt the keys of these weights are, so that the router can compute them.
+    def key_series(self, origin: BlockOrigin) -> list[KeySeries]:
+        """Describes at which positions of a prompt the keys of one origin are, so that the router can compute them.
 
         There is one series for segments, and one for checkpoints if the model has any.
         """
-        layout_id = with_weights(self.layout, weights).id.hex()
+        layout_id = with_origin(self.layout, origin).id.hex()
         segments = KeySeries(layout_id, self.layout.block_tokens, parts=self.part_count, stored_parts=self.segment_parts)
         if not self.checkpoint_parts:
             return [segments]

@@ -3,7 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,16 +25,17 @@ from vllm.v1.request import Request
 from ... import CompletionQueue, Job
 from ...client import BLOCK_BYTES_MAX, AdapterClient, key_batches
 from ...engine.hints import FinishedHints, Hints
+from ...engine.identity.identity import LayoutDescription
+from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import UnsupportedError
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
-from ...engine.weight_versions import UsedBlocks
 from ...errors import ConfigError
 from ..adapters import adapter_of, has_adapter
 from ..identity import engine_id_of
 from ..internals import claim_chunks, hints_of, must_skip_store
-from ..layout import start_reports, tier_registration, with_hashing, with_weights
+from ..layout import start_reports, tier_registration, with_hashing
 from ..lookup import RetryingLookup
 from ..settings import TierSettings
 from ..weight_changes import EngineWeights
@@ -126,7 +127,6 @@ class ChunkStore:
         self._config = config
         self._layout = registration.layout
         self._traits = registration.traits
-        self._used_blocks = UsedBlocks()
         self._origins: dict[str, RequestOrigin] = {}
         # The number of the engine's resets when the requests in progress last ran.
         self._resets = 0
@@ -152,14 +152,14 @@ class ChunkStore:
         self._requested_keys: dict[str, RequestedKeys] = {}
         model = config.model_config.served_model_name
         rank = offloading_spec.config.parallel.data_parallel_index
-        self._weights = EngineWeights(config, self._settings, self._use_new_weights, has_host_cache=True)
-        self._client = self._with_current_layout(AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir))
+        self._weights = EngineWeights(config, self._settings, self._make_requests_stale, has_host_cache=True)
+        self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._client.report_bandwidth(model, engine_id_of(config), rank)
         self._reporter = start_reports(self._client, config, settings)
         self._lost_saves = LostSaves(self._reporter.set_problem)
-        self._weights.report_identification(self._reporter)
-        self._are_weights_identified = False
-        self._poll_weights()
+        self._identity = self._weights.identity
+        self._identity.attach(self._use_origin)
+        self._identity.report_to(self._reporter, self._describe_layout)
 
     def add_request(self, req_context: ReqContext) -> None:
         """Records a new request with its hints and its LoRA adapter.
@@ -170,7 +170,7 @@ class ChunkStore:
         request = current_request()
         if request is None:
             return
-        self._poll_weights()
+        self._identity.refresh()
         # An earlier reset is processed first, or a later call would take this request for one that the reset has restarted.
         self._restart_after_reset()
         # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
@@ -199,7 +199,7 @@ class ChunkStore:
 
     def end_step(self) -> None:
         """Starts the lookups that this step has requested, and processes completed jobs."""
-        # The requests may run in this step, so `_use_new_weights` must no longer assume that they have no chunks since a reset.
+        # The requests may run in this step, so `_make_requests_stale` must no longer assume that they have no chunks.
         self._restart_after_reset()
         self._process_completions()
 
@@ -233,7 +233,7 @@ class ChunkStore:
         for run in chunk_runs(job_metadata, self._chunk_tokens):
             salted_keys = self._salted_keys(run.keys, context)
             # The keys are remembered so that their chunks can be demoted after a change of the weights.
-            self._used_blocks.add(salted_keys)
+            self._identity.used_blocks.add(salted_keys)
             buffers = [self._chunks[row] for row in run.rows]
             job = client.submit_get(
                 salted_keys, buffers, deadline_ms=self._settings.load_timeout_ms, urgency=urgency, queue=self._queue
@@ -255,7 +255,7 @@ class ChunkStore:
         for run in chunk_runs(job_metadata, self._chunk_tokens):
             salted_keys = self._salted_keys(run.keys, context)
             # The keys are remembered so that their chunks can be demoted after a change of the weights.
-            self._used_blocks.add(salted_keys)
+            self._identity.used_blocks.add(salted_keys)
             buffers = [self._chunks[row] for row in run.rows]
             chunk_tokens = self._chunk_tokens[get_offload_group_idx(run.keys[0])]
             # A put has only one retention.
@@ -354,51 +354,30 @@ class ChunkStore:
             keys = [make_offload_key(chunk_hash, group) for chunk_hash in chunk_hashes[:computed_chunks]]
             self._finished_hints.execute(origin.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
 
-    def _poll_weights(self) -> None:
-        """Begins to use the store once the weights with which the engine has started are identified."""
-        if not self._are_weights_identified and self._weights.poll_identity():
-            self._are_weights_identified = True
-            self._client = self._with_current_layout(self._client)
-            self._register_layout()
+    def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
+        """Makes later lookups and transfers concern the chunks of `origin`, and returns their client."""
+        self._client = self._client.with_layout(with_origin(self._layout, origin), block_bytes=self._chunk_bytes)
+        return [self._client]
 
-    def _with_current_layout(self, client: AdapterClient) -> AdapterClient:
-        """Returns a client for the chunks of the current weights, with the connections of `client`."""
-        layout = with_weights(self._layout, self._weights.name)
-        return client.with_layout(layout, block_bytes=self._chunk_bytes)
-
-    def _register_layout(self) -> None:
-        """Passes the layout of the current weights to the reporter, so that the cluster's router can compute this engine's
-        keys.
-        """
-        weights = self._weights.traits()
-        layout = with_weights(self._layout, self._weights.name)
+    def _describe_layout(self) -> LayoutDescription:
+        """Describes the current layout, so that the cluster's router can compute this engine's keys."""
+        layout = self._client.layout
         # Models with several groups have windows or states. A load then ends where all groups have a chunk.
         is_checkpoint = len(self._chunk_tokens) > 1
         series = [
             KeySeries(layout.id.hex(), tokens, is_checkpoint=is_checkpoint, key_suffix=make_offload_key(b"", group).hex())
             for group, tokens in self._chunk_tokens.items()
         ]
-        description = replace(
-            EngineLayout.of_weights("vLLM tier", layout, weights["weights"]),
+        description = EngineLayout(
+            "vLLM tier",
             block_tokens=self._block_tokens,
             token_bytes=self._chunk_bytes // series[0].tokens,
             series=series,
         )
-        self._reporter.set_layout(with_hashing(description, self._config, self._tokens_per_hash), self._traits | weights)
-        self._reporter.set_problem("weights", self._weights.problem)
+        return with_hashing(description, self._config, self._tokens_per_hash), self._traits
 
-    def _use_new_weights(self) -> None:
-        """Switches to the layout of the new weights, and marks the chunks of the former ones for early eviction.
-
-        `EngineWeights` calls this after a change. The requests in progress may have chunks of the former weights, so they become
-        stale: they neither load nor store any more.
-        """
-        # This needs the client with the former layout, so it comes first.
-        self._used_blocks.demote([self._client])
-        self._client = self._with_current_layout(self._client)
-        if self._are_weights_identified:
-            self._register_layout()
-
+    def _make_requests_stale(self) -> None:
+        """Keeps the requests in progress from loading and storing, because they may have chunks of a former origin."""
         if self._resets != self._weights.resets:
             # The requests have not run since the engine has emptied its caches, so they have no chunks.
             return
@@ -429,7 +408,7 @@ class ChunkStore:
             # The adapter of this request and the weights of its cached blocks are unknown.
             return False
         self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
-        return self._are_weights_identified and not origin.is_stale and has_adapter(origin.request, origin.adapter)
+        return self._identity.origin is not None and not origin.is_stale and has_adapter(origin.request, origin.adapter)
 
     def _drain(self) -> None:
         """Waits until no job uses the host memory, which is the case after the last deadline."""

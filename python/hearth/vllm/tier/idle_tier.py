@@ -8,7 +8,7 @@ from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.tiering import base as tiering
 
 from ...engine.reports.causes import EngineProblem
-from ...engine.reports.problem_reporter import EngineIdentity, ProblemReporter
+from ...engine.reports.problem_reporter import EngineNames, ProblemReporter
 from ..identity import report_settings
 
 
@@ -68,7 +68,7 @@ class NoTier(IdleTier):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self._problems = ProblemReporter(lambda: EngineIdentity(report_settings(arguments), "(vLLM)"))
+        self._problems = ProblemReporter(lambda: EngineNames(report_settings(arguments), "(vLLM)"))
         self._problems.set_problem("adapter", self.problem)
 
     def shutdown(self) -> None:

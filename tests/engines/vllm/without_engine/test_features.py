@@ -37,7 +37,7 @@ from vllm.v1.engine import EngineCoreRequest, core
 from vllm.v1.request import Request, RequestStatus
 
 from hearth.engine.device.saver import SegmentSaver
-from hearth.engine.weight_versions import STILL_READING
+from hearth.engine.identity.weight_versions import STILL_READING
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth.vllm.weight_changes import HARMLESS_METHODS, PARAMETERS

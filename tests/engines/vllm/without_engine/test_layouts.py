@@ -133,8 +133,8 @@ def test_weights_in_a_bucket_are_shared_only_at_the_same_address_and_revision():
         config = served()
         config.model_config.model_weights = f"s3://user:{SECRET}@bucket/{address}"
         weights = EngineWeights(config, Settings.read({"addr": "unused"} | settings), lambda: None)
-        assert SECRET not in str(weights.traits())
-        return weights.name
+        assert SECRET not in str(weights.identity.traits())
+        return str(weights.identity.traits())
 
     assert name("a", revision="1") == name("a", revision="1")
     assert len({name("a"), name("a"), name("a", revision="1"), name("a", revision="2"), name("b", revision="1")}) == 5
@@ -159,14 +159,14 @@ def test_a_draft_model_that_cannot_be_identified_is_reported(tmp_path: Path):
     config = served(write_files(tmp_path / "model", "model.safetensors"), load_format="auto")
     draft = Mock(model=str(tmp_path / "missing"), model_weights="", revision=None)
     config.speculative_config = Mock(method="eagle", draft_model_config=draft, draft_load_config=None)
-    problem = EngineWeights(config, Settings.read({"addr": "unused"}), lambda: None).problem
+    problem = EngineWeights(config, Settings.read({"addr": "unused"}), lambda: None).identity.problem
     assert problem.state == "alone" and "not on this host" in problem.cause
 
 
 @pytest.mark.parametrize("other", ["model-2.safetensors", "consolidated.safetensors"])
 def test_load_formats_share_only_if_they_select_the_same_files(tmp_path: Path, other: str):
     folder = write_files(tmp_path / "model", "model.safetensors", other)
-    names = {weights_of(folder, load_format=name).name for name in ("auto", "safetensors")}
+    names = {weights_of(folder, load_format=name).identity.weights.id for name in ("auto", "safetensors")}
     assert len(names) == 1 + other.startswith("consolidated")
 
 
@@ -178,11 +178,11 @@ def test_a_reload_identifies_the_files_that_the_loader_reads(tmp_path: Path):
         overrides = {"model_config": {"model_weights": str(second)}, "load_config": {"load_format": load_format}}
         weights._call_workers(Mock(), "update_config", args=(overrides,))
         weights._call_workers(Mock(), "reload_weights")
-        return weights.traits()["weights"]
+        return weights.identity.traits()["weights"]
 
     expected = weights_of(first)
     expected._call_workers(Mock(), "reload_weights", kwargs={"weights_path": str(second)})
-    assert identity_after_reload("runai_streamer") == expected.traits()["weights"]
+    assert identity_after_reload("runai_streamer") == expected.identity.traits()["weights"]
     assert identity_after_reload("safetensors").startswith("unknown")
 
 
@@ -199,7 +199,7 @@ def test_after_a_refused_change_of_the_checkpoint_a_reload_gives_unknown_weights
     with pytest.raises(KeyError):
         weights._call_workers(Mock(side_effect=KeyError), "update_config", args=({"load_config": {"model": str(second)}},))
     weights._call_workers(Mock(), "reload_weights")
-    assert weights.traits()["weights"].startswith("unknown")
+    assert weights.identity.traits()["weights"].startswith("unknown")
 
 
 @pytest.mark.parametrize(("policy", "count", "fix"), [("fail", 1, "at the top level"), ("recompute", 2, "only one")])

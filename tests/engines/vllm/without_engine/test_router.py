@@ -71,7 +71,7 @@ def test_the_router_follows_a_change_of_the_weights(engine: Callable[..., Engine
     until(lambda: own_node.stored_tokens(ours.model, tokens) == 592)
     ours.core.set_weight_version("2")
     until(lambda: own_node.stored_tokens(ours.model, tokens) == 0)
-    assert len(own_node.models()[ours.model]["purge_tags"]) == 2
+    assert own_node.models()[ours.model]["layouts"] == 2
 
 
 @pytest.mark.parametrize("seed", [None, "0"])

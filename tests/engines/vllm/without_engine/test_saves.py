@@ -16,6 +16,7 @@ from hearth.engine.device.pages import CachePages
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.engine.device.transfer import CacheId, SegmentTransfer, WorkerPart
+from hearth.engine.identity.origin import BlockOrigin
 from hearth.vllm import HearthConnector
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.connector.plan import TransferPlan, WorkerReport
@@ -68,7 +69,7 @@ def make_connector(saver: SegmentSaver, client: Mock) -> HearthConnector:
 def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
     layers, queue, keys = caches(), SaveQueue(0), [os.urandom(32) for _ in range(BLOCKS)]
     client = AdapterClient([node.addr for node in cluster], deadline_ms=10_000)
-    saver, reader = make_saver(layers, STAGED_BLOCKS), FORMAT.client_for(client, "", is_checkpoint=False)
+    saver, reader = make_saver(layers, STAGED_BLOCKS), FORMAT.client_for(client, BlockOrigin(), is_checkpoint=False)
 
     def step() -> dict[tuple[str, int], int]:
         """Runs one step of the worker. Returns the skipped runs."""

@@ -258,7 +258,7 @@ class Engine:
         """Returns a client for the segments of a prompt, and their keys."""
         request, ours = self.add(tokens), self.scheduler.connector._scheduler
         self.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
-        client = ours._format.client_for(ours._client, ours._weights.name, is_checkpoint=False, part=part)
+        client = ours._format.client_for(ours._client, ours._identity.origin, is_checkpoint=False, part=part)
         return client, ours._geometry.segment_hashes(request, 0, len(tokens))
 
 

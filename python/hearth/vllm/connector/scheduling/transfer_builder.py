@@ -6,8 +6,8 @@ from functools import partial
 from math import ceil
 
 from ....engine.device.transfer import CacheId, SegmentTransfer
+from ....engine.identity.origin import BlockOrigin
 from ...internals import PageNumbers
-from ...weight_changes import EngineWeights
 from ..caches import LayerGroups
 from ..geometry import BlockGeometry
 from ..segment_format import CHECKPOINT_PREFIX
@@ -19,10 +19,10 @@ PagesByGroup = Sequence[PageNumbers] | Mapping[int, PageNumbers]
 class TransferBuilder:
     """Builds the transfers of one engine. `pages` are a request's page numbers in each group of layers."""
 
-    def __init__(self, geometry: BlockGeometry, groups: LayerGroups, weights: EngineWeights) -> None:
+    def __init__(self, geometry: BlockGeometry, groups: LayerGroups, origin: BlockOrigin) -> None:
         self._geometry = geometry
         self._groups = groups
-        self._weights = weights
+        self._origin = origin
 
     def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
         """Returns the keys of a request's segments from `first_segment` to `end_segment`, as far as vLLM has hashed them.
@@ -56,7 +56,7 @@ class TransferBuilder:
             [self._select(pages, group, self._positions(group, tokens), wanted or tokens) for group in self._groups.in_segments],
             key_blocks=self._geometry.segment_blocks,
             depth=segments.start,
-            weights=self._weights.name,
+            origin=self._origin,
             traceparent=tracked.traceparent,
         )
 
@@ -104,7 +104,7 @@ class TransferBuilder:
             depth=last_segment,
             retention=retention,
             is_checkpoint=True,
-            weights=self._weights.name,
+            origin=self._origin,
             traceparent=tracked.traceparent,
         )
 

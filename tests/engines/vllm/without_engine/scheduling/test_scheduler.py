@@ -89,10 +89,10 @@ def report(scheduler: Scheduler, **content: Any) -> None:
 
 def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **selected: Any) -> AdapterClient:
     """Returns a client for the format of some workers with the weights of the tests."""
-    weights = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).name
+    identity = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).identity
     client = AdapterClient(node.addr, deadline_ms=10_000)
     segment_format = SegmentFormat.of_workers(workers, BLOCK_TOKENS, BLOCK_TOKENS)
-    return segment_format.client_for(client, weights, **{"is_checkpoint": False} | selected)
+    return segment_format.client_for(client, identity.refresh(), **{"is_checkpoint": False} | selected)
 
 
 @pytest.fixture
@@ -183,7 +183,7 @@ def test_after_a_reset_nothing_older_is_loaded(cluster, scheduler, asked):
     assert loadable(scheduler, asked) == 0
     (after,) = step(scheduler, asked, 0, len(PROMPT))
     assert (before.depth, len(before.keys)) == (after.depth, len(after.keys)) == (0, BLOCKS)
-    assert before.weights != after.weights
+    assert before.origin != after.origin
     assert before.keys == after.keys == asked.block_hashes, "routers use these bytes"
 
 

@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from threading import Event, Thread
 
-from ..client import AdapterClient
-from ..errors import ClosedError
-from ..layout import Layout
-from .reports.layouts import MODEL_TAG_BYTES
+from ...client import AdapterClient
+from ...errors import ClosedError
+from ..reports.layouts import model_tag_of
 
 POLL_SECONDS = 0.5
 """Pause between two questions to the node. `hearth purge` takes longer, so a connected engine knows of it when it returns."""
@@ -30,7 +29,7 @@ class Epochs:
 
     def of(self, layout_model: str) -> int:
         """Returns the epoch for layouts with this `Layout.model`."""
-        return self.spared.get(Layout(layout_model).id[:MODEL_TAG_BYTES], self.latest)
+        return self.spared.get(model_tag_of(layout_model), self.latest)
 
     def was_purged_since(self, layout_model: str, monotonic_seconds: float) -> bool:
         """Returns whether the last purge of such layouts may be later than a value of `time.monotonic()`."""

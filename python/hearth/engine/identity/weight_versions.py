@@ -8,15 +8,11 @@ import logging
 import os
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextlib import suppress
-from threading import Lock, Thread
 
-from ..client import AdapterClient, key_batches
-from ..errors import Error
-from .reports.causes import EngineProblem
-from .reports.reporter import EngineReporter
-from .settings import EngineSettings
-from .weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of, run_in_background
+from ..reports.causes import EngineProblem
+from ..reports.reporter import EngineReporter
+from ..settings import EngineSettings
+from ..weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of, run_in_background
 
 log = logging.getLogger("hearth")
 
@@ -26,19 +22,15 @@ host, which would exceed the timeouts of engines and of their probes."""
 STILL_READING = EngineProblem(
     "off", "Hearth is still reading the files of the model to identify its weights", "wait; the engine's log shows the progress"
 )
-USED_KEYS_MAX = 1 << 19
-"""Limit of the remembered keys of a version, which take about 60 MB. Older blocks are evicted early anyway."""
-DEMOTE_TIMEOUT_MS = 10_000
-"""Deadline of each call that demotes blocks of former weights. It can be long, because no request waits for these calls."""
 
 
 class WeightVersions:
     """The id of an engine's current weights."""
 
-    def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint]) -> None:
+    def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint], path: str = "") -> None:
         """Determines the id of the weights with which the engine has started.
 
-        `identify` returns the identity of the model's files, or raises `UnknownWeightsError`. The setting `revision` then names
+        `identify` returns the identity of the files at `path`, or raises `UnknownWeightsError`. The setting `revision` then names
         the weights. Without that setting, or if the files have changed while the engine read them, the id is random.
 
         After `START_WAIT_SECONDS`, `identify` continues in the background. The engine must neither load nor save until
@@ -46,7 +38,9 @@ class WeightVersions:
         """
         self.id = ""
         """Blocks with equal ids were computed with equal weights."""
-        self.other_files = ""
+        # Without readable files, the path separates models with the same `revision`. Only its digest is used, because the path
+        # may contain a secret.
+        self.other_files = digest_of(path)
         """Digest of the other files of the first checkpoint. They keep their effect when the weights are replaced."""
         self.changes = 0
         """Number of changes so far. What the engine has computed before a change is not valid for the new id."""
@@ -172,7 +166,7 @@ class WeightVersions:
             if self.changes == 0:
                 self._name_unidentified(error)
         else:
-            self.other_files = checkpoint.other_files
+            self.other_files = checkpoint.other_files or self.other_files
             self._tensors = checkpoint.tensors
             if self.changes == 0:
                 self.id = checkpoint.weights
@@ -197,48 +191,3 @@ class WeightVersions:
         if not self._has_warned:
             self._has_warned = True
             log.warning("%s; while its weights are unknown, this engine shares no blocks with others: %s", cause, fix)
-
-
-class UsedBlocks:
-    """The keys of the blocks that an engine has recently stored or loaded with its current weights. Thread-safe.
-
-    Nodes know only the digests of keys, so the engine has to name the blocks that are evicted first after a change.
-    """
-
-    def __init__(self) -> None:
-        self._lock = Lock()
-        # A dictionary keeps the order of insertion.
-        self._newer: dict[bytes, None] = {}
-        self._older: dict[bytes, None] = {}
-
-    def add(self, keys: list[bytes]) -> None:
-        """Remembers the keys of blocks. At `USED_KEYS_MAX`, the older half of all keys is forgotten."""
-        with self._lock:
-            # `_newer` and `_older` each have half of the limit, so that old keys are dropped without a search.
-            if 2 * len(self._newer) >= USED_KEYS_MAX:
-                self._older = self._newer
-                self._newer = {}
-            self._newer.update(dict.fromkeys(keys))
-
-    def demote(self, clients: list[AdapterClient]) -> Thread:
-        """Forgets all keys, and starts a thread that marks their blocks for early eviction. Returns that thread.
-
-        Adapters call this after a change of the weights, with a client for each layout of the former weights. A later use by an
-        engine that still has the former weights cancels the demotion of a block.
-        """
-        with self._lock:
-            keys = list(self._older | self._newer)
-            self._older = {}
-            self._newer = {}
-        thread = Thread(target=_demote, args=(clients, keys), name="hearth-demote", daemon=True)
-        thread.start()
-        return thread
-
-
-def _demote(clients: list[AdapterClient], keys: list[bytes]) -> None:
-    """Demotes the blocks with these keys in the layout of each client, and waits for each call."""
-    # The client may be closed meanwhile.
-    with suppress(Error):
-        for client in clients:
-            for batch in key_batches(len(keys), client.parts):
-                client.demote(keys[batch], deadline_ms=DEMOTE_TIMEOUT_MS)

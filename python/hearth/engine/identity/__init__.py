@@ -1,0 +1,1 @@
+"""Which blocks an engine may load and save. Adapters use `EngineIdentity`, which combines the other modules."""

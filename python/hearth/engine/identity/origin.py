@@ -1,0 +1,23 @@
+"""The part of a layout that can change while an engine runs. Pure."""
+
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from ...layout import Layout
+
+LAYOUTS_MAX = 256
+"""Limit of the cached layouts. Each transfer needs the id of its layout, which is a digest of a long text."""
+
+
+@dataclass(frozen=True)
+class BlockOrigin:
+    """What has computed a block. Engines with equal layouts share blocks only if their origins are equal too."""
+
+    model: str = ""
+    """Digest of everything that identifies the weights."""
+
+
+@lru_cache(LAYOUTS_MAX)
+def with_origin(layout: Layout, origin: BlockOrigin) -> Layout:
+    """Returns an adapter's `layout` for the blocks of one origin."""
+    return replace(layout, model=origin.model, revision=f"{layout.model} {layout.revision}")
