@@ -1,36 +1,35 @@
 """The jobs of `HearthL2Adapter`, with the methods that its base class calls."""
 
 import logging
-import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import count, groupby
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from .. import BlockResults, CompletionQueue, Error, Job
 from ..client import AdapterClient, key_batches
-from ..engine.identity.used_blocks import UsedBlocks
+from ..engine.interface import Guard
+from ..engine.jobs.cutoff import POLL_SECONDS, TransferCutoff
 from ..engine.reports.causes import EngineProblem, LostSaves
 from ..engine.reports.compatibility import report_untested
-from ..engine.reports.layouts import LAYOUT_TAG_BYTES, EngineLayout
-from ..engine.reports.reporter import EngineReporter
-from ..engine.weights import digest_of
 from ..errors import ConfigError
-from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, ChunkDescription, describe_chunk, key_of, layout_of
+from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, describe_chunk, key_of, model_of
+from .models import ServedModels
 from .settings import Settings
 
 log = logging.getLogger("hearth")
 
 REMOVED_STATUSES = "removed", "not_stored"
 """Statuses of blocks that are not stored after a removal."""
-REPORTERS_MAX = 16
-"""Limit of the models and kinds of chunks that a server registers. Each has a thread."""
+UNLOCK_SECONDS_MAX = 2
+"""Longest wait of a clear for LMCache to unlock the chunks of ended transfers. Those of another adapter may not end."""
 
-_clients: "WeakSet[ChunkClient]" = WeakSet()
+_observers: "WeakSet[ChunkClient]" = WeakSet()
 
 
 class Completion(NamedTuple):
@@ -51,9 +50,11 @@ class ChunkCall:
     key_results: list[bool]
     """Whether each key was found, transferred or removed. The keys of all chunks in one format are followed by those in the
     next format, if the call has several."""
-    is_atomic: bool
-    """Whether the call fails if any chunk fails."""
+    is_save: bool
+    """Whether the call is a save, which fails if any chunk fails."""
     is_removal: bool
+    is_withheld: bool = False
+    """Whether the identity of a model has not allowed the call, so that its failure is no fault of the store."""
     pending_jobs: int = 0
     """The number of running jobs."""
 
@@ -78,7 +79,7 @@ class ChunkCall:
             else:
                 chunk_results.append(any(format_results))
 
-        if self.is_atomic and not all(chunk_results):
+        if self.is_save and not all(chunk_results):
             return Completion(self.number, has_succeeded=False, error="not stored", chunk_results=chunk_results)
         return Completion(self.number, has_succeeded=True, error="", chunk_results=chunk_results)
 
@@ -101,7 +102,7 @@ class ChunkClient:
     """
 
     def __init__(self, settings: Settings) -> None:
-        """Creates a client. It connects on first use, so that LMCache starts without waiting for the store.
+        """Creates a client. LMCache starts even if the store is unavailable.
 
         Raises:
             ConfigError: `run`, `harmless` or `instance` is set.
@@ -115,19 +116,11 @@ class ChunkClient:
             raise ConfigError('the router places no requests on an LMCache server; remove "instance" from adapter_params')
         report_untested("LMCache", RELEASE, TESTED)
 
-        layout = layout_of(f"revision {self._settings.revision}")
-        log.info("`hearth purge --layout %s` erases the chunks of this revision", layout.id.hex())
-        self._client = AdapterClient(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
-        self._used = UsedBlocks()
-        # The reporter for each model, kind and format of chunks.
-        self._reporters: dict[str, EngineReporter] = {}
-        self._chunks: dict[str, ChunkDescription] = {}
-        self._problems: dict[str, EngineProblem | None] = {}
-        self._lost_saves = LostSaves(self._set_problem)
-        # Without a revision, servers with different weights would have the same keys.
-        if not self._settings.revision:
-            self.stop_sharing('LMCache does not report the weights and settings of its engines, and "revision" is not set')
-        _observe_clears(self)
+        self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
+        self._models = ServedModels(self._client, settings)
+        self._lost_saves = LostSaves(self._models.set_problem)
+        self._has_refused_chunks = False
+        self._is_clearing = False
 
         self._queue = CompletionQueue()
         self._call_numbers = count(1)
@@ -135,25 +128,12 @@ class ChunkClient:
         self._thread_local = threading.local()
         # A removal always includes the format of serialized chunks, even before this server has used it.
         self._known_formats = {UNKNOWN_FORMAT}
+        _observe_clears(self)
 
     @property
     def is_unavailable(self) -> bool:
         """Whether the store is unavailable, so that every chunk is a miss."""
         return self._client.is_unavailable
-
-    def stop_sharing(self, cause: str) -> None:
-        """Switches to a random layout, in which neither earlier chunks nor those of other servers are found.
-
-        The chunks that this server has used so far are marked for early eviction. The first call logs a warning that begins with
-        the clause `cause`.
-        """
-        # The demotion comes first, because it needs the client with the former layout.
-        self._used.demote([self._client])
-        self._client = self._client.with_layout(layout_of(f"unknown {os.urandom(16).hex()}"))
-        if "weights" not in self._problems:
-            fix = 'start the server with a "revision" that names the weights and settings of its engines'
-            log.warning("%s; this server shares no chunks with others: %s", cause, fix)
-            self._set_problem("weights", EngineProblem("alone", cause, fix))
 
     @contextmanager
     def with_formats(self, formats: Sequence[str]) -> Iterator[None]:
@@ -167,6 +147,25 @@ class ChunkClient:
             yield
         finally:
             del self._thread_local.formats
+
+    @contextmanager
+    def during_clear(self) -> Iterator[None]:
+        """Ends the loads and saves, records that LMCache clears its memory, and starts no transfer within the context.
+
+        A save that started meanwhile would store a chunk from before the clear under the layout of the time after it.
+        """
+        self._is_clearing = True
+        try:
+            cutoff = TransferCutoff()
+            cutoff.begin()
+            # LMCache's thread may remove jobs meanwhile, so this iterates over a copy.
+            for job, batch in self._in_flight.copy().items():
+                if not batch.call.is_removal:
+                    cutoff.wait_or_cancel(job, is_save=batch.call.is_save)
+            self._models.record_clear()
+            yield
+        finally:
+            self._is_clearing = False
 
     def event_fd(self) -> int:
         """Returns an eventfd that is readable when a job has ended.
@@ -186,16 +185,14 @@ class ChunkClient:
         # Without keys, all chunks must be misses. If the chunks are already serialized, one lookup is enough.
         if keys and keys != serialized_keys:
             keys += serialized_keys
-        submit_lookup = partial(self._client.submit_lookup, deadline_ms=self._settings.lookup_timeout_ms)
-        return self._start_call(len(names), len(keys), lambda batch: submit_lookup(keys[batch]))
+        submit_lookup = partial(AdapterClient.submit_lookup, deadline_ms=self._settings.lookup_timeout_ms)
+        return self._start_call(names, keys, lambda client, batch: submit_lookup(client, keys[batch]))
 
     def submit_batch_get(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
         """Starts to load each chunk into its buffer. Returns the number under which `drain_completions` reports the result."""
         keys = self._keys(names)
-        # `stop_sharing` demotes the remembered chunks.
-        self._used.add(keys)
-        submit_get = partial(self._client.submit_get, deadline_ms=self._settings.load_timeout_ms)
-        return self._start_call(len(names), len(keys), lambda batch: submit_get(keys[batch], buffers[batch]))
+        submit_get = partial(AdapterClient.submit_get, deadline_ms=self._settings.load_timeout_ms)
+        return self._start_call(names, keys, lambda client, batch: submit_get(client, keys[batch], buffers[batch]))
 
     def submit_batch_set(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
         """Starts to store each chunk from its buffer. Returns the number under which `drain_completions` reports the result.
@@ -203,11 +200,9 @@ class ChunkClient:
         The call fails as a whole if any chunk is not stored.
         """
         keys = self._keys(names)
-        # `stop_sharing` demotes the remembered chunks.
-        self._used.add(keys)
-        submit_put = partial(self._client.submit_put, deadline_ms=self._settings.save_timeout_ms)
+        submit_put = partial(AdapterClient.submit_put, deadline_ms=self._settings.save_timeout_ms)
         # LMCache has only one result for all chunks of a store task.
-        return self._start_call(len(names), len(keys), lambda batch: submit_put(keys[batch], buffers[batch]), is_atomic=True)
+        return self._start_call(names, keys, lambda client, batch: submit_put(client, keys[batch], buffers[batch]), is_save=True)
 
     def submit_batch_delete(self, names: Sequence[str]) -> int:
         """Starts to remove chunks for all servers. Returns the number under which `drain_completions` reports the result.
@@ -219,8 +214,8 @@ class ChunkClient:
         # Other threads may add formats meanwhile.
         for chunk_format in tuple(self._known_formats):
             keys += [key_of(name, chunk_format) for name in names]
-        submit_remove = partial(self._client.submit_remove, deadline_ms=self._settings.save_timeout_ms)
-        return self._start_call(len(names), len(keys), lambda batch: submit_remove(keys[batch]), is_removal=True)
+        submit_remove = partial(AdapterClient.submit_remove, deadline_ms=self._settings.save_timeout_ms)
+        return self._start_call(names, keys, lambda client, batch: submit_remove(client, keys[batch]), is_removal=True)
 
     def drain_completions(self) -> list[Completion]:
         """Returns the results of the calls that have ended since the last time, without waiting.
@@ -237,8 +232,8 @@ class ChunkClient:
         return completions
 
     def _record_save(self, call: ChunkCall) -> None:
-        """Records whether a finished call has stored any chunk, if it was a save. Only saves are atomic."""
-        if not call.is_atomic:
+        """Records whether a finished call has stored any chunk, if it was a save."""
+        if not call.is_save or call.is_withheld:
             return
         if any(call.key_results):
             self._lost_saves.record_success()
@@ -249,13 +244,11 @@ class ChunkClient:
         """Waits until no call uses LMCache's memory, which is the case after the last deadline, and closes the
         connections.
         """
-        _clients.discard(self)
+        _observers.discard(self)
         # LMCache's thread may remove jobs meanwhile, so this iterates over a copy.
         for job in list(self._in_flight):
             job.wait()
-        for reporter in list(self._reporters.values()):
-            # These reports have no tokens, so the last one is not worth a wait.
-            reporter.close(timeout_seconds=0)
+        self._models.close()
         self._client.close()
 
     def _keys(self, names: Sequence[str]) -> list[bytes]:
@@ -269,62 +262,32 @@ class ChunkClient:
             return []
         self._known_formats.update(formats)
         if names:
-            self._register_layout(names[0], formats[0])
+            self._models.register(describe_chunk(names[0], formats[0], self._settings.revision))
         return [key_of(name, chunk_format) for name, chunk_format in zip(names, formats, strict=True)]
-
-    def _register_layout(self, name: str, chunk_format: str) -> None:
-        """Reports the current layout to the cluster, under the model that the chunk `name` belongs to.
-
-        The router cannot compute LMCache's keys. The report lets the cluster compare the layout with those of other servers, and
-        erase it by the model's name. Each new kind of chunk starts a reporter, up to `REPORTERS_MAX`.
-        """
-        chunk = describe_chunk(name, chunk_format, self._settings.revision)
-        # The format is in the keys and not in the layout's id, so only this digest distinguishes the registrations.
-        variant = digest_of([chunk.model, chunk.kind, chunk.traits])
-        if variant not in self._reporters:
-            if len(self._reporters) >= REPORTERS_MAX:
-                return
-            self._reporters[variant] = EngineReporter(self._client, chunk.model)
-            self._chunks[variant] = chunk
-            for topic, problem in self._problems.copy().items():
-                self._reporters[variant].set_problem(topic, problem)
-
-        # All layouts of LMCache have the same `model`, so the shorter tag of a model would purge all revisions.
-        purge_tag = self._client.layout.id[:LAYOUT_TAG_BYTES].hex()
-        variants = {
-            digest: each for digest, each in self._chunks.copy().items() if (each.model, each.kind) == (chunk.model, chunk.kind)
-        }
-        # Every call passes the layout, because `stop_sharing` may have changed it. The reporter ignores a repetition.
-        for digest, each in variants.items():
-            # The cluster expects the reporters of one kind to share chunks, which the formats of one server are not meant to.
-            kind = each.kind if len(variants) == 1 else f"{each.kind}, format {digest[:8]}"
-            self._reporters[digest].set_layout(EngineLayout(kind, purge_tag, weights=digest), each.traits)
-
-    def _set_problem(self, topic: str, problem: EngineProblem | None) -> None:
-        """Reports a problem for all models of this server, also for those whose chunks arrive later."""
-        self._problems[topic] = problem
-        # Another thread of LMCache may add a reporter.
-        for reporter in self._reporters.copy().values():
-            reporter.set_problem(topic, problem)
 
     def _start_call(
         self,
-        chunk_count: int,
-        key_count: int,
-        submit: Callable[[slice], Job],
+        names: Sequence[str],
+        keys: list[bytes],
+        submit: Callable[[AdapterClient, slice], Job],
         *,
-        is_atomic: bool = False,
+        is_save: bool = False,
         is_removal: bool = False,
     ) -> int:
         """Starts the jobs for one call from LMCache, and returns the number under which `drain_completions` reports its result.
 
-        `submit` starts the job for a slice of the call's `key_count` keys. There are more keys than chunks if the call concerns
-        several formats. `is_atomic` and `is_removal` are the fields of `ChunkCall`.
+        `submit` starts the job for a slice of the call's `keys`. There are more keys than `names` of chunks if the call concerns
+        several formats. `is_save` and `is_removal` are the fields of `ChunkCall`.
         """
-        call = ChunkCall(next(self._call_numbers), chunk_count, [False] * key_count, is_atomic, is_removal)
+        call = ChunkCall(next(self._call_numbers), len(names), [False] * len(keys), is_save, is_removal)
         jobs: dict[Job, CallBatch] = {}
-        for batch in key_batches(key_count):
-            job = self._submit_batch(submit, batch)
+        for model, batch in _batches_by_model(names, len(keys)):
+            may_start = is_removal or not self._is_clearing
+            client = self._models.client_for(model, keys[batch], is_save=is_save) if may_start else None
+            if client is None:
+                call.is_withheld = True
+                continue
+            job = self._submit_batch(partial(submit, client), batch)
             jobs[job] = CallBatch(call, batch.start)
         # LMCache waits for the result of every call, and only the end of a job delivers one.
         if not jobs:
@@ -335,6 +298,9 @@ class ChunkClient:
         self._in_flight.update(jobs)
         for job in jobs:
             job.notify(self._queue)
+            # A clear that has begun during this call may have missed the job.
+            if self._is_clearing and not is_removal:
+                job.cancel()
         return call.number
 
     def _submit_batch(self, submit: Callable[[slice], Job], batch: slice) -> Job:
@@ -342,11 +308,12 @@ class ChunkClient:
         try:
             return submit(batch)
         except Error as error:
-            if "chunks" not in self._problems:
+            if not self._has_refused_chunks:
+                self._has_refused_chunks = True
                 cause = f"cannot store the chunks of LMCache: {error}"
                 fix = "if they are too large, reduce --chunk-size"
                 log.warning("%s; %s", cause, fix)
-                self._set_problem("chunks", EngineProblem("sharing", cause, fix))
+                self._models.set_problem("chunks", EngineProblem("sharing", cause, fix))
             return self._finished_job()
 
     def _finished_job(self) -> Job:
@@ -357,8 +324,18 @@ class ChunkClient:
         return self._client.submit_lookup([])
 
 
+def _batches_by_model(names: Sequence[str], key_count: int) -> Iterator[tuple[str, slice]]:
+    """Splits the keys of a call into batches of one model that each fit into a job. The keys repeat the order of `names`."""
+    start = 0
+    for model, run in groupby(model_of(names[index % len(names)]) for index in range(key_count)):
+        end = start + len(list(run))
+        for batch in key_batches(end - start):
+            yield model, slice(start + batch.start, min(end, start + batch.stop))
+        start = end
+
+
 def _observe_clears(client: ChunkClient) -> None:
-    """Makes `client` stop sharing chunks whenever LMCache clears its memory.
+    """Notifies `client` whenever LMCache clears its memory.
 
     LMCache does not report that to adapters, so the first call wraps `StorageManager.clear`. An engine clears the server after
     its weights were replaced, and would otherwise load its former chunks from Hearth.
@@ -366,12 +343,28 @@ def _observe_clears(client: ChunkClient) -> None:
     # Imported late, because that module imports the adapters.
     from lmcache.v1.distributed.storage_manager import StorageManager
 
-    def stop_sharing_and_clear(storage: Any, *args: Any, **kwargs: Any) -> None:
-        for each in list(_clients):
-            each.stop_sharing("LMCache was cleared, possibly because the weights of an engine were replaced")
-        StorageManager.hearth_clear(storage, *args, **kwargs)
+    def record_and_clear(storage: Any, *args: Any, **kwargs: Any) -> None:
+        with ExitStack() as clients:
+            for each in list(_observers):
+                clients.enter_context(each.during_clear())
+            with Guard("LMCache", consequence="may keep chunks that it was transferring during a clear"):
+                _wait_until_unlocked(storage)
+            StorageManager.hearth_clear(storage, *args, **kwargs)
 
     if not hasattr(StorageManager, "hearth_clear"):
         StorageManager.hearth_clear = StorageManager.clear
-        StorageManager.clear = stop_sharing_and_clear
-    _clients.add(client)
+        StorageManager.clear = record_and_clear
+    _observers.add(client)
+
+
+def _wait_until_unlocked(storage: Any) -> None:
+    """Waits until the threads of LMCache's `StorageManager` have collected all transfers. A clear skips locked chunks."""
+    deadline = time.monotonic() + UNLOCK_SECONDS_MAX
+    while time.monotonic() < deadline:
+        status = storage.report_status()
+        has_saves = any(
+            each["pending_keys_count"] or each["in_flight_task_count"] for each in status["store_controllers"].values()
+        )
+        if not has_saves and not status["prefetch_controller"]["load_phase_count"]:
+            return
+        time.sleep(POLL_SECONDS)

@@ -6,11 +6,13 @@ name is missing, the older one is required, so that a further renaming raises an
 """
 
 import inspect
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from math import ceil
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 import vllm
 from vllm.config import VllmConfig
@@ -19,6 +21,7 @@ from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.utils import hashing
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MLAAttentionSpec
 from vllm.v1.request import Request, RequestStatus
@@ -37,6 +40,8 @@ TESTED = "0.32.0", "0.36.0"
 """The releases that the tests pin."""
 HAS_GROUP_MANAGERS = hasattr(kv_cache_interface, "KVCacheGroup")
 """Whether the manager of a group of layers states which tokens they attend to. Earlier releases state it in the `KVCacheSpec`."""
+EMPTY_STEP_SECONDS = 0.001
+"""The pause after a step without tokens, in which the threads of transfers get the interpreter's lock. vLLM has the same."""
 WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 """Methods of speculative decoding whose drafts need no model."""
 SLIDING_KINDS = {"SlidingWindowSpec", "SlidingWindowMLASpec", "SlidingWindowManager", "DFlashSlidingWindowManager"}
@@ -292,6 +297,12 @@ def hints_of(request: "Request | ReqContext") -> Envelope | None:
     return envelope_of(hints) if hints else None
 
 
+def has_remote_prefill(request: Any) -> bool:
+    """Returns whether another engine has computed the prompt of a request, and holds its blocks for this one to fetch."""
+    parameters = request.kv_transfer_params or {}
+    return bool(parameters.get("do_remote_prefill"))
+
+
 def must_skip_store(request: Request) -> bool:
     """Returns whether a request must be computed, for example because its prompt's log probabilities are needed."""
     if hasattr(request, "skip_reading_external_kv"):
@@ -461,6 +472,94 @@ def running_core() -> Any:
             return caller
         frame = frame.f_back
     return None
+
+
+def holds_pages_for_connector(scheduler: Any) -> bool:
+    """Returns whether vLLM's scheduler needs further steps before it can free all pages, because it has a connector."""
+    # With a connector and asynchronous scheduling, vLLM frees no page of a step in flight.
+    if scheduler.processed_step_seq < scheduler.sched_step_seq:
+        return True
+    loading = {request.request_id for request in scheduler.kv_holding_waiting if is_loading(request)}
+    # An aborted request also keeps its pages until its load has ended.
+    waits_for_workers = loading - scheduler.finished_recving_kv_req_ids or scheduler.has_finished_requests()
+    return bool(waits_for_workers and scheduler.connector.has_pending_push_work())
+
+
+def requeue_loaded_requests(scheduler: Any) -> list[Request]:
+    """Frees the pages of the requests whose loads have ended and that do not run yet. Returns these requests.
+
+    They then wait as they did before their loads. vLLM itself can preempt only running requests.
+    """
+    requeued = []
+    for request in reversed(list(scheduler.kv_holding_waiting)):
+        if request.request_id in scheduler.finished_recving_kv_req_ids:
+            # As after a failed load, the next call then adds none of the pages to vLLM's cache.
+            scheduler.failed_recving_kv_req_ids.add(request.request_id)
+            request.num_computed_tokens = 0
+        is_ready = scheduler._handle_blocked_waiting_request(request)
+        if not is_ready:
+            continue
+        scheduler._free_request_blocks(request)
+        request.num_computed_tokens = 0
+        scheduler.kv_holding_waiting.remove_request(request)
+        scheduler.waiting.prepend_request(request)
+        scheduler._set_kv_fetch_stage(request, None)
+        # The pages that vLLM has reserved for the rest of the prompt could block the request's next load. Newer releases record
+        # them in a second place.
+        scheduler._inflight_prefills.discard(request)
+        if hasattr(scheduler, "_unreserve_parked"):
+            scheduler._unreserve_parked(request)
+        requeued.append(request)
+    return requeued
+
+
+class EmptySteps:
+    """A context in which an `EngineCore` is paused, so that its steps compute nothing new and only collect results.
+
+    The engine's own loop still gets the outputs and the errors of these steps.
+    """
+
+    def __init__(self, core: Any) -> None:
+        self._core = core
+        self._former_state = core.scheduler.pause_state
+        self._undelivered: list[Any] = []
+
+    def __enter__(self) -> Self:
+        self._core.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._core.scheduler.set_pause_state(self._former_state)
+        for result in reversed(self._undelivered):
+            self._core.step_fn = partial(self._deliver, result, self._core.step_fn)
+        if self._former_state != PauseState.UNPAUSED:
+            # A pause has already waited for the device, on which these steps may have queued the copies of saves.
+            self._core.model_executor.collective_rpc("synchronize_device")
+
+    def run_step(self) -> None:
+        """Runs one step."""
+        from vllm.v1.engine.core import EngineCoreProc
+
+        try:
+            outputs, _ = self._core.step_fn()
+        except Exception as error:
+            # An engine must not continue after a failed step, but it does after a failed control call.
+            self._undelivered.append(error)
+            raise
+        if outputs and isinstance(self._core, EngineCoreProc):
+            for client_outputs in outputs.items():
+                self._core.output_queue.put_nowait(client_outputs)
+        elif outputs:
+            # A core in its caller's process has no queue, and returns its outputs from its steps.
+            self._undelivered.append(outputs)
+        time.sleep(EMPTY_STEP_SECONDS)
+
+    def _deliver(self, result: Any, next_step: Any) -> tuple[Any, bool]:
+        """Takes the place of one step of the engine, and returns the outputs of an earlier one or raises its error."""
+        self._core.step_fn = next_step
+        if isinstance(result, Exception):
+            raise result
+        return result, False
 
 
 class EngineMethod(NamedTuple):

@@ -7,12 +7,15 @@ import time
 from argparse import Namespace
 from collections.abc import Callable
 from typing import Any, TypeVar
+from unittest.mock import MagicMock
 
 import torch
 from lmcache.lmcache_native import Bitmap
 from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
+from lmcache.v1.distributed.config import parse_args
 from lmcache.v1.distributed.l2_adapters.config import parse_args_to_l2_adapters_config
 from lmcache.v1.distributed.l2_adapters.factory import create_l2_adapter_from_registry
+from lmcache.v1.distributed.storage_manager import StorageManager
 from lmcache.v1.memory_management import MemoryObj, MemoryObjMetadata, TensorMemoryObj
 from lmcache.v1.platform import consume_fd
 
@@ -28,6 +31,17 @@ def adapter_config(addr: list[str], **params: Any) -> dict[str, Any]:
     """Returns the value of `--l2-adapter` for Hearth."""
     params = {"addr": addr, "revision": "tests"} | params
     return {"type": "plugin", "module_path": "hearth.lmcache", "class_name": "HearthL2Adapter", "adapter_params": params}
+
+
+def new_storage(*flags: str) -> StorageManager:
+    """Returns the part of a server that owns its memory and its adapters."""
+    return StorageManager(parse_args(["--l1-size-gb", "0.02", "--no-l1-use-lazy", "--eviction-policy", "LRU", *flags]))
+
+
+def clear_servers() -> None:
+    """Clears a server, which all adapters in this process take for their own."""
+    idle_status = {"store_controllers": {}, "prefetch_controller": {"load_phase_count": 0}}
+    StorageManager.clear(MagicMock(report_status=lambda: idle_status))
 
 
 def new_keys(count: int) -> list[ObjectKey]:

@@ -2,19 +2,20 @@
 only a miss.
 """
 
+import json
 import re
 import sys
 import time
+from contextlib import closing
 from functools import partial
 from threading import Thread
-from unittest.mock import MagicMock
 
 import pytest
 import torch
-from adapters import LAYOUT, SHAPE, Adapter, adapter_config, content, new_chunks, new_keys
+from adapters import LAYOUT, SHAPE, Adapter, adapter_config, clear_servers, content, new_chunks, new_keys, new_storage
 from engine_log import client_lines
 from lmcache.v1.distributed.api import MemoryLayoutDesc
-from lmcache.v1.distributed.storage_manager import StorageManager
+from lmcache.v1.distributed.storage_manager import l1_owners_of
 
 from hearth.lmcache.layout import RELEASE
 from hearth_testkit import until
@@ -77,12 +78,30 @@ def test_a_cleared_server_neither_loads_nor_stores_chunks_of_its_revision(adapte
     batches = [new_keys(COUNT) for _ in range(3)]
     for keys in batches[:2]:
         assert ours.store(keys, new_chunks(COUNT))
-        StorageManager.clear(MagicMock())
+        clear_servers()
         assert not any(ours.lookup(keys))
     assert ours.store(batches[2], new_chunks(COUNT))
     other = adapter()
     assert [any(other.lookup(keys)) for keys in batches] == [True, False, False]
     assert "was cleared" in caplog.text
+
+
+def test_a_clear_also_removes_the_chunks_that_are_being_saved_to_a_frozen_node(node):
+    """INV-SAME. An engine would load these chunks after an update of its weights."""
+    config = adapter_config([node.addr], save_timeout_ms=60_000)
+    with closing(new_storage("--l2-adapter", json.dumps(config))) as storage:
+        node.pause()
+        try:
+            keys = new_keys(COUNT)
+            storage.finish_write(keys, l1_owners_of(storage.reserve_write(keys, LAYOUT)))
+            until(lambda: storage.report_status()["store_controller"]["in_flight_task_count"])
+            # LMCache's own method is the control.
+            storage.hearth_clear()
+            assert storage.get_l1_usage()[0] > 0
+            storage.clear()
+            assert storage.get_l1_usage()[0] == 0
+        finally:
+            node.resume()
 
 
 @pytest.mark.parametrize(

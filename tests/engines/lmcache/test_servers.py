@@ -59,9 +59,13 @@ class Server:
         computed, loaded = (re.findall(rf"{when}\] CHECKSUM: (\w+)", ran.stdout) for when in ("cold", "warm"))
         return [int(count) for count in found], computed, loaded
 
+    def engine_flags(self) -> dict[str, Any]:
+        """Returns the options with which vLLM uses this server."""
+        return read_engine_config("vllm", "--lmcache", str(self._port))
+
     def serve_engine(self, folder: Path, prompt: list[int]) -> dict[str, Any]:
         """Serves a prompt with a new vLLM engine."""
-        flags = read_engine_config("vllm", "--lmcache", str(self._port))
+        flags = self.engine_flags()
         environment = os.environ | {"PYTHONHASHSEED": "7", "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1"}
         with (folder / "engine.log").open("a") as log:
             command = [sys.executable, ENGINE, folder / "models", "llama", json.dumps(flags)]

@@ -18,10 +18,11 @@ from engine import of_rank, prompt
 from fake_gpu import LIBRARY, FakeGpu, shorten_self_test
 from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
+from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs, without_epochs
 from renaming import PACKAGE, attribute_names, imported_names, renamed
 from scheduler import ModellessScheduler, finish_request
 from sglang.srt.managers.req import Req
-from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
+from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
 from slow_weights import slow_digests
@@ -32,13 +33,12 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.reports.causes import SAVES_FAIL
 from hearth.sglang import install_plugin, weight_changes
 from hearth.sglang.linker import device_pool, saver
-from hearth.sglang.linker.hooks import end_transfers
 from hearth.sglang.linker.linker import HearthLinker
 from hearth_testkit import Node, until
 from hearth_testkit.cuda import Driver
 
 SEGMENT_PAGES = SEGMENT_TOKENS // PAGE_TOKENS
-OWNERS = {"prefetch": UnifiedCacheLinkerWrapper, "_offload_node": UnifiedCacheLinkerWrapper, "pause_generation": Scheduler}
+OWNERS = {"prefetch": UnifiedCacheLinkerWrapper, "_offload_node": UnifiedCacheLinkerWrapper}
 WRAPPED = {name: vars(owner)[name] for name, owner in OWNERS.items()}
 """SGLang's methods before any linker has wrapped them."""
 
@@ -352,7 +352,7 @@ def test_a_load_that_fails_after_its_lookup_is_a_miss(linked, node, fake_gpu, pu
     if fault == "flush":
         ours.flush()
     if fault == "pause":
-        end_transfers(ours.cache)
+        ModellessScheduler(ours).receive("PauseGenerationReqInput", mode="retract")
         assert not ours.cache.linker.prefetches
     ours.admit(request)
     until(lambda: ours.cache.check_hicache_events() or not ours.cache.linker.prefetches)
@@ -526,3 +526,48 @@ def test_an_engine_serves_without_a_name(linked, stored_prompt, monkeypatch, cap
             assert loaded in ([], stored) and ours.load(tokens) == []
         else:
             assert loaded == stored and name not in NEEDED
+
+
+class TestPurges(VersionScenarios):
+    @pytest.fixture
+    def start(self, linked, node):
+        def start_engine():
+            ours = linked(node=node, run="run")
+            scheduler = ModellessScheduler(ours)
+            saver = ours.linker._store._transfers.saver
+
+            def compute(tokens):
+                ours.compute(tokens)
+                until(lambda: saver.process_completions() or saver.is_idle)
+
+            return PurgedEngine(
+                ours.linker._store._identity,
+                compute,
+                load=lambda tokens: len(ours.load(tokens)) * PAGE_TOKENS,
+                empty=ours.flush,
+                set_version=lambda version: scheduler.send("UpdateWeightVersionReqInput", new_version=version),
+            )
+
+        return start_engine
+
+
+def test_ranks_that_learn_of_a_purge_on_both_sides_of_a_flush_stay_in_step(linked, node, puts):
+    tokens, ranks = prompt(2 * SEGMENT_TOKENS), [linked(node=node, rank=(rank, 2)) for rank in (0, 1)]
+    early, late = (rank.linker._store._identity for rank in ranks)
+    with without_epochs(late):
+        node.purge(served_name(node))
+        wait_for_epochs(node, early)
+        on_all_ranks(ranks, LinkedEngine.flush)
+        on_all_ranks(ranks, lambda rank: rank.compute(tokens[:SEGMENT_TOKENS]))
+    wait_for_epochs(node, late)
+    on_all_ranks(ranks, lambda rank: rank.compute(tokens))
+    until(lambda: "so none is stored" in node.findings().get("engine_limited", ""))
+    on_all_ranks(ranks, LinkedEngine.flush)
+    assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == [[], []]
+
+    puts.jobs.clear()
+    tokens = prompt(SEGMENT_TOKENS)
+    stored = on_all_ranks(ranks, lambda rank: rank.compute(tokens))
+    puts.wait()
+    on_all_ranks(ranks, LinkedEngine.flush)
+    assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == stored

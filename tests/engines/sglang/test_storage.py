@@ -17,12 +17,15 @@ from engine import PROMPT_TOKENS, hashes_of, prompt
 from engine_log import client_lines
 from models import PAGE_TOKENS
 from prometheus_client import REGISTRY
+from scheduler import ModellessScheduler
 from sglang.srt.mem_cache import hicache_storage
+from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchPrefixParams
 from sglang.srt.mem_cache.hicache_storage import STORAGE_BATCH_SIZE, HiCacheStorageExtraInfo, PoolName
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 
 from hearth import Client
+from hearth.engine.jobs import cutoff
 from hearth.sglang import host_pool
 from hearth.sglang.host_pool import key_of
 from hearth_testkit import until
@@ -234,6 +237,33 @@ configure_logger(types.SimpleNamespace(log_level="info"))
     failure, connection = client_lines(setup, node)
     assert re.search(r"\d\d:\d\d:\d\d\] WARNING: ", failure), failure
     assert re.search(r"\d\d:\d\d:\d\d\] INFO: ", connection), connection
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize("kind", ["FlushCacheReqInput", "PauseGenerationReqInput", "UpdateWeightFromDiskReqInput"])
+def test_a_control_call_ends_all_transfers(engine, node, monkeypatch, tmp_path, kind: str, *, is_frozen: bool):
+    """INV-HARMLESS. SGLang refuses a flush while it has transfers. A healthy node still receives the pages."""
+    if not is_frozen:
+        monkeypatch.setattr(cutoff, "SAVE_GRACE_SECONDS", 30)
+    ours = engine(addr=[node.addr], lookup_timeout_ms=60_000, load_timeout_ms=60_000, save_timeout_ms=60_000)
+    tree, tokens = ours.cache, prompt()
+    assert ours.save(prompt())[1] == PROMPT_TOKENS
+    scheduler = ModellessScheduler(ours)
+    had_transfers = []
+    monkeypatch.setattr(tree, "reset", lambda: had_transfers.append(tree.transfers_in_flight()))
+    if is_frozen:
+        node.pause()
+    key, indices = RadixKey(array("q", tokens)), ours.pools[PoolName.KV].alloc(PROMPT_TOKENS)
+    tree.tree_core.insert_host(tree.root_node_handle(), key, indices, hashes_of(tokens))
+    tree.write_backup_storage(tree.match_prefix(MatchPrefixParams(key=key)).last_host_node)
+    tree.prefetch_from_storage(CacheRequestHandle("queued", 0), tree.root_node_handle(), array("q", prompt()))
+    assert tree.ongoing_backup and tree.ongoing_prefetch
+
+    fields = {"model_path": str(tmp_path / "model")} if kind.startswith("Update") else {}
+    scheduler.receive(kind, **fields)
+    assert not tree.transfers_in_flight() and not any(had_transfers)
+    if not is_frozen:
+        assert ours.controller.storage_backend.batch_exists(hashes_of(tokens)) == PROMPT_TOKENS // PAGE_TOKENS
 
 
 def test_pages_are_saved_after_a_short_stall(engine, node):

@@ -53,7 +53,7 @@ class LoadResult:
     size_bytes: int
     """Size of the blocks that have arrived."""
     seconds: float | None
-    """The duration, without waits for the engine and behind other loads; `None` if nothing was requested."""
+    """The duration, without waits for the engine and behind other loads; `None` without a get, or after a cancellation."""
 
 
 @dataclass(eq=False)
@@ -376,8 +376,8 @@ class SegmentLoader:
         """Removes a load, and passes its result to the engine."""
         self._loads.remove(load)
         seconds = None
-        # A load that has requested nothing is no measurement of the speed of the store.
-        if load.deadline and load.requested_end > 0:
+        # A load that has requested nothing or was cancelled is no measurement of the speed of the store.
+        if load.deadline and load.requested_end > 0 and not load.is_cancelled:
             seconds = time.monotonic() - load.deadline.began - load.deadline.waited_seconds
         load.on_result(LoadResult(load.planned, keys=load.end, size_bytes=load.arrived_bytes, seconds=seconds))
 

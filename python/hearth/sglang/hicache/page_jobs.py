@@ -6,6 +6,7 @@ from typing import Any
 
 from ... import Job
 from ...client import AdapterClient, key_batches
+from ..control_calls import cutoff
 from ..host_pool import PagePool, key_of
 
 PageHashes = Mapping[str, list[str]]
@@ -31,8 +32,16 @@ class BlockBatch:
     """Positions of the blocks in the pool's `PageMemory`."""
 
 
-def run_jobs(pools: Mapping[str, PagePool], pages: PageHashes, submit: Callable[[BlockBatch], Job]) -> PageFailures:
-    """Looks up, loads or stores pages, and waits for the results. `submit` starts the job for one batch of blocks."""
+def run_jobs(
+    pools: Mapping[str, PagePool], pages: PageHashes, submit: Callable[[BlockBatch], Job], *, is_save: bool = False
+) -> PageFailures:
+    """Looks up, loads or stores pages, and waits for the results. `submit` starts the job for one batch of blocks.
+
+    A control call of the engine ends the jobs early. `is_save` is whether they belong to a save, which gets more time then.
+    """
+    if cutoff.has_passed(is_save=is_save):
+        return {name: ["deadline"] * len(hashes) for name, hashes in pages.items()}
+
     jobs: dict[Job, BlockBatch] = {}
     try:
         for name, hashes in pages.items():
@@ -48,6 +57,7 @@ def run_jobs(pools: Mapping[str, PagePool], pages: PageHashes, submit: Callable[
     # A page succeeds unless one of its blocks fails. A pool without memory of its own has no blocks.
     failures: PageFailures = {name: [None] * len(hashes) for name, hashes in pages.items()}
     for job, batch in jobs.items():
+        cutoff.wait_or_cancel(job, is_save=is_save)
         results = job.result()
         for page, (has_succeeded, status) in enumerate(zip(results, results.statuses, strict=True), batch.first_page):
             if not has_succeeded:

@@ -32,11 +32,13 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 from ... import Job
 from ...client import AdapterClient
 from ...engine.hints import FinishedHints, Hints
+from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
+from ..control_calls import cutoff, install_control_hooks
 from ..host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
@@ -95,23 +97,24 @@ class HearthHiCache(HiCacheStorage):
     """Makes every rank store its pages of a draft model with MHA, even if one rank stores those of the main model."""
 
     def __init__(self, storage_config: HiCacheStorageConfig, *options: Any, **named_options: Any) -> None:
-        """Creates a backend. It connects on first use, so that SGLang starts without waiting for the store.
+        """Creates a backend. SGLang starts even if the store is unavailable.
 
         Raises:
             ConfigError: See `Settings.read`.
         """
         self._guard = Guard("SGLang")
         self._resources = ExitStack()
-        problems = report_failure(self._guard, lambda: self._settings)
-        self._resources.callback(problems.close)
-        self._lost_saves = LostSaves(problems.set_problem)
+        self._problems = report_failure(self._guard, lambda: self._settings)
+        self._resources.callback(self._problems.close)
+        self._lost_saves = LostSaves(self._problems.set_problem)
         with self._guard:
             self._start(storage_config)
 
     @staticmethod
     def _check_interface() -> None:
-        """Raises `InterfaceError` unless SGLang calls the backend as it expects."""
+        """Raises `InterfaceError` unless SGLang calls the backend as it expects. Also installs the wrappers of control calls."""
         require_overrides(HearthHiCache, "__init__")
+        install_control_hooks()
 
     def _start(self, storage_config: HiCacheStorageConfig) -> None:
         """Reads the settings, and creates the client. The engine's first rank also starts the reports to the cluster."""
@@ -155,11 +158,11 @@ class HearthHiCache(HiCacheStorage):
         SGLang calls this when it attaches the backend, before any lookup or transfer.
         """
         super().register_mem_pool_host(mem_pool_host)
-        self._weights = WeightChanges.for_pool(mem_pool_host, self._settings)
+        self._weights = WeightChanges.for_pool(mem_pool_host, self._settings, self._problems)
         self._identity = self._weights.identity
         self._traits = traits_of(self._config, mem_pool_host, self._settings)
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
-        self._identity.attach(self._use_origin)
+        self._identity.attach(EpochWatcher(self._client), self._use_origin)
         if self._reporter:
             self._identity.report_to(self._reporter, self._describe_layout)
 
@@ -270,7 +273,7 @@ class HearthHiCache(HiCacheStorage):
         stored = [is_stored for name in results if pools[name].blocks for is_stored in results[name]]
         if any(stored):
             self._lost_saves.record_success()
-        elif stored:
+        elif stored and not cutoff.has_passed(is_save=True):
             self._lost_saves.record_loss()
 
         prefix_transfers = [each for each in transfers if each.name in self._tree_settings.prefix_pools]
@@ -399,7 +402,7 @@ class HearthHiCache(HiCacheStorage):
             depth = pages_before + batch.first_page
             return batch.client.submit_put(batch.page_keys, buffers, deadline_ms=self._settings.save_timeout_ms, depth=depth)
 
-        return successes(run_jobs(pools, _hashes_of(transfers), submit_put))
+        return successes(run_jobs(pools, _hashes_of(transfers), submit_put, is_save=True))
 
     def _save_lost_pages(self, pools: dict[str, PagePool], saved: list[PoolTransfer], earlier_hashes: list[str]) -> None:
         """Stores the pages that Hearth lacks of `earlier_hashes`, which precede the pages in `saved` in their prompt.
@@ -412,7 +415,7 @@ class HearthHiCache(HiCacheStorage):
             return batch.client.submit_lookup(batch.page_keys, deadline_ms=self._settings.lookup_timeout_ms, is_use=False)
 
         with without_layout_lease(self.registered_pools.values()):
-            failures = run_jobs(pools, {transfer.name: earlier_hashes for transfer in saved}, submit_lookup)
+            failures = run_jobs(pools, {transfer.name: earlier_hashes for transfer in saved}, submit_lookup, is_save=True)
             lost_runs = [(name, run) for name, pool_failures in failures.items() for run in _lost_runs(pool_failures)]
             if not lost_runs:
                 return
@@ -444,7 +447,7 @@ class HearthHiCache(HiCacheStorage):
             if _has_all_pages(results):
                 self._retry_until = None
                 return results
-            if time.monotonic() > self._retry_until:
+            if time.monotonic() > self._retry_until or cutoff.has_passed(is_save=True):
                 return results
             time.sleep(RETRY_PAUSE_SECONDS)
 
@@ -456,8 +459,6 @@ class HearthHiCache(HiCacheStorage):
         """
         with self._identity.lock:
             may_transfer = self._weights.may_transfer(is_save=is_save)
-            if self._reporter:
-                self._reporter.set_problem("own cache", self._weights.problem)
             return self._pools if may_transfer and not self._guard.has_failed else None
 
     def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:

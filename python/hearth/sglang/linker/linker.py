@@ -22,6 +22,7 @@ from sglang.srt.runtime_context import get_memory
 from ...engine.device.reserve import discard_reserved
 from ...engine.interface import Guard, require_overrides
 from ...errors import ConfigError
+from ..control_calls import install_control_hooks
 from ..problems import report_failure
 from ..settings import LinkerSettings
 from ..weight_changes import WeightChanges
@@ -67,7 +68,7 @@ class HearthLinker(UnifiedCacheLinker):
             settings = LinkerSettings.read(extra_config)
             _check_load_options()
             pool = DevicePool.of_engine(params, components)
-            weights = WeightChanges.for_pool(params.token_to_kv_pool_allocator, settings)
+            weights = WeightChanges.for_pool(params.token_to_kv_pool_allocator, settings, problems)
             self._store = SegmentStore(pool, weights, settings, self._guard, problems, resources)
             self._resources = resources.pop_all()
         self._resources.callback(problems.close)
@@ -77,6 +78,7 @@ class HearthLinker(UnifiedCacheLinker):
         """Raises `InterfaceError` unless SGLang calls the linker as it expects. Also installs the linker's wrappers in SGLang."""
         require_overrides(HearthLinker, "__init__")
         install_hooks()
+        install_control_hooks()
 
     def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> LookupFuture | None:
         """Starts to look up the pages of a prompt that follow those in SGLang's own cache. Returns `None` for an immediate miss.

@@ -15,6 +15,7 @@ from ...engine.device.pages import wait_for_device
 from ...engine.device.saver import SegmentSaver
 from ...engine.device.transfer import SegmentTransfer, WorkerPart
 from ...engine.reports.causes import LostSaves
+from ..control_calls import cutoff
 
 WAIT_SECONDS_MAX = 1
 """Time after its submission for which a save may wait until earlier puts release staging memory. It is short,
@@ -73,7 +74,7 @@ class RankSaves:
             skipped = self._saver.take_skipped()
             if not is_copied:
                 return False
-            if not skipped or time.monotonic() > deadline:
+            if not skipped or time.monotonic() > deadline or cutoff.has_passed(is_save=True):
                 self._saver.skips.record_save(is_skipped=bool(skipped))
                 return not skipped
 

@@ -26,7 +26,14 @@ from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
 from ..identity import identity_of
-from ..internals import check_release, have_experts_failed, ignores_failed_experts, running_core, stores_states
+from ..internals import (
+    check_release,
+    has_remote_prefill,
+    have_experts_failed,
+    ignores_failed_experts,
+    running_core,
+    stores_states,
+)
 from ..layout import export_engine_id
 from ..settings import Settings
 from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
@@ -166,7 +173,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             with self._guard:
                 # With disaggregated prefill, another connector fetches the whole prompt from the engine that has computed it.
                 # That engine keeps its blocks until they are fetched, so Hearth must not load them instead.
-                is_remote = self._is_in_multi_connector and _has_remote_prefill(request)
+                is_remote = self._is_in_multi_connector and has_remote_prefill(request)
                 tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
                 # Every load is asynchronous: its request waits while others run.
                 is_asynchronous = bool(tokens)
@@ -204,6 +211,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler:
             with self._guard:
                 self._scheduler.take_output(connector_output)
+
+    def has_pending_push_work(self) -> bool:
+        """Returns whether a load may still write to its pages. Until that is false, vLLM runs steps and completes no pause."""
+        return self._scheduler is not None and self._scheduler.has_loads
 
     def reset_cache(self) -> bool:
         """Records that a caller has reset the engine's external caches, which may mean that the weights have changed.
@@ -421,12 +432,6 @@ def check_transfer_config(transfer: KVTransferConfig) -> None:
     module_paths = [connector.get("kv_connector_module_path") for connector in connectors]
     if module_paths.count("hearth.vllm") > 1:
         raise ConfigError("a MultiConnector can have only one connector of hearth.vllm; remove the others")
-
-
-def _has_remote_prefill(request: "Request") -> bool:
-    """Returns whether another engine has computed the prompt of a request, and holds its blocks for this one to fetch."""
-    parameters = request.kv_transfer_params or {}
-    return bool(parameters.get("do_remote_prefill"))
 
 
 def _register(connector: type) -> None:

@@ -24,6 +24,8 @@ class TransferPlan(KVConnectorMetadata):
     """Whether the step computes no tokens."""
     failed_loads: set[str] = field(default_factory=set)
     """The requests that wait for a load which the scheduler could not plan."""
+    cancelled_loads: set[str] = field(default_factory=set)
+    """The requests whose loads have to end now, because of a control call."""
 
 
 @dataclass(frozen=True)

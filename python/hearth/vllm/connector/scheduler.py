@@ -18,13 +18,16 @@ from ... import Job
 from ...client import KEYS_MAX, AdapterClient
 from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
+from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin
+from ...engine.jobs.lookup import ChainLookup
+from ...engine.jobs.tiers import slowest_tier
 from ...engine.reports.causes import EngineProblem, SkippedSaves
 from ...engine.reports.layouts import EngineLayout
-from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ..adapters import adapter_of, check_adapter_files, has_adapter
+from ..control_calls import ControlCalls
 from ..internals import (
     CachedPageNumbers,
     LazyPageNumbers,
@@ -42,7 +45,6 @@ from ..internals import (
     stops_at_pages_after_partial_hits,
 )
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
-from ..lookup import ChainLookup
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .caches import LayerGroups
@@ -76,6 +78,11 @@ RETRIED_BYTES_MIN = 128 << 20
 """The bytes of skipped segments that any step may save again, however short it is."""
 CHECKPOINTS_MAX = 8
 """Number of a prompt's last checkpoints of which all parts are looked up."""
+FOREIGN_BLOCKS = EngineProblem(
+    "sharing",
+    "it saves no prompt that another connector delivers, because those blocks may be from before a purge or of other weights",
+    'on a decode engine, give HearthConnector the "kv_role" "kv_consumer"; otherwise remove the other connector',
+)
 UNREGISTERED_WORKERS = EngineProblem("off", "not all workers have started Hearth's connector", "see the log of the workers")
 
 
@@ -169,6 +176,9 @@ class Scheduler:
         self.cache_manager: KVCacheManager
         """vLLM's owner of all pages, which vLLM passes before the first step."""
         self._loads: list[PlannedLoad] = []
+        # The requests, also aborted ones, whose loads have not ended in all workers, and those whose loads the next plan cancels.
+        self._loading: set[str] = set()
+        self._cancelled_loads: set[str] = set()
         # The requests that have ended since the last step was planned.
         self._ended: list[TrackedRequest] = []
         self._admission = LoadAdmission(config, cache)
@@ -185,10 +195,16 @@ class Scheduler:
 
         self._weights = EngineWeights(config, settings, self._make_requests_stale)
         self._identity = self._weights.identity
-        self._identity.attach(self._use_origin)
+        self._identity.attach(EpochWatcher(self._client), self._use_origin)
         self._reporter = start_reports(self._client, config, settings)
         self._identity.report_to(self._reporter, self._describe_layout)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
+        self._control_calls = ControlCalls(self._forget_load)
+
+    @property
+    def has_loads(self) -> bool:
+        """Whether a load has not ended in all workers."""
+        return bool(self._loading)
 
     def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
         """Returns how many tokens of a request to load after the `cached_tokens` that vLLM has in its own cache.
@@ -206,7 +222,10 @@ class Scheduler:
         if not may_load:
             # The engine that has computed this prompt has already counted it in the hit rate.
             tracked.is_counted = True
+        self._identity.refresh()
         self._follow_weight_changes(tracked)
+        if not may_load:
+            self._record_foreign_blocks(tracked)
 
         tokens = self._count_loadable_tokens(tracked) if may_load else 0
         tracked.is_early = self._format is None
@@ -244,7 +263,7 @@ class Scheduler:
         if self._format is None:
             # Keys are unknown until the workers have reported their layouts with the output of the first step. That step is empty
             # if all requests wait here. If the reports do not arrive within a few steps, requests are computed.
-            if self._planned_steps < STEPS_MAX:
+            if self._lacks_workers and self._planned_steps < STEPS_MAX:
                 return None
             if self._lacks_workers:
                 self._reporter.set_problem("workers", UNREGISTERED_WORKERS)
@@ -568,6 +587,7 @@ class Scheduler:
 
         urgency = tracked.hints.urgency(tracked.request.priority)
         self._loads.append(PlannedLoad(tracked.request.request_id, transfers, compute_seconds, urgency))
+        self._loading.add(tracked.request.request_id)
         self._shared_loads.add(tracked, first, end)
         # The keys are remembered so that their blocks can be demoted after a change of the weights.
         for transfer in transfers:
@@ -579,8 +599,11 @@ class Scheduler:
         The saves concern the blocks that this step will compute. The plan also asks the workers for their layouts until all have
         registered, and then carries the resulting format once.
         """
+        self._identity.refresh()
         loads = self._loads
         self._loads = []
+        cancelled_loads = set(self._loading) if self._control_calls.is_paused else self._cancelled_loads
+        self._cancelled_loads = set()
         self._planned_steps += 1
 
         step_tokens = output.total_num_scheduled_tokens
@@ -599,7 +622,14 @@ class Scheduler:
         if self._format is not None and not self._is_format_sent:
             new_format = self._format
             self._is_format_sent = True
-        return TransferPlan(loads, saves, new_format, needs_registrations=self._lacks_workers, is_empty=step_tokens == 0)
+        return TransferPlan(
+            loads,
+            saves,
+            new_format,
+            needs_registrations=self._lacks_workers,
+            is_empty=step_tokens == 0,
+            cancelled_loads=cancelled_loads,
+        )
 
     def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
         """Returns the saves of a step for all of its requests, except checkpoints with states, which `_plan_states` plans."""
@@ -692,13 +722,16 @@ class Scheduler:
             tracked.first_token = first_token
             self._counter.count_prompt(tracked)
 
-        # All connectors of an engine whose weights never change are assumed to deliver blocks of these weights.
-        if self._weights.is_trained:
-            # `cached_tokens` is rounded down to whole blocks, so vLLM's own cache may have supplied the tokens up to here.
-            cached_end_token = tracked.cached_tokens + self._block_tokens - self._hash_tokens
-            # Further tokens come from another connector, whose blocks may be of other weights.
-            if first_token > max(cached_end_token, tracked.loaded_end_token):
-                tracked.is_stale = True
+        # `cached_tokens` is rounded down to whole blocks, so vLLM's own cache may have supplied the tokens up to here.
+        cached_end_token = tracked.cached_tokens + self._block_tokens - self._hash_tokens
+        if first_token > max(cached_end_token, tracked.loaded_end_token):
+            self._record_foreign_blocks(tracked)
+
+    def _record_foreign_blocks(self, tracked: TrackedRequest) -> None:
+        """Records that another connector delivers blocks of a request, which have neither an id of weights nor an epoch."""
+        if self._is_producer and not self._weights.trusts_other_connectors:
+            tracked.is_stale = True
+            self._reporter.set_problem("other connectors", FOREIGN_BLOCKS)
 
     def _claim_next_step(self, tracked: TrackedRequest, end_token: int) -> bool:
         """Moves the claim of a request to the first segment after a step that ends at `end_token`, if the request holds a claim.
@@ -786,6 +819,8 @@ class Scheduler:
 
     def _finish_load(self, name: str, now: float, *, has_failed: bool) -> None:
         """Records that the load of the request `name` has ended in all workers, and updates the measured speed of its tier."""
+        self._loading.discard(name)
+        self._cancelled_loads.discard(name)
         tracked = self._requests.get(name)
         if tracked is None or tracked.load is None:
             # The load may be that of another connector.
@@ -802,6 +837,13 @@ class Scheduler:
             # The first and the last block may have tokens that the request does not need.
             tokens = min(blocks * self._block_tokens, load.tokens)
             self._cost.record_load(load.tier, tokens, seconds, load.compute_token_seconds, now)
+
+    def _forget_load(self, request: "Request") -> None:
+        """Lets a request begin again with a lookup, after a reset has taken the pages of its load."""
+        self._admission.remove(request.request_id)
+        tracked = self._tracked(request)
+        self._end_waits(tracked)
+        tracked.has_failed = False
 
     def _take_report(self, report: WorkerReport) -> None:
         """Processes the combined report of all workers about one step.
@@ -836,7 +878,7 @@ class Scheduler:
         return len(self._workers) < self._worker_count
 
     def _complete_start(self) -> None:
-        """Begins to use the store once all workers have registered and the weights are identified."""
+        """Begins to use the store once all workers have registered and the identity is known."""
         if self._format is None and not self._lacks_workers and self._identity.refresh():
             self._use_format([self._workers[rank] for rank in sorted(self._workers)])
 
@@ -897,7 +939,8 @@ class Scheduler:
         return with_hashing(layout, self._config, self._hash_tokens), self._traits
 
     def _make_requests_stale(self) -> None:
-        """Keeps all requests from saving anything more. `loadable_tokens` checks the waiting ones again."""
+        """Keeps all requests from loading or saving anything more. `loadable_tokens` checks the waiting ones again."""
+        self._cancelled_loads = set(self._loading)
         self._ended.clear()
         # The next step then passes each running request to `_plan_request`, which records its prompt as stale.
         self._idle_until_token.clear()
@@ -999,6 +1042,7 @@ class Scheduler:
 
     def close(self) -> None:
         """Closes the connections."""
+        self._control_calls.close()
         self._weights.close()
         self._finished_hints.close()
         # The reporter sends its last report through the client, so the client is closed after it.

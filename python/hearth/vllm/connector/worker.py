@@ -193,6 +193,8 @@ class Worker:
             self._loading_requests.update(load.request for load in plan.loads)
             own_loads = (self._own_share(load) for load in plan.loads)
             self._transfers.loader.submit(own_loads, self._load_results.append)
+        if plan.cancelled_loads:
+            self._transfers.loader.cancel(plan.cancelled_loads)
 
     def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
         """Returns a load with only the transfers for this worker's caches, and a client for each of these transfers."""

@@ -25,18 +25,21 @@ from vllm.v1.request import Request
 from ... import CompletionQueue, Job
 from ...client import BLOCK_BYTES_MAX, AdapterClient, key_batches
 from ...engine.hints import FinishedHints, Hints
+from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import UnsupportedError
+from ...engine.jobs.cutoff import SAVE_GRACE_SECONDS, TransferCutoff
+from ...engine.jobs.lookup import RetryingLookup
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
 from ...errors import ConfigError
 from ..adapters import adapter_of, has_adapter
+from ..control_calls import ControlCalls
 from ..identity import engine_id_of
-from ..internals import claim_chunks, hints_of, must_skip_store
+from ..internals import claim_chunks, has_remote_prefill, hints_of, must_skip_store
 from ..layout import start_reports, tier_registration, with_hashing
-from ..lookup import RetryingLookup
 from ..settings import TierSettings
 from ..weight_changes import EngineWeights
 from .kv_events import PublishedChunks
@@ -157,8 +160,9 @@ class ChunkStore:
         self._client.report_bandwidth(model, engine_id_of(config), rank)
         self._reporter = start_reports(self._client, config, settings)
         self._lost_saves = LostSaves(self._reporter.set_problem)
+        self._control_calls = ControlCalls()
         self._identity = self._weights.identity
-        self._identity.attach(self._use_origin)
+        self._identity.attach(EpochWatcher(self._client), self._use_origin)
         self._identity.report_to(self._reporter, self._describe_layout)
 
     def add_request(self, req_context: ReqContext) -> None:
@@ -173,8 +177,7 @@ class ChunkStore:
         self._identity.refresh()
         # An earlier reset is processed first, or a later call would take this request for one that the reset has restarted.
         self._restart_after_reset()
-        # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
-        is_stale = self._weights.is_stale(request, is_cached=True)
+        is_stale = self._is_stale(request)
         hints = Hints(hints_of(req_context))
         self._origins[req_context.req_id] = RequestOrigin(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
@@ -201,6 +204,7 @@ class ChunkStore:
         """Starts the lookups that this step has requested, and processes completed jobs."""
         # The requests may run in this step, so `_make_requests_stale` must no longer assume that they have no chunks.
         self._restart_after_reset()
+        self._identity.refresh()
         self._process_completions()
 
         requested_keys = self._requested_keys
@@ -274,6 +278,8 @@ class ChunkStore:
 
     def take_finished_jobs(self) -> list[JobResult]:
         """Returns the results of the jobs that have ended since the last call."""
+        if self._transfers and self._control_calls.is_paused:
+            self._cancel_transfers()
         self._process_completions()
         finished_jobs = self._finished_jobs
         self._finished_jobs = []
@@ -298,7 +304,7 @@ class ChunkStore:
         self._requested_keys.pop(req_context.req_id, None)
 
     def reset(self) -> None:
-        """Waits until no job uses the host memory, and records a reset of external caches as a possible change of the weights."""
+        """Ends all jobs that use the host memory, and records a reset of external caches as a possible change of the weights."""
         self._drain()
         self._weights.record_external_reset()
         # The results may concern the former weights, so the waiting requests look their chunks up again.
@@ -311,6 +317,7 @@ class ChunkStore:
         """Waits until no job uses the host memory, and closes the connections."""
         for job in self._transfers:
             job.wait()
+        self._control_calls.close()
         self._weights.close()
         self._finished_hints.close()
         self._reporter.close()
@@ -378,12 +385,20 @@ class ChunkStore:
 
     def _make_requests_stale(self) -> None:
         """Keeps the requests in progress from loading and storing, because they may have chunks of a former origin."""
+        self._cancel_transfers()
         if self._resets != self._weights.resets:
             # The requests have not run since the engine has emptied its caches, so they have no chunks.
             return
         for origin in self._origins.values():
             origin.is_stale = True
             self._weights.record_prompt(origin.request, is_stale=True)
+
+    def _is_stale(self, request: Request) -> bool:
+        """Returns whether a request that starts now may use blocks that do not have the current origin."""
+        if has_remote_prefill(request) and not self._weights.trusts_other_connectors:
+            return True
+        # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
+        return self._weights.is_stale(request, is_cached=True)
 
     def _restart_after_reset(self) -> None:
         """Lets all requests in progress load and store again, if vLLM has emptied its caches since the last call.
@@ -393,7 +408,7 @@ class ChunkStore:
         if self._resets != self._weights.resets:
             self._resets = self._weights.resets
             for origin in self._origins.values():
-                origin.is_stale = False
+                origin.is_stale = self._is_stale(origin.request)
                 origin.adapter = adapter_of(origin.request)
 
     def _is_current(self, context: ReqContext) -> bool:
@@ -410,11 +425,23 @@ class ChunkStore:
         self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
         return self._identity.origin is not None and not origin.is_stale and has_adapter(origin.request, origin.adapter)
 
+    def _cancel_transfers(self) -> None:
+        """Cancels all loads, and the saves that have had `SAVE_GRACE_SECONDS`.
+
+        Each save has that time from its own start, because requests continue to run during a pause with the mode `wait`.
+        """
+        now = time.monotonic()
+        for job, (transfer, _) in self._transfers.items():
+            if transfer.job.is_promotion or now >= transfer.job.submit_time + SAVE_GRACE_SECONDS:
+                job.cancel()
+
     def _drain(self) -> None:
-        """Waits until no job uses the host memory, which is the case after the last deadline."""
+        """Ends all jobs within `SAVE_GRACE_SECONDS`, after which none uses the host memory."""
+        cutoff = TransferCutoff()
+        cutoff.begin()
         while self._transfers:
-            for job in list(self._transfers):
-                job.wait()
+            for job, (transfer, _) in self._transfers.items():
+                cutoff.wait_or_cancel(job, is_save=not transfer.job.is_promotion)
             # A job may end slightly before it appears in the queue.
             self._process_completions()
 

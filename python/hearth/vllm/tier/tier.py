@@ -33,7 +33,7 @@ class HearthTier(IdleTier):
     medium: ClassVar[Medium] = Medium.STORAGE
 
     def __init__(self, **arguments: Any) -> None:
-        """Creates a tier. It connects on first use, so that vLLM starts without waiting for the store.
+        """Creates a tier. vLLM starts even if the store is unavailable.
 
         Raises:
             ConfigError: The settings are invalid, or the connector is not that of `hearth.vllm`.
@@ -130,7 +130,7 @@ class HearthTier(IdleTier):
                 self._store.forget_request(req_context)
 
     def drain_jobs(self) -> None:
-        """Waits until no job uses the host memory. vLLM calls this method only for a reset of external caches."""
+        """Ends all jobs that use the host memory. vLLM calls this method only for a reset of external caches."""
         if self._store:
             with self._guard:
                 self._store.reset()

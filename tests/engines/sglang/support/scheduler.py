@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, patch
 
-from engine import Engine
+from engine import Engine, of_rank
 from sglang.srt.managers import io_struct
 from sglang.srt.managers.req import FINISH_LENGTH, Req
 from sglang.srt.managers.scheduler import Scheduler
@@ -40,7 +40,7 @@ class ModellessScheduler:
             engine.cache.reset()
             return True
 
-        self.inner = MagicMock(tp_worker=worker, draft_worker=None, metrics_collector=None)
+        self.inner = MagicMock(tp_worker=worker, draft_worker=None, metrics_collector=None, tree_cache=engine.cache)
         self.inner.request_lists = lambda: defaultdict(list)
         self.inner.flush_cache = flush_cache
         self.inner.flush_wrapper.handle = lambda _: self.inner.flush_cache()
@@ -53,6 +53,11 @@ class ModellessScheduler:
         collectives = {"control_request_barrier": MagicMock(), "control_request_all_gather_object": lambda own: [own]}
         with patch.multiple(weight_updater, create=True, torch=MagicMock(), **collectives):
             return self.inner._request_dispatcher(getattr(io_struct, kind)(**fields))
+
+    def receive(self, kind: str, **fields: Any) -> None:
+        """Handles a request as the scheduler's loop does, in which control calls end the transfers."""
+        with patch.multiple(weight_updater, create=True, torch=MagicMock()), of_rank(0, 1):
+            Scheduler._process_input_request(self.inner, getattr(io_struct, kind)(**fields))
 
     def update(self, source: str, parts: int = 1, **fields: Any) -> None:
         """Replaces the weights with tensors from a source, in `parts` requests."""

@@ -7,6 +7,7 @@ import importlib
 import os
 import select
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole, SupportsHMA
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 from vllm.v1.request import Request
 
@@ -54,7 +56,7 @@ UNUSED_HOOKS = {
         restore_kv_caches set_host_xfer_buffer_ops supports_sleep_mode unregister_kv_caches""",
     "Transfers run outside the forward pass, and after the work that the device has queued.": """has_unordered_loads
         requires_piecewise_for_cudagraph reset_capture_state""",
-    "Saves use copies, so they need neither pages nor further steps.": "has_pending_block_frees has_pending_push_work",
+    "Saves use copies, so they need no pages.": "has_pending_block_frees",
     "Only one connector of an engine can use the handshake, and NIXL does.": """get_handshake_metadata
         set_xfer_handshake_metadata set_xfer_handshake_metadata_pp_aware""",
     "The router reads stored blocks from the directory.": "get_kv_connector_kv_cache_events take_events",
@@ -203,6 +205,7 @@ class OffloadingEngine(Memory):
         cache = cache_of(config, {"a": attention()})
         core = StandInCore(config, lambda: KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, cache))
         self.connector = core.scheduler
+        core.scheduler = SimpleNamespace(pause_state=PauseState.UNPAUSED)
 
     def serve(self, hashes: list[bytes]) -> LookupResult:
         """Looks up the chunk of a prompt, and stores it if it is missing. Returns the result of the lookup."""
@@ -247,7 +250,7 @@ def test_the_adapter_reads_no_other_name_with_a_default():
     """The comment at each of these explains why its default is safe."""
     assert probed_names("vllm") == {
         *("device", "enable_extensible_kv_cache", "instruction", "num_hash_lookahead_tokens", "prefill_chunk_alignment"),
-        "prepare_prefill_checkpoint",
+        *("prepare_prefill_checkpoint", "_unreserve_parked"),
         # Without one of these, the adapter requires the name that other releases have in its place.
         *("KVCacheGroup", "hash_block_size", "mamba_cache_mode", "materialize", "use_eagle_block_drop"),
         *("skip_reading_external_kv", "skip_reading_prefix_cache"),

@@ -42,7 +42,9 @@ from vllm.v1.request import Request
 from hearth import Client
 from hearth.engine.hints import Retention
 from hearth.engine.interface import UnsupportedError
+from hearth.engine.jobs.cutoff import SAVE_GRACE_SECONDS
 from hearth.vllm import OffloadingConnector, TierSettings
+from hearth.vllm.control_calls import ControlCalls
 from hearth.vllm.tier.chunk_store import ChunkStore, chunk_runs
 from hearth.vllm.tier.offloading import choose_chunk_length, current_request, set_current_request
 from hearth_testkit import start_node, until
@@ -332,6 +334,31 @@ def test_nothing_is_in_flight_after_a_reset(memory, monkeypatch):
 
     monkeypatch.setattr(tier, "_process_completions", process_completions_late)
     ours.manager.reset_cache()
+
+
+@pytest.mark.parametrize("call", ["pause", "reset"])
+def test_a_control_call_ends_a_save_to_a_frozen_store(memory, cluster, monkeypatch, call: str):
+    """INV-HARMLESS. vLLM completes neither call while the tier has a job."""
+    ours, request = memory(save_timeout_ms=60_000), ReqContext("stalled")
+    ours.store(ReqContext("first"), chunks(1))
+    ours.add(request)
+    for node in cluster:
+        node.pause()
+    try:
+        began = time.monotonic()
+        output = ours.manager.prepare_store(list(chunks(2)), request, **STORE_OPTIONS)
+        ours.manager.complete_store(output.keys_to_store, request, **STORE_OPTIONS)
+        ours.step()
+        assert ours.manager.has_pending_work()
+        if call == "pause":
+            monkeypatch.setattr(ControlCalls, "is_paused", True)
+        else:
+            ours.manager.reset_cache()
+        until(lambda: ours.step() or not ours.manager.has_pending_work())
+        assert SAVE_GRACE_SECONDS <= time.monotonic() - began < 30
+    finally:
+        for node in cluster:
+            node.resume()
 
 
 def test_after_a_reset_nothing_older_is_loaded(memory):

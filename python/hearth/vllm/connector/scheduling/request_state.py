@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ....engine.device.transfer import SegmentTransfer
 from ....engine.hints import Hints
+from ....engine.jobs.lookup import ChainLookup, RetryingLookup
+from ....engine.jobs.tiers import TIERS_FASTEST_FIRST
 from ....engine.reports.causes import CauseEnds
-from ....engine.tiers import TIERS_FASTEST_FIRST
-from ...lookup import ChainLookup, RetryingLookup
 from ..geometry import round_down
 from ..plan import LoadMeasurement
 from .checkpoints import CheckpointPlaces, CheckpointQueue

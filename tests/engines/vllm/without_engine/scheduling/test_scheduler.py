@@ -20,6 +20,8 @@ from vllm.v1.request import Request
 import hearth
 from hearth.client import KEYS_MAX, AdapterClient
 from hearth.engine.device.transfer import CacheId, SegmentTransfer
+from hearth.engine.identity.epochs import EpochWatcher
+from hearth.engine.jobs.lookup import ATTEMPTS_MAX
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
 from hearth.vllm.adapters import adapter_of, add_adapter, forget_unknown_adapters
@@ -27,7 +29,6 @@ from hearth.vllm.connector.plan import LoadMeasurement, WorkerReport
 from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
 from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.layout import WorkerRegistration
-from hearth.vllm.lookup import ATTEMPTS_MAX
 from hearth.vllm.weight_changes import EngineWeights
 from hearth_testkit import Node, until
 
@@ -91,6 +92,7 @@ def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **s
     """Returns a client for the format of some workers with the weights of the tests."""
     identity = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).identity
     client = AdapterClient(node.addr, deadline_ms=10_000)
+    identity.attach(EpochWatcher(client), lambda _: [])
     segment_format = SegmentFormat.of_workers(workers, BLOCK_TOKENS, BLOCK_TOKENS)
     return segment_format.client_for(client, identity.refresh(), **{"is_checkpoint": False} | selected)
 
@@ -331,7 +333,7 @@ def test_a_refused_lookup_is_retried_until_its_deadline(scheduler, asked, monkey
     client = Busy(refuses)
     scheduler._segments, scheduler._settings = client, replace(scheduler._settings, lookup_timeout_ms=timeout_ms)
     now_ms = 0
-    monkeypatch.setattr("hearth.vllm.lookup.time", SimpleNamespace(monotonic=lambda: now_ms / 1_000))
+    monkeypatch.setattr("hearth.engine.jobs.lookup.time", SimpleNamespace(monotonic=lambda: now_ms / 1_000))
     while scheduler.loadable_tokens(asked, 0) is None:
         now_ms += 20
         assert now_ms <= timeout_ms

@@ -2,8 +2,8 @@
 
 import time
 
-from .. import BlockResults, Job
-from ..client import AdapterClient, key_batches
+from ... import BlockResults, Job
+from ...client import AdapterClient, key_batches
 
 ATTEMPTS_MAX = 8
 """Limit of attempts, spread over the timeout of the lookup."""

@@ -1,0 +1,145 @@
+"""The end of all transfers before SGLang flushes its cache, releases its memory or updates its weights (INV-HARMLESS).
+
+SGLang refuses a flush while it has transfers, and a paused scheduler does not collect their results. An update then fails after
+it has replaced the weights, and leaves the pages of the former ones in the cache. This module wraps the methods with which the
+scheduler handles its messages, for both the storage backend and the linker.
+"""
+
+import time
+from functools import cache, wraps
+from typing import Any
+
+import torch
+
+from ..engine.interface import Guard, require_parameters
+from ..engine.jobs.cutoff import TransferCutoff
+
+UPDATE_REQUESTS = frozenset(
+    """BeginWeightUpdateReqInput EndWeightUpdateReqInput PluginWeightUpdateReqInput UpdateWeightFromDiskReqInput
+    UpdateWeightsFromDistributedReqInput UpdateWeightsFromIPCReqInput UpdateWeightsFromTensorReqInput""".split()
+)
+"""Requests that replace weights, which SGLang does even while other requests run."""
+IDLE_REQUESTS = frozenset(
+    """CheckpointReqInput DetachHiCacheStorageReqInput FlushCacheReqInput PdRoleSwitchReqInput ReleaseMemoryOccupationReqInput
+    UpdateCacheLinkerReqInput""".split()
+)
+"""Requests that SGLang executes only if it has neither running requests nor transfers."""
+POLL_SECONDS = 0.001
+"""Interval at which a control call checks whether the transfers have ended. It is short, because the scheduler waits."""
+DRAIN_SECONDS_MAX = 30
+"""Limit of that wait. Hearth's transfers end within a second, but SGLang's own copies from the device count too."""
+
+cutoff = TransferCutoff()
+"""The cutoff of all transfers in this process, which has one scheduler."""
+
+
+@cache
+def install_control_hooks() -> None:
+    """Wraps the methods with which the scheduler handles one message, and all messages of a step, once in a process.
+
+    Raises:
+        InterfaceError: A method has other parameters.
+    """
+    # Imported late, because the scheduler's module imports the cache.
+    from sglang.srt.managers.scheduler import Scheduler
+
+    guard = Guard("SGLang", consequence="may refuse a flush while it has transfers")
+    handle_one = Scheduler._process_input_request
+    handle_all = Scheduler.process_input_requests
+
+    def end_transfers_and_handle(self: Any, recv_req: Any) -> Any:
+        kind = type(recv_req).__name__
+        with guard:
+            # A call that SGLang refuses because of its requests must not cost them their loads.
+            if kind in UPDATE_REQUESTS or (kind in IDLE_REQUESTS and _is_idle_except_for_transfers(self)):
+                end_transfers(self.tree_cache)
+        result = handle_one(self, recv_req)
+        with guard:
+            # A pause may return the running requests to the queue, where they start lookups.
+            if kind == "PauseGenerationReqInput":
+                end_transfers(self.tree_cache)
+        # The cutoff lasts until here, because a flush also waits for the threads that load for aborted requests.
+        cutoff.end()
+        return result
+
+    def handle_and_follow_flush(self: Any, recv_reqs: Any) -> Any:
+        result = handle_all(self, recv_reqs)
+        with guard:
+            # A flush with a timeout waits for the end of the requests. The scheduler's steps then collect the transfers.
+            if self.flush_wrapper._pending and _is_idle_except_for_transfers(self):
+                cutoff.begin()
+            else:
+                cutoff.end()
+        return result
+
+    require_parameters("Scheduler._process_input_request", handle_one, end_transfers_and_handle)
+    require_parameters("Scheduler.process_input_requests", handle_all, handle_and_follow_flush)
+    Scheduler._process_input_request = wraps(handle_one)(end_transfers_and_handle)
+    Scheduler.process_input_requests = wraps(handle_all)(handle_and_follow_flush)
+
+
+def end_transfers(tree: Any) -> None:
+    """Begins the cutoff, and waits until SGLang's cache `tree` has collected the results of all transfers.
+
+    All ranks must call this for the same message, because their trees must stay equal.
+    """
+    if tree.linker is None and not tree.enable_storage:
+        return
+    cutoff.begin()
+    if tree.pp_size == 1:
+        _collect_with_other_ranks(tree)
+    elif tree.buffer_pipeline is None:
+        # A pipeline stage receives a message only after the previous stage has handled it, so stages cannot wait together.
+        _collect_alone(tree)
+
+
+def _collect_with_other_ranks(tree: Any) -> None:
+    """Collects all transfers as SGLang's steps do, with collective operations."""
+    if tree.linker is not None:
+        for request in list(tree.linker.prefetches):
+            tree.linker.release_request(request)
+    deadline = time.monotonic() + DRAIN_SECONDS_MAX
+    while _is_true_on_any_rank(tree, is_true=_has_transfers(tree) and time.monotonic() < deadline):
+        time.sleep(POLL_SECONDS)
+        tree.check_hicache_events()
+        if tree.buffer_pipeline is not None:
+            # With host memory as a mere buffer, loaded pages count as a transfer until their request runs.
+            for request in list(tree.buffer_pipeline.staged_prefetches):
+                tree._abandon_attempt(request)
+
+
+def _collect_alone(tree: Any) -> None:
+    """Collects all transfers of HiCache without communication. The tree then does not depend on which ones have succeeded."""
+    for request in list(tree.ongoing_prefetch):
+        tree._abandon_attempt(request)
+    tree.writing_check(write_back=True)
+    tree.loading_check(finish_count=len(tree.cache_controller.ack_load_queue))
+
+    if not tree.ongoing_backup:
+        return
+    deadline = time.monotonic() + DRAIN_SECONDS_MAX
+    while tree.ongoing_backup and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        tree._drain_storage_control_queues_impl(
+            n_storage_hit=0, n_ack_prefetch=0, n_backup=None, n_release=0, extra_release_counts={}, log_metrics=True
+        )
+    # In later steps, the stages compare how many results each has collected.
+    tree._restart_storage_totals()
+
+
+def _is_idle_except_for_transfers(scheduler: Any) -> bool:
+    # SGLang's test for health checks omits the transfers.
+    return bool(scheduler.is_fully_idle(for_health_check=True, ignore_waiting=scheduler.pause_state.paused))
+
+
+def _has_transfers(tree: Any) -> bool:
+    if tree.linker is not None:
+        return bool(tree.linker.prefetches or tree.linker.pending_offloads)
+    return bool(tree.transfers_in_flight())
+
+
+def _is_true_on_any_rank(tree: Any, *, is_true: bool) -> bool:
+    """Combines a condition of all ranks that share the requests of `tree`, so that they leave a loop together."""
+    vote = torch.tensor(int(is_true), device="cpu")
+    tree._all_reduce_attn_groups(vote, torch.distributed.ReduceOp.MAX)
+    return bool(vote)
