@@ -78,7 +78,7 @@ def write_metadata(build: Build, directory: Node) -> None:
         urllib.request.Request(f"http://{directory.http}/register", json.dumps(ENGINE).encode(), headers)
     ).close()
     with connect(directory) as client:
-        layout = {"models": ["golden"], "kind": "test", "purge_tag": LAYOUT.id[:4].hex(), "block_tokens": 16}
+        layout = {"models": ["golden"], "kind": "test", "model_tag": LAYOUT.id[:4].hex(), "block_tokens": 16}
         assert client.report_engine({"process": "1", "models": ["golden"], "layout": layout, "traits": "{}"})
         assert all(client.pin([COMPRESSED.key], ttl_ms=3_600_000))
         assert client.claim([b"claimed block"], b"an engine", ttl_ms=60_000).statuses == ["claimed"]
@@ -96,7 +96,7 @@ def write_folders(build: Build, folder: Path) -> None:
         build.start(storage)
         # The later blocks have the purged layout too, so a build that repeats the purge loses them.
         put(directory, PURGED)
-        build.cli(directory.addr_flag, "purge", f"--layout={LAYOUT.id.hex()}")
+        build.cli(directory.addr_flag, "purge", "--wait-for-zeros", f"--layout={LAYOUT.id.hex()}")
         put(directory, COMPRESSED)
         put(directory, INCOMPRESSIBLE)
         write_metadata(build, directory)
