@@ -28,7 +28,8 @@ class EngineSettings:
     in a bucket: give it a new value whenever they are replaced."""
     run: str = ""
     """Name of a training run, unique in the namespace. Engines of a run share blocks while they have the same weight
-    version. Without it, versions are not compared, because unrelated runs use the same ones."""
+    version and have last loaded the same files. Without it, versions are not compared, because unrelated runs use the same
+    ones."""
     harmless: Sequence[str] = ()
     """Names of further settings, variables and worker methods of the engine that do not affect blocks. A wrong entry
     causes wrong answers."""

@@ -43,9 +43,14 @@ def memory_tags() -> Any:
     return api.MemoryTags(api.MemorySegment.STORAGE, api.MemoryResidency.REMOTE)
 
 
-def layout_of(weights: str) -> Layout:
-    """Returns the layout of all chunks of a server. `weights` is the id of its engines' weights and settings."""
-    return Layout("chunks of LMCache", weights, page_order=format_traits({"LMCache": RELEASE}))
+def chunk_layout() -> Layout:
+    """Returns the layout of all chunks, without their origin."""
+    return Layout("chunks of LMCache", page_order=format_traits({"LMCache": RELEASE}))
+
+
+def model_of(name: str) -> str:
+    """Returns the model of a chunk from its name in LMCache."""
+    return name.partition(SEPARATOR)[0]
 
 
 def describe_chunk(name: str, chunk_format: str, revision: str) -> ChunkDescription:

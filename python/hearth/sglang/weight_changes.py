@@ -14,11 +14,13 @@ from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
 from sglang.srt.runtime_context import get_context, get_exec, get_lora, get_model, get_serving, get_spec
+from sglang.srt.utils import async_probe
 
 from ..engine.identity.identity import EngineIdentity
 from ..engine.identity.weight_versions import WeightVersions
 from ..engine.interface import InterfaceError, require_members, require_parameters
 from ..engine.reports.causes import EngineProblem
+from ..engine.reports.problem_reporter import ProblemReporter
 from ..engine.settings import EngineSettings
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 
@@ -42,6 +44,7 @@ PASSIVE_REQUESTS = frozenset(
 """Requests that neither change weights nor compute pages. A LoRA adapter that is loaded at run time gets a new random
 id, which is part of the hashes of its pages."""
 MESSAGE_FIELDS = {
+    "BatchTokenizedGenerateReqInput": ("batch",),
     "BeginWeightUpdateReqInput": (),
     "BeginWeightUpdateReqOutput": ("success",),
     "CheckWeightsReqInput": ("action",),
@@ -51,6 +54,7 @@ MESSAGE_FIELDS = {
     "PluginWeightUpdateReqOutput": ("success",),
     "ReleaseMemoryOccupationReqInput": ("tags",),
     "RpcReqInput": ("method",),
+    "TokenizedGenerateReqInput": ("extra_key", "lora_id"),
     "UpdateWeightFromDiskReqInput": ("load_format", "manifest", "model_path", "weight_version"),
     "UpdateWeightFromDiskReqOutput": ("success",),
     "UpdateWeightVersionReqInput": ("new_version",),
@@ -61,7 +65,7 @@ MESSAGE_FIELDS = {
     "UpdateWeightsFromTensorReqInput": ("weight_version",),
     "UpdateWeightsFromTensorReqOutput": ("success",),
 }
-"""The requests and replies that describe an update, with the fields that this module reads. They are checked at the start,
+"""The requests and replies that this module examines, with the fields that it reads. They are checked at the start,
 because an error in the dispatcher would end the engine, and a renamed `success` would hide a failed update."""
 FILE_FORMATS = frozenset(
     "auto bitsandbytes fastsafetensors gguf instanttensor layered mistral npcache pt runai_streamer safetensors "
@@ -78,7 +82,17 @@ FILE_ARGUMENTS = (
     "uno_lora_path",
 )
 """The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
-OLD_PAGES = EngineProblem("sharing", "SGLang's cache may have pages of earlier weights, so none is stored", "call /flush_cache")
+OLD_PAGES = EngineProblem(
+    "sharing", "SGLang's cache may have pages of earlier weights or from before a purge, so none is stored", "call /flush_cache"
+)
+RECEIVED_PAGES = EngineProblem(
+    "sharing",
+    "this decode engine stores no pages, because those that it receives may be from before a purge",
+    "let the prefill engines store the pages",
+)
+COMPUTED_NAN = EngineProblem(
+    "sharing", "it has computed NaN, and stores no pages because SGLang reports that only once", "check its GPUs, and restart it"
+)
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -88,7 +102,7 @@ _observers: "WeakSet[WeightChanges]" = WeakSet()
 class WeightChanges:
     """Observes one scheduler, and records the changes of its weights and its caches in `identity`."""
 
-    def __init__(self, pool: Any, settings: EngineSettings) -> None:
+    def __init__(self, pool: Any, settings: EngineSettings, problems: ProblemReporter) -> None:
         """Identifies the weights with which SGLang has started, and begins to observe the requests to its scheduler.
 
         `pool` is the host pool of the storage backend, or the allocator of the device's pool for the linker. SGLang calls the
@@ -100,6 +114,8 @@ class WeightChanges:
         # A release of memory then loses the weights, and a trainer has to load them again.
         self._discards_weights = features.enable_memory_saver and not features.enable_weights_cpu_backup
         self._settings = settings
+        self._only_decodes = get_context().resolved_server_args_dict()["disaggregation_mode"] == "decode"
+        self._problems = problems
         self._versions = WeightVersions(settings, _identify_model, model.model_path)
         further_weights = {}
         for name, path in _further_paths().items():
@@ -121,6 +137,7 @@ class WeightChanges:
         # Whether the last update had no version, so that a later `UpdateWeightVersionReqInput` names its weights.
         self._awaits_version = False
         self._has_warned = False
+        self._adapter_ids = tuple(lora.lora_id for lora in get_lora().lora_paths or ())
 
         clear = pool.clear
         is_engine_running = _observe_dispatcher()
@@ -133,24 +150,21 @@ class WeightChanges:
         def clear_and_record(*args: Any, **kwargs: Any) -> None:
             # SGLang has emptied its tree and stopped the threads that call the backend.
             clear(*args, **kwargs)
-            self._cache.remove_blocks()
+            self.identity.record_emptied()
+            self._problems.set_problem("own cache", None)
 
         pool.clear = clear_and_record
 
     @classmethod
-    def for_pool(cls, pool: Any, settings: EngineSettings) -> Self:
-        """Returns the `WeightChanges` of a pool, which the first call creates.
+    def for_pool(cls, pool: Any, settings: EngineSettings, problems: ProblemReporter) -> Self:
+        """Returns the `WeightChanges` of a pool, which the first call creates. It reports to `problems` from now on.
 
         It is kept as an attribute of the pool, so that it continues to observe while SGLang has detached the backend.
         """
         if not hasattr(pool, "hearth_weight_changes"):
-            pool.hearth_weight_changes = cls(pool, settings)
+            pool.hearth_weight_changes = cls(pool, settings, problems)
+        pool.hearth_weight_changes._problems = problems
         return pool.hearth_weight_changes
-
-    @property
-    def problem(self) -> EngineProblem | None:
-        """Why the engine stores no pages, as of the last call of `may_transfer`."""
-        return OLD_PAGES if self._cache.stale.has_blocks else None
 
     def may_transfer(self, *, is_save: bool = False) -> bool:
         """Refreshes the identity, and returns whether pages may be loaded now, or saved if `is_save`. Thread-safe.
@@ -167,12 +181,21 @@ class WeightChanges:
             self._apply_pending_update()
             if self.identity.refresh() is None:
                 return False
-            if is_save and (problem := self.problem):
-                if not self._has_warned:
-                    self._has_warned = True
-                    log.warning("%s; %s", problem.cause, problem.fix)
-                return False
-            return True
+            problem = OLD_PAGES if self._cache.stale.has_blocks else None
+            # Every rank reports this, because each learns of a purge by itself, possibly on the other side of a flush.
+            self._problems.set_problem("own cache", problem)
+            if not is_save:
+                return True
+            if self._only_decodes and self.identity.may_follow_purge:
+                problem = RECEIVED_PAGES
+                self._problems.set_problem("received pages", problem)
+            if has_computed_nan():
+                problem = COMPUTED_NAN
+                self._problems.set_problem("NaN", problem)
+            if problem and not self._has_warned:
+                self._has_warned = True
+                log.warning("%s; %s", problem.cause, problem.fix)
+            return problem is None
 
     def observe(self, request: Any, handle: Callable[[], Any]) -> Any:
         """Calls `handle`, SGLang's handler of a request, and returns its reply. Records how the request affects weights and
@@ -182,7 +205,11 @@ class WeightChanges:
         """
         kind = type(request).__name__
         if kind in COMPUTING_REQUESTS:
-            self._cache.current.add_unknown()
+            with self._lock:
+                # A purge that finds the caches empty needs no flush.
+                self.identity.refresh()
+                self._cache.current.add_unknown()
+            self._separate_extra_keys(request)
             return handle()
         if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
             return handle()
@@ -192,6 +219,21 @@ class WeightChanges:
                 self._set_version(request.new_version)
             return handle()
         return self._observe_update(kind, request, handle)
+
+    def _separate_extra_keys(self, request: Any) -> None:
+        """Keeps the requests in a message that have no LoRA adapter from using the keys of one.
+
+        SGLang appends an adapter's id to the caller's `extra_key` without a separator, and the ids of `--lora-paths` are equal on
+        all engines. A caller could otherwise store pages of the base model for an adapter.
+        """
+        kind = type(request).__name__
+        if kind == "BatchTokenizedGenerateReqInput":
+            for member in request.batch:
+                self._separate_extra_keys(member)
+        elif kind == "TokenizedGenerateReqInput":
+            imitates_adapter = request.lora_id is None and str(request.extra_key).endswith(self._adapter_ids)
+            if imitates_adapter:
+                request.extra_key += " without adapter"
 
     def _observe_update(self, kind: str, request: Any, handle: Callable[[], Any]) -> Any:
         """Calls `handle`, the handler of a request of the class `kind` that may change the weights, and returns its reply.
@@ -243,9 +285,7 @@ class WeightChanges:
         """
         # Updates have the first field, and `UpdateWeightVersionReqInput` has the second.
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
-        # In a named run, the version identifies the weights in place of their files.
-        has_run_version = bool(version and self._settings.run)
-        is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded and not has_run_version
+        is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded
         if is_checkpoint:
             # The files are digested without the lock, so that the backend's threads do not wait for that. This is safe,
             # because they do not use the id during an update. An earlier update is applied first, because the id of a checkpoint
@@ -285,8 +325,8 @@ class WeightChanges:
     def _apply_pending_update(self) -> None:
         """Gives the weights a new id if an update is pending.
 
-        With the setting `run` and a new weight version, the id is derived from both, so that the engines of the run share pages.
-        Otherwise it is random.
+        With the setting `run` and a new weight version, the id is derived from both and from the files last loaded, so that the
+        engines of the run share pages. Otherwise it is random.
         """
         # An update that repeats the recorded version may have loaded other weights, so it counts as an unknown change.
         if self._settings.run and self._pending_version and self._pending_version != self._recorded_version:
@@ -296,6 +336,13 @@ class WeightChanges:
             self._versions.record_change(self._pending_change)
         self._pending_change = None
         self._pending_version = None
+
+
+def has_computed_nan() -> bool:
+    """Returns whether a finished step had NaN in its logits, if `SGLANG_SANITIZE_NAN_LOGITS` is set (ADR 59). Never waits."""
+    # The device writes this count to host memory after each step.
+    count = async_probe._nan_warner._host
+    return count is not None and bool(count[0])
 
 
 def _further_paths() -> dict[str, str]:

@@ -465,10 +465,27 @@ def running_core() -> Any:
     """
     from vllm.v1.engine.core import EngineCore
 
+    return _find_caller(EngineCore)
+
+
+def observable_scheduler() -> Any:
+    """Returns the scheduler that is creating its connector. Raises `InterfaceError` unless it receives counts of NaN."""
+    from vllm.v1.core.sched.interface import SchedulerInterface
+    from vllm.v1.outputs import ModelRunnerOutput
+
+    require_members(ModelRunnerOutput, "num_nans_in_logits")
+    scheduler = _find_caller(SchedulerInterface)
+    if scheduler is None:
+        raise InterfaceError("no SchedulerInterface creates the connector")
+    return scheduler
+
+
+def _find_caller(kind: type) -> Any:
+    """Returns the innermost instance of a class whose method is on the call stack; `None` if there is none."""
     frame = inspect.currentframe()
     while frame is not None:
         caller = frame.f_locals.get("self")
-        if isinstance(caller, EngineCore):
+        if isinstance(caller, kind):
             return caller
         frame = frame.f_back
     return None
@@ -597,6 +614,19 @@ def weight_methods_of(core: Any) -> WeightMethods:
         set_version=EngineMethod(core, "set_weight_version"),
         load_weights=load_weights,
     )
+
+
+def frontend_classes() -> tuple[Any, Any]:
+    """Returns the class that processes the media of a prompt, and the class that builds a request from the result."""
+    from vllm.renderers.base import BaseRenderer
+    from vllm.v1.engine.input_processor import InputProcessor
+
+    return BaseRenderer, InputProcessor
+
+
+def numbers_media(config: VllmConfig) -> bool:
+    """Returns whether vLLM identifies media by a counter, because it has no cache that would need their hashes."""
+    return config.model_config.multimodal_config.mm_processor_cache_gb == 0 and not config.cache_config.enable_prefix_caching
 
 
 def worker_wrapper_class() -> Any:

@@ -22,8 +22,8 @@ from ..engine.identity.identity import EngineIdentity
 from ..engine.identity.weight_versions import WeightVersions
 from ..engine.interface import require_members, require_parameters
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
-from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from .internals import EngineMethod, has_draft_model, running_core, weight_methods_of
+from .requests.adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from .settings import Settings
 
 log = logging.getLogger("hearth")
@@ -119,6 +119,13 @@ class EngineWeights:
         """Whether the weights have changed or are expected to. Blocks from other connectors may then belong to other weights."""
         return self._is_in_named_run or self._versions.changes > 0
 
+    @property
+    def trusts_other_connectors(self) -> bool:
+        """Whether blocks from other connectors can only have the current origin. After a purge, a prefill engine that was not
+        emptied would otherwise get its blocks saved by a decode engine (INV-REVOKE).
+        """
+        return not self.is_trained and not self.identity.may_follow_purge
+
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
         """Records that vLLM's own cache may now have blocks of a request, so that `is_stale` recognizes its prompt later.
 
@@ -139,8 +146,8 @@ class EngineWeights:
         if is_stale and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "vLLM's own caches have results of earlier weights, and requests that use them neither load nor store "
-                "blocks; call /reset_prefix_cache%s and /reset_encoder_cache after each update",
+                "vLLM's own caches have results of earlier weights, from before a purge or with NaN, and requests that use them "
+                "neither load nor store blocks; call /reset_prefix_cache%s and /reset_encoder_cache after each such event",
                 "?reset_external=true" if self._has_host_cache else "",
             )
         return is_stale
@@ -374,7 +381,7 @@ class EngineWeights:
         if is_empty and not keeps_host_cache:
             # `ChunkStore` watches this number, to let its stale requests load and store again.
             self.resets += 1
-            self._cache.remove_blocks()
+            self.identity.record_emptied()
 
     def _record_change(self, cause: str) -> None:
         """Gives the weights a random id after an unknown change. `cause` is a clause for the log."""
@@ -416,9 +423,9 @@ def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
         UnknownWeightsError: The settings do not determine the files, or these cannot be identified.
     """
     load_format = source["load_format"]
-    # With this format, vLLM generates the weights and reads none.
+    # With this format, vLLM generates the weights and reads none. The path then separates models.
     if load_format == "dummy":
-        return Checkpoint(weights="made up", other_files="not read")
+        return Checkpoint(weights="made up", other_files="")
     if load_format is None:
         raise UnknownWeightsError("an update of the settings that select it has failed")
     if load_format not in DEFAULT_FORMATS | OTHER_FILE_FORMATS:

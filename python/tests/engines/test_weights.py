@@ -234,6 +234,8 @@ def after(versions: WeightVersions, events: str) -> str:
         "partial": lambda: versions.record_checkpoint(identifying(Checkpoint("part", "", frozenset({"a"})))),
         "larger": lambda: versions.record_checkpoint(identifying(Checkpoint("larger", "", frozenset("abc")))),
         "update": lambda: versions.record_change("a trainer has sent tensors"),
+        "purge": lambda: versions.record_purge(time.monotonic()),
+        "later-purge": lambda: versions.record_purge(time.monotonic() + 60),
         "reset": lambda: versions.record_reset(includes_store=False),
         "external": lambda: versions.record_reset(includes_store=True),
     }
@@ -254,7 +256,19 @@ def after(versions: WeightVersions, events: str) -> str:
         ("", "larger reload", "reload", False),
         ("", "v1", "v1", False),
         ("", "update v1", "update v1", False),
-        ("run", "update v1 external external", "reload v1", True),
+        ("run", "update v1 external external", "v1", True),
+        ("run", "reload v1", "v1", False),
+        ("run", "reload update v2", "update v2", False),
+        ("run", "partial v1", "v1", False),
+        ("run", "v1 reload update v2", "reload v2", True),
+        ("", "external reset external", "", False),
+        ("", "external partial", "external partial", False),
+        ("", "external reload", "reload", True),
+        ("run", "external v1", "v1", True),
+        ("", "purge external external", "", True),
+        ("", "external external purge", "", True),
+        ("", "external later-purge", "", False),
+        ("", "external update purge", "", False),
         ("run", "update v1", "v1", True),
         ("run", "update v1", "update v2", False),
         ("run", "v1 update", "v1", False),
@@ -263,6 +277,30 @@ def after(versions: WeightVersions, events: str) -> str:
 )
 def test_engines_share_only_weights_that_are_known_to_be_equal(run: str, events: str, others: str, *, shares: bool):
     assert (after(engine(run=run), events) == after(engine(run=run), others)) == shares
+
+
+def test_names_do_not_join_other_files():
+    names = {"run": "run", "revision": "7"}
+    assert engine(FIRST, **names).id != engine(SECOND, **names).id
+    assert after(engine(FIRST, **names), "update v1") != after(engine(SECOND, **names), "update v1")
+
+
+def test_a_purge_explains_no_reset_long_after_the_engine_was_emptied(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(weight_versions, "REPEATED_RESET_SECONDS", 0)
+    ours = engine()
+    assert after(ours, "purge external") == FIRST.weights
+    ours.record_emptied()
+    assert after(ours, "external") != FIRST.weights
+    assert ours.problem.state == "alone"
+
+
+def test_the_versions_of_a_run_are_one_family():
+    ours, other = engine(run="one"), engine(run="another")
+    after(ours, "v1")
+    after(other, "v1")
+    family = ours.family
+    after(ours, "update v2 update")
+    assert ours.family == family != other.family
 
 
 def test_versions_of_other_runs_are_unrelated():

@@ -134,6 +134,26 @@ class Node:
         status = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
         return {finding["code"]: f"{finding['facts']}; {finding['fix']}" for finding in status["findings"]}
 
+    def purge(self, model: str) -> None:
+        """Purges a served name, and waits until its blocks are revoked."""
+        command = [str(self.program.with_name("hearth")), "purge", "--model", model, self.addr_flag, "--deadline-ms=30000"]
+        subprocess.run(command, check=True)
+
+    def engines_to_empty(self, model: str) -> list[str]:
+        """Returns the engines of a served name whose own caches may have blocks from before a purge."""
+        command = [
+            str(self.program.with_name("hearth")),
+            "purge",
+            "--status",
+            self.addr_flag,
+            "--deadline-ms=30000",
+            "-o",
+            "json",
+        ]
+        # The exit status is 1 while the nodes write zeros.
+        status = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)
+        return [engine["name"] for engine in status["engines_to_empty"] if engine["model"] == model]
+
     @property
     def pid(self) -> int:
         """The process id, while the node runs."""

@@ -126,7 +126,7 @@ class Deployment:
         return result.stdout
 
     def _engine_flags(self, instance: str) -> list[str]:
-        options = ["--instance", instance, "--kv-events-port", str(free_ports(2)[0])]
+        options = ["--instance", instance, "--run", "tests", "--kv-events-port", str(free_ports(2)[0])]
         printed = self.run_hearth("engine-config", "sglang", *options)
         return shlex.split(printed.replace("\\\n", " "))
 

@@ -5,6 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 from deployment import STORED_TOKENS, Deployment, new_prompt
+from server import MODEL
+
+from hearth_testkit import until
 
 WEIGHTS_FILE = "model.safetensors"
 
@@ -73,3 +76,32 @@ def test_an_engine_that_restarts_with_other_weights_at_the_same_path_loads_no_fo
     # The miss is due to the weights: the engine does use Hearth.
     server.flush()
     deployment.check_loaded(server, prompt)
+
+
+def test_a_resumed_run_does_not_load_the_pages_of_its_former_version(deployment: Deployment):
+    first, second = deployment.first, deployment.second
+    first.post("update_weights_from_disk", model_path=str(deployment.original_model), weight_version="1")
+    prompt = deployment.store_new_prompt(first)
+    for server in (second, deployment.reference):
+        server.post("update_weights_from_disk", model_path=str(deployment.changed_model), weight_version="1")
+    assert deployment.check_computed(second, prompt).tokens != first.complete(prompt).tokens
+
+    for server in (first, second):
+        server.post("update_weights_from_disk", model_path=str(deployment.changed_model), weight_version="2")
+    deployment.check_loaded(second, deployment.store_new_prompt(first))
+
+
+def test_after_a_purge_engines_are_flushed_one_at_a_time_and_share_again(deployment: Deployment):
+    first, second, node = deployment.first, deployment.second, deployment.node
+    prompt = deployment.store_new_prompt(first)
+    deployment.check_loaded(second, prompt)
+    node.purge(MODEL)
+    # After saving a new turn, an engine would also save the lost start of the conversation again.
+    assert first.complete(prompt + new_prompt()).own_tokens == STORED_TOKENS
+    assert {"first", "second"} <= set(node.engines_to_empty(MODEL))
+    second.flush()
+    until(lambda: "second" not in node.engines_to_empty(MODEL))
+    deployment.check_computed(second, prompt)
+    first.flush()
+    until(lambda: "first" not in node.engines_to_empty(MODEL))
+    deployment.check_loaded(second, deployment.store_new_prompt(first))

@@ -560,7 +560,8 @@ def test_ranks_that_learn_of_a_purge_on_both_sides_of_a_flush_stay_in_step(linke
         on_all_ranks(ranks, LinkedEngine.flush)
         on_all_ranks(ranks, lambda rank: rank.compute(tokens[:SEGMENT_TOKENS]))
     wait_for_epochs(node, late)
-    on_all_ranks(ranks, lambda rank: rank.compute(tokens))
+    with of_rank(1, 2):
+        on_all_ranks(ranks, lambda rank: rank.compute(tokens))
     until(lambda: "so none is stored" in node.findings().get("engine_limited", ""))
     on_all_ranks(ranks, LinkedEngine.flush)
     assert on_all_ranks(ranks, lambda rank: rank.load(tokens)) == [[], []]

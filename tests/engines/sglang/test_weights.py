@@ -7,7 +7,8 @@ from unittest.mock import patch
 import pytest
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import write_checkpoint
-from scheduler import UPDATES, ModellessScheduler
+from purge_scenarios import PurgedEngine, VersionScenarios
+from scheduler import UPDATES, ModellessScheduler, sample_logits
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
@@ -35,6 +36,17 @@ CHANGES = {
     "release": lambda scheduler, _: scheduler.send("ReleaseMemoryOccupationReqInput", tags=["weights"]),
     "call": lambda scheduler, _: scheduler.send("RpcReqInput", method="load_my_weights"),
 }
+
+
+def test_an_engine_stores_nothing_after_nan(engine, cluster, monkeypatch):
+    ours, before, after = engine(), prompt(), prompt()
+    sample_logits(monkeypatch, 1.0)
+    ours.save(before)
+    sample_logits(monkeypatch, float("nan"))
+    ours.save(after)
+    until(lambda: "has computed NaN" in str([node.findings() for node in cluster]))
+    other = engine()
+    assert (other.load(before)[1], other.load(after)) == (PROMPT_TOKENS, MISS)
 
 
 def test_every_request_of_the_scheduler_is_classified(engine):
@@ -166,3 +178,33 @@ def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engin
         ours = engine()
         assert ours.load(tokens) == MISS
     assert ours.load(tokens) == stored
+
+
+def test_a_resumed_run_shares_a_version_only_after_the_same_files(engine, tmp_path):
+    def resumed(folder, seed):
+        ours = engine(run="a")
+        ModellessScheduler(ours).update_from_disk(write_checkpoint(tmp_path / folder, seed), weight_version="1")
+        return ours
+
+    tokens = prompt()
+    stored = resumed("first", 1).save(tokens)
+    assert resumed("copy", 1).load(tokens) == stored
+    assert resumed("other", 2).load(tokens) == MISS
+
+
+class TestPurges(VersionScenarios):
+    @pytest.fixture
+    def start(self, engine, node):
+        def start_engine():
+            ours = engine(addr=[node.addr], run="run", lookup_timeout_ms=10_000, load_timeout_ms=10_000)
+            ours.cache.check_hicache_events()
+            scheduler = ModellessScheduler(ours)
+            return PurgedEngine(
+                ours.controller.storage_backend._identity,
+                compute=ours.save,
+                load=lambda tokens: ours.load(tokens)[1],
+                empty=ours.cache.reset,
+                set_version=lambda version: scheduler.send("UpdateWeightVersionReqInput", new_version=version),
+            )
+
+        return start_engine

@@ -13,7 +13,9 @@ from ..reports.layouts import model_tag_of
 POLL_SECONDS = 0.5
 """Pause between two questions to the node. `hearth purge` takes longer, so a connected engine knows of it when it returns."""
 DEADLINE_MS = 2_000
-"""Deadline of one question."""
+"""Deadline of one question, and therefore the longest time for which a silent node delays the start of an engine."""
+FIRST_EPOCH = 1
+"""The epoch before any purge."""
 
 
 @dataclass(frozen=True)
@@ -31,29 +33,22 @@ class Epochs:
         """Returns the epoch for layouts with this `Layout.model`."""
         return self.spared.get(model_tag_of(layout_model), self.latest)
 
-    def was_purged_since(self, layout_model: str, monotonic_seconds: float) -> bool:
-        """Returns whether the last purge of such layouts may be later than a value of `time.monotonic()`."""
-        return self.of(layout_model) >= monotonic_seconds + self.clock_offset_seconds
+    def purged_at(self, layout_model: str) -> float:
+        """Returns the `time.monotonic()` of the last purge of such layouts, rounded up by at most a second."""
+        return self.of(layout_model) - self.clock_offset_seconds
 
 
 class EpochWatcher:
-    """Asks for new epochs from a thread of its own, until it is closed or no longer referenced."""
+    """Asks for new epochs from a thread of its own, until its client is closed or it is no longer referenced."""
 
     def __init__(self, client: AdapterClient) -> None:
+        """Waits until the first question is answered or has failed, so that an engine usually shares from its first request."""
         self.current: Epochs | None = None
         """`None` until a node has answered. Each purge replaces the object."""
         self._client = client
         self._has_asked = Event()
-        self._is_closed = Event()
-        Thread(target=_run, args=(weakref.ref(self), self._is_closed), name="hearth-epochs", daemon=True).start()
-
-    def wait(self, timeout_seconds: float) -> None:
-        """Waits until the first question is answered or has failed."""
-        self._has_asked.wait(timeout_seconds)
-
-    def close(self) -> None:
-        """Ends the thread, without waiting for it."""
-        self._is_closed.set()
+        Thread(target=_run, args=(weakref.ref(self),), name="hearth-epochs", daemon=True).start()
+        self._has_asked.wait(DEADLINE_MS / 1_000)
 
     def _refresh(self) -> None:
         known = (self.current.cluster_formed_at_ms, self.current.latest) if self.current else (0, 0)
@@ -65,10 +60,13 @@ class EpochWatcher:
                 spared={bytes.fromhex(spared["model_tag"]): spared["epoch"] for spared in answer["spared"]},
                 clock_offset_seconds=answer["now_ms"] / 1_000 - time.monotonic(),
             )
+        elif self.current is None:
+            # The client logs why the store is unavailable only after a call for blocks, and the engine makes none yet.
+            self._client.submit_lookup([bytes(32)], is_use=False)
         self._has_asked.set()
 
 
-def _run(reference: "weakref.ref[EpochWatcher]", is_closed: Event) -> None:
+def _run(reference: "weakref.ref[EpochWatcher]") -> None:
     while watcher := reference():
         try:
             watcher._refresh()
@@ -76,5 +74,4 @@ def _run(reference: "weakref.ref[EpochWatcher]", is_closed: Event) -> None:
             return
         # A reference during the pause would keep the watcher alive.
         del watcher
-        if is_closed.wait(POLL_SECONDS):
-            return
+        time.sleep(POLL_SECONDS)

@@ -1,9 +1,11 @@
-"""The identity of a running engine, and everything that follows when it changes (INV-SAME).
+"""The identity of a running engine: its weights and its purge epoch, and what follows when they change (INV-SAME, INV-REVOKE).
 
 An adapter observes its engine, and records changes in `weights` and prompts in `cache`. It also knows the format of its blocks.
 This module decides when the adapter needs new layouts, registers them, and demotes the blocks of the former ones.
 """
 
+import logging
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -14,10 +16,13 @@ from ..reports.causes import EngineProblem
 from ..reports.layouts import EngineLayout, model_tag_of
 from ..reports.reporter import EngineReporter
 from ..weights import digest_of
+from .epochs import FIRST_EPOCH, Epochs, EpochWatcher
 from .origin import BlockOrigin
 from .own_cache import OwnCache
 from .used_blocks import UsedBlocks
 from .weight_versions import WeightVersions
+
+log = logging.getLogger("hearth")
 
 UseOrigin = Callable[[BlockOrigin], list[AdapterClient]]
 """Makes an adapter transfer the blocks of an origin from now on. Returns a client for each kind of these blocks."""
@@ -38,9 +43,10 @@ class EngineIdentity:
         weights: WeightVersions,
         further_weights: Mapping[str, WeightVersions],
         on_stale: Callable[[], None] = lambda: None,
+        model_name: str = "",
     ) -> None:
         """`further_weights` never change, such as those of a draft model. `on_stale` is called when all running requests have
-        become stale.
+        become stale. `model_name` separates the models of a server that has one `weights` for all of them.
         """
         self.weights = weights
         self.changed_settings: dict[str, str] = {}
@@ -54,15 +60,21 @@ class EngineIdentity:
         self._further_weights = further_weights
         self._all_weights = [weights, *further_weights.values()]
         self._on_stale = on_stale
+        self._model_name = model_name
+        self._started_at = time.monotonic()
+        self._watcher: EpochWatcher | None = None
+        # The epochs that `refresh` has applied. The watcher may have later ones.
+        self._epochs: Epochs | None = None
         self._use_origin: UseOrigin = lambda _: []
         self._clients: list[AdapterClient] = []
         self._reporters: dict[EngineReporter, DescribeLayout] = {}
         # The values from which `origin` was derived. They make `refresh` cheap enough for every request.
         self._inputs: object = None
 
-    def attach(self, use_origin: UseOrigin) -> None:
+    def attach(self, watcher: EpochWatcher, use_origin: UseOrigin) -> None:
         """Begins to serve an adapter, in place of any earlier one and its reporters."""
         with self.lock:
+            self._watcher = watcher
             self._use_origin = use_origin
             self._reporters = {}
             self.rebuild()
@@ -72,6 +84,7 @@ class EngineIdentity:
         """Passes the current and all later layouts to a reporter, and the reasons why the engine does not share."""
         with self.lock:
             self._reporters[reporter] = describe
+            reporter.read_cache_epoch = self._cache_epoch
             for weights in self._all_weights:
                 weights.report_identification(reporter)
             self._register()
@@ -80,6 +93,11 @@ class EngineIdentity:
     def problem(self) -> EngineProblem | None:
         """Why no other engine shares blocks of the current weights; `None` if others can."""
         return next((weights.problem for weights in self._all_weights if weights.problem), None)
+
+    @property
+    def may_follow_purge(self) -> bool:
+        """Whether the model may ever have been purged. Blocks that arrive without an epoch may then be revoked ones."""
+        return self.origin is None or self.origin.epoch > FIRST_EPOCH
 
     def traits(self) -> dict[str, str]:
         """Returns the properties that identify the current weights."""
@@ -91,21 +109,30 @@ class EngineIdentity:
     def refresh(self) -> BlockOrigin | None:
         """Applies what has become known since the last call, and returns the origin. Never waits.
 
-        The engine must neither load nor save while the result is `None`, which it is until its first weights are identified.
+        The engine must neither load nor save while the result is `None`, which it is until its first weights are identified
+        and a node has answered. A late call is harmless, because nodes refuse the keys of earlier epochs.
         """
         with self.lock:
             for weights in self._all_weights:
                 if not weights.poll_identity():
                     return None
-            inputs = (self.weights.id, dict(self.changed_settings))
+            epochs = self._latest_epochs()
+            if epochs is None:
+                return None
+            if epochs is not self._epochs:
+                self._apply_epochs(epochs)
+            inputs = (self.weights.id, dict(self.changed_settings), epochs)
             if inputs != self._inputs:
                 self._inputs = inputs
-                self._switch_to(BlockOrigin(digest_of(self.traits())))
+                model = self._model()
+                self._switch_to(BlockOrigin(model, digest_of(self.traits()), epochs.of(model)))
             return self.origin
 
     @contextmanager
     def changing(self) -> Iterator[None]:
         """A context in which an adapter updates `weights` or `changed_settings`. If they differ then, the cache is stale."""
+        # A purge may explain the reset that the adapter is about to record.
+        self.refresh()
         former_traits = self.traits()
         yield
         with self.lock:
@@ -118,12 +145,69 @@ class EngineIdentity:
         self.cache.make_stale()
         self._on_stale()
 
+    def record_emptied(self) -> None:
+        """Records that the engine has dropped all blocks, including those of its running requests."""
+        with self.lock:
+            # A purge that was applied later would make the blocks of the next requests stale.
+            self.refresh()
+            self.cache.remove_blocks()
+            if not self.cache.is_revoked:
+                self.weights.record_emptied()
+
     def rebuild(self) -> None:
         """Builds and registers the layouts of the current origin. An adapter calls this when it has learnt more of its format."""
         with self.lock:
             if self.origin:
                 self._clients = self._use_origin(self.origin)
             self._register()
+
+    def _model(self) -> str:
+        return digest_of([self._model_name, self.weights.family])
+
+    def _latest_epochs(self) -> Epochs | None:
+        return self._watcher.current if self._watcher else None
+
+    def _find_purge(self, epochs: Epochs, since: float) -> float | None:
+        """Returns the time of a purge of this model that `refresh` has not applied; `None` if `epochs` show none.
+
+        The first epochs from a cluster cannot be compared with earlier ones. A purge then counts if it is later than `since`.
+        """
+        model = self.origin.model if self.origin else self._model()
+        purged_at = epochs.purged_at(model)
+        if self._epochs and self._epochs.cluster_formed_at_ms == epochs.cluster_formed_at_ms:
+            is_new = epochs.of(model) != self._epochs.of(model)
+        else:
+            is_new = purged_at >= since
+        return purged_at if is_new else None
+
+    def _apply_epochs(self, epochs: Epochs) -> None:
+        purged_at = self._find_purge(epochs, self._started_at)
+        if purged_at is not None:
+            self.weights.record_purge(purged_at)
+            # The blocks are being erased, and need no demotion.
+            self.used_blocks = UsedBlocks()
+        # Even a cache that was emptied after the purge is stale, because a node that lagged may have served revoked blocks.
+        if self._find_purge(epochs, self.cache.emptied_at) is not None:
+            self.make_cache_stale()
+            if not self.cache.is_empty:
+                self.cache.is_revoked = True
+                log.warning("the model was purged, but this engine keeps using its own caches until they are emptied")
+        if purged_at is not None and purged_at < self.cache.emptied_at and not self.cache.is_revoked:
+            self.weights.record_emptied()
+        self._epochs = epochs
+
+    def _cache_epoch(self) -> int:
+        """Returns the latest epoch, or 0 if the engine's caches may have revoked blocks. The reporting thread calls this.
+
+        An idle engine does not call `refresh`, so this also considers a purge that is not applied yet.
+        """
+        with self.lock:
+            epochs = self._latest_epochs()
+            if epochs is None or self.cache.is_revoked:
+                return 0
+            if not self.cache.is_empty and self._find_purge(epochs, self.cache.emptied_at) is not None:
+                return 0
+            return epochs.latest
 
     def _switch_to(self, origin: BlockOrigin) -> None:
         if origin == self.origin:
@@ -139,6 +223,9 @@ class EngineIdentity:
             if self.origin and (description := describe()):
                 layout, traits = description
                 layout = replace(
-                    layout, model_tag=model_tag_of(self.origin.model).hex(), weights=layout.weights or self.weights.id
+                    layout,
+                    model_tag=model_tag_of(self.origin.model).hex(),
+                    epoch=self.origin.epoch,
+                    weights=layout.weights or self.weights.id,
                 )
                 reporter.set_layout(layout, {**traits, **self.traits()})

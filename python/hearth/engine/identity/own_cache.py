@@ -1,9 +1,10 @@
-"""What an engine may have in its own caches, and which of that is stale. Pure.
+"""What an engine may have in its own caches, and which of that is stale.
 
 A block is *stale* if it does not have the engine's current origin. So is every block that the engine computes on top of it. The
-engine keeps using stale blocks until its caches are emptied, and none of them may be saved (INV-SAME).
+engine keeps using stale blocks until its caches are emptied, and none of them may be saved (INV-SAME, INV-REVOKE).
 """
 
+import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
@@ -22,6 +23,11 @@ class CachedPrompts:
     """Whether the caches may have prompts that are not in `first_blocks`."""
     has_media: bool = False
     """Whether the cache of the encoder has embeddings, such as those of images."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there are neither blocks nor embeddings."""
+        return not self.has_blocks and not self.has_media
 
     def add(self, first_blocks: Iterable[bytes], *, has_media: bool) -> None:
         """Adds prompts, up to the limit."""
@@ -49,6 +55,15 @@ class OwnCache:
     def __init__(self) -> None:
         self.current = CachedPrompts()
         self.stale = CachedPrompts()
+        self.is_revoked = False
+        """Whether some of the stale content is from before a purge, so that it may be wrong."""
+        self.emptied_at = time.monotonic()
+        """No content is older than this time."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the engine has computed and loaded nothing since it has emptied all caches."""
+        return self.current.is_empty and self.stale.is_empty
 
     def make_stale(self) -> None:
         """Makes all content stale."""
@@ -62,8 +77,16 @@ class OwnCache:
         """Records that the engine has dropped all blocks. The cache of the encoder has a reset of its own."""
         self.current = CachedPrompts(has_media=self.current.has_media)
         self.stale = CachedPrompts(has_media=self.stale.has_media)
+        self._record_removal()
 
     def remove_media(self) -> None:
         """Records that the engine has emptied the cache of its encoder."""
         self.current.has_media = False
         self.stale.has_media = False
+        self._record_removal()
+
+    def _record_removal(self) -> None:
+        if self.stale.is_empty:
+            self.is_revoked = False
+        if self.is_empty:
+            self.emptied_at = time.monotonic()

@@ -1,13 +1,15 @@
 """The id of the weights of a running engine, which changes when they are replaced (INV-SAME).
 
 The adapter of each engine detects the changes and reports them here. Weights have one of three kinds of id: the digest of
-their checkpoint, a version within a run that the operator has named, or a random id that no other engine has.
+their checkpoint, that digest with a version within a run that the operator has named, or a random id that no other engine has.
 """
 
 import logging
 import os
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from math import inf
 
 from ..reports.causes import EngineProblem
 from ..reports.reporter import EngineReporter
@@ -22,12 +24,23 @@ host, which would exceed the timeouts of engines and of their probes."""
 STILL_READING = EngineProblem(
     "off", "Hearth is still reading the files of the model to identify its weights", "wait; the engine's log shows the progress"
 )
+PURGE_TIME_ERROR_SECONDS = 2
+"""By how much the time of a purge may be too late. It is rounded up to a second, and comes from the clock of another host."""
+REPEATED_RESET_SECONDS = 60
+"""Time for which a purge still explains resets after the engine was emptied, because operators and scripts repeat them."""
 
 
 class WeightVersions:
     """The id of an engine's current weights."""
 
-    def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint], path: str = "") -> None:
+    def __init__(
+        self,
+        settings: EngineSettings,
+        identify: Callable[[], Checkpoint],
+        path: str = "",
+        *,
+        reset_problem: EngineProblem | None = None,
+    ) -> None:
         """Determines the id of the weights with which the engine has started.
 
         `identify` returns the identity of the files at `path`, or raises `UnknownWeightsError`. The setting `revision` then names
@@ -35,20 +48,33 @@ class WeightVersions:
 
         After `START_WAIT_SECONDS`, `identify` continues in the background. The engine must neither load nor save until
         `poll_identity` has returned true.
+
+        `reset_problem` replaces the usual report of an unexplained reset.
         """
-        self.id = ""
-        """Blocks with equal ids were computed with equal weights."""
+        self._id = ""
+        # Digest of the files that the engine has loaded last. It stays when the weights change in another way.
+        self._files = ""
+        # Whether `_id` is a version of the run, and whether there was such a version since files were last loaded.
+        self._is_version = False
+        self._has_versions = False
         # Without readable files, the path separates models with the same `revision`. Only its digest is used, because the path
         # may contain a secret.
         self.other_files = digest_of(path)
         """Digest of the other files of the first checkpoint. They keep their effect when the weights are replaced."""
         self.changes = 0
-        """Number of changes so far. What the engine has computed before a change is not valid for the new id."""
+        """Number of changes so far, without resets."""
         self._run = settings.run
         self._version: str | None = None
         self._tensors: frozenset[str] = frozenset()
-        self.problem: EngineProblem | None = None
-        """Why `id` is random, for the engine's reports; `None` if it is not."""
+        # Why `_id` is random.
+        self._problem: EngineProblem | None = None
+        # The time of an unexplained reset, and the random id that hides `_id` since. A purge may explain the reset later.
+        self._reset_at: float | None = None
+        self._reset_id = ""
+        self._reset_problem = reset_problem or self._problem_of_change(
+            "the external caches were reset, possibly because the weights were replaced"
+        )
+        self._purge_explains_until = -inf
         self._has_warned = False
         # A new version or a reset of external caches only implies a change. These are the values of `changes` after the last
         # of each, which show whether a recorded change explains the next one.
@@ -80,6 +106,24 @@ class WeightVersions:
         self._identification.add_done_callback(lambda _: reporter.set_problem(topic, None))
 
     @property
+    def id(self) -> str:
+        """Blocks with equal ids were computed with equal weights."""
+        if self._reset_at is not None:
+            return self._reset_id
+        # A resumed run repeats its versions with other files. Their digest may become known only after the version.
+        return f"{self._id} after {self._files}" if self._is_version else self._id
+
+    @property
+    def family(self) -> str:
+        """An id that stays the same over the versions of a run and over unknown changes, but differs for unrelated models."""
+        return digest_of([self.other_files, self._files, self._run if self._has_versions else ""])
+
+    @property
+    def problem(self) -> EngineProblem | None:
+        """Why `id` is random, for the engine's reports; `None` if it is not."""
+        return self._problem if self._reset_at is None else self._reset_problem
+
+    @property
     def is_unknown(self) -> bool:
         """Whether `id` is random, so that no other process has it."""
         return self.problem is not None
@@ -101,11 +145,13 @@ class WeightVersions:
         self.changes += 1
         replaces_all_tensors = bool(self._tensors) and checkpoint.tensors >= self._tensors
         if replaces_all_tensors:
-            self.id = checkpoint.weights
-            self.problem = None
+            self._set_id(checkpoint.weights, problem=None)
+            self._files = checkpoint.weights
         else:
             # Engines accept a checkpoint without some tensors, and keep the former values of those.
-            self.id = digest_of([self.id, checkpoint.weights])
+            self._set_id(digest_of([self.id, checkpoint.weights]), self.problem)
+            self._files = digest_of([self._files, checkpoint.weights])
+        self._has_versions = False
         # The set stays empty if the tensors of the first checkpoint are unknown, because no later checkpoint is then known to
         # replace them all.
         if self._tensors:
@@ -114,25 +160,22 @@ class WeightVersions:
     def record_change(self, cause: str) -> None:
         """Gives the weights a random id, because they may have changed in an unknown way. `cause` is a clause for the log."""
         self.changes += 1
-        fix = "set a new weight version after each update"
-        if not self._run:
-            fix = f'set "run", and {fix}'
-        self._make_unknown(cause, fix)
+        self._make_unknown(self._problem_of_change(cause))
 
     def record_version(self, version: str) -> None:
         """Records the weight version, a name that a trainer gives to the weights after it has loaded them into the engine.
 
-        With the setting `run`, a new version determines `id`, so that the engines of that run share blocks again. Without it, a
-        new version matters only if no change was recorded since the last version. Hearth has then missed an update, and the id
-        becomes random.
+        With the setting `run`, a new version and the files last loaded determine `id`, so that the engines of that run share
+        blocks again. Without it, a new version matters only if no change was recorded since the last version. Hearth has then
+        missed an update, and the id becomes random.
         """
         # A repeated version must not restore the run's id, because the weights may have changed since it was first set.
         if version != self._version:
             self._version = version
             if self._run:
                 self.changes += 1
-                self.id = f"version {digest_of([self._run, version])}"
-                self.problem = None
+                self._set_id(f"version {digest_of([self._run, version])}", problem=None, is_version=True)
+                self._has_versions = True
             elif self.changes == self._changes_at_version:
                 self.record_change("the weight version was changed without an update that Hearth has seen")
         self._changes_at_version = self.changes
@@ -140,20 +183,40 @@ class WeightVersions:
     def record_reset(self, *, includes_store: bool) -> None:
         """Records that the engine has emptied its own cache, which trainers request after they have replaced the weights.
 
-        `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless a recorded change or the
-        version of a named run explains such a reset, it is the only sign of a change that has bypassed the engine's interfaces,
-        so the id becomes random. An id that is already random is renewed at every reset.
+        `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless a recorded change, a
+        purge or the version of a named run explains such a reset, it is the only sign of a change that has bypassed the engine's
+        interfaces, so the id becomes random. An id that is already random is renewed at every reset.
         """
         has_version = bool(self._run) and self._version is not None
         follows_known_change = self.changes != self._changes_at_reset
-        is_sign_of_change = includes_store and not has_version and not follows_known_change
+        follows_purge = time.monotonic() < self._purge_explains_until
+        is_sign_of_change = includes_store and not (has_version or follows_known_change or follows_purge)
         # Unknown weights may have been replaced again, and the engine would then load its own outdated blocks. A new random id
         # costs no sharing.
-        if self.is_unknown or is_sign_of_change:
-            self.record_change("the external caches were reset, possibly because the weights were replaced")
+        self._reset_id = _random_id()
+        if self._problem:
+            self._id = _random_id()
+        elif is_sign_of_change and self._reset_at is None:
+            self._reset_at = time.monotonic()
+            self._warn_once(self._reset_problem)
         # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
         if includes_store:
             self._changes_at_reset = self.changes
+
+    def record_purge(self, purged_at: float) -> None:
+        """Records a purge of the model at a `time.monotonic()`. It explains the resets with which the engine is then emptied.
+
+        Such a reset may have come before the engine has learnt of the purge. The weights then get their former id back.
+        """
+        self._purge_explains_until = inf
+        if self._reset_at is not None and self._reset_at >= purged_at - PURGE_TIME_ERROR_SECONDS:
+            self._reset_at = None
+            self._has_warned = False
+            log.info("a purge explains the reset of the external caches, so this engine shares blocks again")
+
+    def record_emptied(self) -> None:
+        """Records that the engine has nothing from before the last purge, which therefore soon explains no more resets."""
+        self._purge_explains_until = min(self._purge_explains_until, time.monotonic() + REPEATED_RESET_SECONDS)
 
     def _finish_identification(self) -> None:
         """Waits for the identity of the first checkpoint, and applies it. Weights that were replaced meanwhile keep their id."""
@@ -168,8 +231,9 @@ class WeightVersions:
         else:
             self.other_files = checkpoint.other_files or self.other_files
             self._tensors = checkpoint.tensors
+            self._files = checkpoint.weights
             if self.changes == 0:
-                self.id = checkpoint.weights
+                self._id = checkpoint.weights
         self._identification = None
 
     def _name_unidentified(self, error: UnknownWeightsError) -> None:
@@ -177,17 +241,37 @@ class WeightVersions:
         cause = f"the model cannot be identified, because {error}"
         if isinstance(error, ChangedWeightsError):
             # `revision` does not name these weights, because the engine may have read a mixture of old and new files.
-            self._make_unknown(cause, "restart the engine")
+            self._make_unknown(EngineProblem("alone", cause, "restart the engine"))
         elif self._revision:
-            self.id = f"revision {self._revision}"
+            self._id = f"revision {self._revision}"
         else:
-            self._make_unknown(cause, 'set "revision" to name them')
+            self._make_unknown(EngineProblem("alone", cause, 'set "revision" to name them'))
 
-    def _make_unknown(self, cause: str, fix: str) -> None:
-        """Gives the weights a new random id. Logs the cause and the fix only the first time."""
-        self.id = f"unknown {os.urandom(16).hex()}"
+    def _problem_of_change(self, cause: str) -> EngineProblem:
+        fix = "set a new weight version after each update"
+        if not self._run:
+            fix = f'set "run", and {fix}'
+        return EngineProblem("alone", cause, fix)
+
+    def _make_unknown(self, problem: EngineProblem) -> None:
+        """Gives the weights a new random id."""
         # The first cause remains, because later ones may only follow from it.
-        self.problem = self.problem or EngineProblem("alone", cause, fix)
+        self._set_id(_random_id(), self.problem or problem)
+        self._warn_once(problem)
+
+    def _set_id(self, weights_id: str, problem: EngineProblem | None, *, is_version: bool = False) -> None:
+        self._id = weights_id
+        self._problem = problem
+        self._is_version = is_version
+        self._reset_at = None
+
+    def _warn_once(self, problem: EngineProblem) -> None:
         if not self._has_warned:
             self._has_warned = True
-            log.warning("%s; while its weights are unknown, this engine shares no blocks with others: %s", cause, fix)
+            log.warning(
+                "%s; while its weights are unknown, this engine shares no blocks with others: %s", problem.cause, problem.fix
+            )
+
+
+def _random_id() -> str:
+    return f"unknown {os.urandom(16).hex()}"

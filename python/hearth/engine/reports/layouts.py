@@ -11,8 +11,6 @@ from ...layout import Layout
 
 MODEL_TAG_BYTES = 4
 """Length of the start that the ids of all layouts with the same `Layout.model` have in common."""
-LAYOUT_TAG_BYTES = 8
-"""Length of the start of an id that identifies one layout."""
 
 
 @dataclass(frozen=True)
@@ -41,11 +39,12 @@ class KeySeries:
 
 @dataclass(frozen=True)
 class EngineLayout:
-    """How an engine stores prompts with its current weights."""
+    """How an engine stores prompts with its current weights. `EngineIdentity` sets the model tag, the weights and the epoch."""
 
     kind: str
     model_tag: str = ""
     weights: str = ""
+    epoch: int = 0
     block_tokens: int = 0
     token_bytes: int = 0
     hashing: PrefixHashing | None = None

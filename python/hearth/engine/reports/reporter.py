@@ -65,6 +65,8 @@ class EngineReporter:
             list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
             has_only_problems: Whether this is the reporter of a `ProblemReporter`.
         """
+        self.read_cache_epoch: Callable[[], int] = lambda: 0
+        """Returns the field `cache_epoch` of a report. It is called on the reporting thread."""
         self._client = client
         self._models = [without_secrets(model)]
         self._names = {
@@ -155,6 +157,8 @@ class EngineReporter:
             has_later_layout = len(self._layouts) > 1
             traits = self._traits
             report = self._take_report(layout, traits)
+        # This takes a lock whose holder may be calling `set_layout`.
+        report["cache_epoch"] = self.read_cache_epoch()
 
         # Even a stopping engine registers all waiting layouts first, because a purge must find their blocks.
         is_last = self._is_stopping and not has_later_layout

@@ -162,7 +162,8 @@ class HearthHiCache(HiCacheStorage):
         self._identity = self._weights.identity
         self._traits = traits_of(self._config, mem_pool_host, self._settings)
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
-        self._identity.attach(EpochWatcher(self._client), self._use_origin)
+        self._epochs = EpochWatcher(self._client)
+        self._identity.attach(self._epochs, self._use_origin)
         if self._reporter:
             self._identity.report_to(self._reporter, self._describe_layout)
 
@@ -262,8 +263,9 @@ class HearthHiCache(HiCacheStorage):
         pools = self._current_pools(is_save=True)
         if pools is None:
             # Nothing is stored, but success is reported, because SGLang would log a warning for every failed save. A later
-            # lookup finds that the pages are missing.
-            return {name: [True] * len(hashes) for name, hashes in _hashes_of(transfers).items()}
+            # lookup finds that the pages are missing. Only an unavailable store is worth these warnings.
+            has_reached_store = self._epochs.current is not None
+            return {name: [has_reached_store] * len(hashes) for name, hashes in _hashes_of(transfers).items()}
 
         earlier_hashes = _earlier_hashes(extra_info)
         began = time.monotonic()

@@ -16,6 +16,7 @@ from ...client import AdapterClient, key_batches
 from ...engine.device.reserve import ReservedTransport, take_reserved
 from ...engine.device.transfer import SEGMENT_CACHE, SegmentTransfer, WorkerPart
 from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers
+from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import Guard
@@ -78,7 +79,7 @@ class SegmentStore:
         self._transfer_numbers = count()
         self._start_transfers(resources)
         self._lookups = resources.enter_context(ThreadPoolExecutor(1, "hearth-lookups"))
-        self._identity.attach(self._use_origin)
+        self._identity.attach(EpochWatcher(self._transfers.load_client), self._use_origin)
         self._reporter: EngineReporter | None = None
         # Every rank has a linker, but the cluster must see the engine and its tokens only once.
         if pool.rank == 0:
@@ -86,7 +87,7 @@ class SegmentStore:
             self._reporter = start_reports(self._transfers.load_client, settings, guard)
             resources.callback(self._reporter.close)
             self._identity.report_to(self._reporter, self._describe_layout)
-        self._report_problems()
+        self._transfers.report_problems(self._problems)
 
     @property
     def is_unavailable(self) -> bool:
@@ -211,11 +212,6 @@ class SegmentStore:
             record_causes(request_id, [("late_or_failed", stored_pages * self._pool.page_tokens)])
         return stored_ends
 
-    def _report_problems(self) -> None:
-        if self._reporter:
-            self._reporter.set_problem("own cache", self._weights.problem)
-        self._transfers.report_problems(self._problems)
-
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
         """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt.
 
@@ -250,7 +246,7 @@ class SegmentStore:
 
     def _may_transfer(self, *, is_save: bool = False) -> bool:
         """Returns whether pages may be loaded now, or saved if `is_save`. The layout may change in this call."""
-        self._report_problems()
+        self._transfers.report_problems(self._problems)
         return self._weights.may_transfer(is_save=is_save)
 
     def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:

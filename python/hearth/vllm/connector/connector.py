@@ -213,8 +213,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._scheduler.take_output(connector_output)
 
     def has_pending_push_work(self) -> bool:
-        """Returns whether a load may still write to its pages. Until that is false, vLLM runs steps and completes no pause."""
-        return self._scheduler is not None and self._scheduler.has_loads
+        """Returns whether a load is running or a save is held. Until that is false, vLLM runs steps and completes no pause."""
+        return self._scheduler is not None and (self._scheduler.has_loads or self._scheduler.has_held_saves)
 
     def reset_cache(self) -> bool:
         """Records that a caller has reset the engine's external caches, which may mean that the weights have changed.

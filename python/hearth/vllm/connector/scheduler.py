@@ -26,7 +26,6 @@ from ...engine.jobs.tiers import slowest_tier
 from ...engine.reports.causes import EngineProblem, SkippedSaves
 from ...engine.reports.layouts import EngineLayout
 from ...engine.traces import traceparent_of
-from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..control_calls import ControlCalls
 from ..internals import (
     CachedPageNumbers,
@@ -45,6 +44,9 @@ from ..internals import (
     stops_at_pages_after_partial_hits,
 )
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
+from ..requests.adapters import adapter_of, check_adapter_files, has_adapter
+from ..requests.media import record_media, shared_tokens
+from ..requests.nan_reports import IsAffected, NanReports
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .caches import LayerGroups
@@ -53,6 +55,7 @@ from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
 from .scheduling.checkpoints import GENERATION_PROMPT_TOKENS, CheckpointPlaces, CheckpointQueue, count_interval_tokens, is_branch
+from .scheduling.held_saves import HeldSaves
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
@@ -200,11 +203,18 @@ class Scheduler:
         self._identity.report_to(self._reporter, self._describe_layout)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
         self._control_calls = ControlCalls(self._forget_load)
+        self._held_saves = HeldSaves()
+        self._nan_reports = NanReports(self._weights, self._reporter, self._reject_requests, self._held_saves.finish)
 
     @property
     def has_loads(self) -> bool:
         """Whether a load has not ended in all workers."""
         return bool(self._loading)
+
+    @property
+    def has_held_saves(self) -> bool:
+        """Whether the workers have saves that only a further plan releases."""
+        return not self._held_saves.is_empty
 
     def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
         """Returns how many tokens of a request to load after the `cached_tokens` that vLLM has in its own cache.
@@ -343,6 +353,7 @@ class Scheduler:
 
         `_prepare_queues` later saves those that Hearth lacks, because no other engine can load a later segment without them.
         """
+        end = min(end, self._geometry.hashed_tokens(tracked.request))
         if end == 0:
             return
         segment_keys = self._transfers.segment_keys(tracked, 0, end // self._geometry.segment_tokens)
@@ -613,6 +624,8 @@ class Scheduler:
             saves += self._plan_states(output)
         for tracked in self._ended:
             saves += self._plan_last_saves(tracked)
+        if self._nan_reports.is_enabled:
+            self._hold(saves, output)
         self._ended.clear()
         # This starts the measurement of the step's duration, which `take_output` ends. The time to compute a prompt is
         # estimated from such durations, as a function of the step's tokens and its attention work (`count_pairs`).
@@ -629,7 +642,16 @@ class Scheduler:
             needs_registrations=self._lacks_workers,
             is_empty=step_tokens == 0,
             cancelled_loads=cancelled_loads,
+            held_step=self._planned_steps if self._nan_reports.is_enabled else None,
+            released_steps=self._held_saves.take_released(),
         )
+
+    def _hold(self, saves: list[SegmentTransfer], output: SchedulerOutput) -> None:
+        """Records the saves of the step that is being planned, which wait for its output."""
+        names = {save.request for save in saves}
+        requests = [self._requests[name].request for name in names if name in self._requests]
+        requests += [tracked.request for tracked in self._ended if tracked.request.request_id in names]
+        self._held_saves.add(self._planned_steps, output, requests)
 
     def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
         """Returns the saves of a step for all of its requests, except checkpoints with states, which `_plan_states` plans."""
@@ -701,6 +723,8 @@ class Scheduler:
             else:
                 transfers += self._plan_checkpoints(tracked, checkpoint_ends)
             next_save_end = min(next_save_end, tracked.checkpoint_queue.next_position)
+        if next_save_end > shared_tokens(request):
+            next_save_end = inf
 
         # The next step may have to retry skipped segments, poll the lookup, move the claim, or record the hash of the first
         # block. Otherwise the request needs nothing until it completes a segment or reaches a checkpoint.
@@ -756,7 +780,7 @@ class Scheduler:
         if tracked.save_queue is None:
             tracked.save_queue = SaveQueue(end=first_token // self._geometry.segment_tokens)
             if tracked.is_early:
-                self._look_up_cached_blocks(tracked, min(first_token, self._geometry.hashed_tokens(tracked.request)))
+                self._look_up_cached_blocks(tracked, first_token)
         chooses_checkpoints = self._requests_states or not self._groups.states
         if chooses_checkpoints and tracked.checkpoint_queue is None:
             tracked.checkpoint_queue = self._choose_checkpoints(tracked, first_token)
@@ -942,12 +966,22 @@ class Scheduler:
         """Keeps all requests from loading or saving anything more. `loadable_tokens` checks the waiting ones again."""
         self._cancelled_loads = set(self._loading)
         self._ended.clear()
-        # The next step then passes each running request to `_plan_request`, which records its prompt as stale.
-        self._idle_until_token.clear()
         for tracked in self._requests.values():
-            self._end_waits(tracked)
-            tracked.is_stale = True
-            tracked.save_queue = None
+            self._make_stale(tracked)
+
+    def _reject_requests(self, is_affected: IsAffected) -> None:
+        """Drops the held and all later saves of the requests that a step with NaN affects."""
+        self._held_saves.reject(is_affected)
+        for tracked in (*self._requests.values(), *self._ended):
+            if not tracked.is_stale and is_affected(tracked.request):
+                self._make_stale(tracked)
+
+    def _make_stale(self, tracked: TrackedRequest) -> None:
+        # The request's next step then passes it to `_plan_request`, which records its prompt as stale.
+        self._idle_until_token.pop(tracked.request.request_id, None)
+        self._end_waits(tracked)
+        tracked.is_stale = True
+        tracked.save_queue = None
 
     def reset(self) -> None:
         """Records a reset of the engine's external caches as a possible change of its weights."""
@@ -995,6 +1029,9 @@ class Scheduler:
         if tracked.save_queue is None or not self._may_save(tracked):
             return []
         request = tracked.request
+        # The pages are found by their hashes, so they may be stale ones even if this request has not used those.
+        if self._identity.cache.stale.may_supply(request.block_hashes[:1], is_cached=True, has_media=False):
+            return []
         # The last token is never computed.
         computed_tokens = min(request.num_computed_tokens, request.num_tokens - 1)
         end = round_down(self._geometry.last_match(request, computed_tokens), self._block_tokens)
@@ -1042,6 +1079,7 @@ class Scheduler:
 
     def close(self) -> None:
         """Closes the connections."""
+        self._nan_reports.close()
         self._control_calls.close()
         self._weights.close()
         self._finished_hints.close()
@@ -1258,6 +1296,7 @@ class Scheduler:
         if name not in self._requests:
             traceparent = traceparent_of(name, request.trace_headers)
             hints = Hints(hints_of(request))
+            record_media(request, self._reporter)
             self._requests[name] = TrackedRequest(request, hints, adapter_of(request), traceparent)
         return self._requests[name]
 

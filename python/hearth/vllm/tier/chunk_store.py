@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -35,11 +35,13 @@ from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
 from ...errors import ConfigError
-from ..adapters import adapter_of, has_adapter
 from ..control_calls import ControlCalls
 from ..identity import engine_id_of
 from ..internals import claim_chunks, has_remote_prefill, hints_of, must_skip_store
 from ..layout import start_reports, tier_registration, with_hashing
+from ..requests.adapters import adapter_of, has_adapter
+from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
+from ..requests.nan_reports import IsAffected, NanReports
 from ..settings import TierSettings
 from ..weight_changes import EngineWeights
 from .kv_events import PublishedChunks
@@ -161,6 +163,8 @@ class ChunkStore:
         self._reporter = start_reports(self._client, config, settings)
         self._lost_saves = LostSaves(self._reporter.set_problem)
         self._control_calls = ControlCalls()
+        # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
+        self._nan_reports = NanReports(self._weights, self._reporter, self._reject_requests)
         self._identity = self._weights.identity
         self._identity.attach(EpochWatcher(self._client), self._use_origin)
         self._identity.report_to(self._reporter, self._describe_layout)
@@ -179,6 +183,7 @@ class ChunkStore:
         self._restart_after_reset()
         is_stale = self._is_stale(request)
         hints = Hints(hints_of(req_context))
+        record_media(request, self._reporter)
         self._origins[req_context.req_id] = RequestOrigin(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
@@ -189,6 +194,8 @@ class ChunkStore:
         if not self._is_current(req_context):
             if origin := self._origins.get(req_context.req_id):
                 origin.was_refused = True
+            return LookupResult.MISS
+        if not self._is_shared(key, req_context):
             return LookupResult.MISS
         results = self._lookup_results.setdefault(req_context.req_id, {})
         if key not in results:
@@ -247,16 +254,17 @@ class ChunkStore:
     def submit_store(self, job_metadata: TransferJob) -> None:
         """Starts to store the chunks of vLLM's job from its host memory. `take_finished_jobs` returns the result later.
 
-        The job fails at once if its chunks may depend on earlier weights.
+        The job fails at once if its chunks may depend on earlier weights. Chunks after named media are left out.
         """
         context = job_metadata.req_context
-        if not self._is_current(context):
+        keys = [key for key in job_metadata.keys if self._is_shared(key, context)] if self._is_current(context) else []
+        if not keys:
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
 
         hints = self._origins[context.req_id].hints
-        transfer = TierTransfer(job_metadata, list(job_metadata.keys))
-        for run in chunk_runs(job_metadata, self._chunk_tokens):
+        transfer = TierTransfer(job_metadata, keys)
+        for run in chunk_runs(job_metadata, self._chunk_tokens, omitted=set(job_metadata.keys).difference(keys)):
             salted_keys = self._salted_keys(run.keys, context)
             # The keys are remembered so that their chunks can be demoted after a change of the weights.
             self._identity.used_blocks.add(salted_keys)
@@ -317,6 +325,7 @@ class ChunkStore:
         """Waits until no job uses the host memory, and closes the connections."""
         for job in self._transfers:
             job.wait()
+        self._nan_reports.close()
         self._control_calls.close()
         self._weights.close()
         self._finished_hints.close()
@@ -343,6 +352,7 @@ class ChunkStore:
             offered_keys = [key for key, is_stored in results.items() if is_stored or key in origin.failed_keys]
             offered_end = engine_tokens + self._count_tokens(offered_keys)
             causes = [("late_or_failed" if origin.failed_keys else "unusable", offered_end)]
+        causes = with_media_cause(causes, origin.request)
         self._reporter.count_prompt(engine=engine_tokens, hearth=hearth_tokens, computed=computed_tokens, causes=causes)
 
     def _count_tokens(self, keys: list[OffloadKey]) -> int:
@@ -357,7 +367,7 @@ class ChunkStore:
             hashes_per_chunk = chunk_tokens // self._tokens_per_hash
             chunk_hashes = origin.request.block_hashes[hashes_per_chunk - 1 :: hashes_per_chunk]
             # The last token is never computed.
-            computed_chunks = (origin.request.num_tokens - 1) // chunk_tokens
+            computed_chunks = min(origin.request.num_tokens - 1, shared_tokens(origin.request)) // chunk_tokens
             keys = [make_offload_key(chunk_hash, group) for chunk_hash in chunk_hashes[:computed_chunks]]
             self._finished_hints.execute(origin.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
 
@@ -392,6 +402,17 @@ class ChunkStore:
         for origin in self._origins.values():
             origin.is_stale = True
             self._weights.record_prompt(origin.request, is_stale=True)
+
+    def _reject_requests(self, is_affected: IsAffected) -> None:
+        """Keeps the requests that a step with NaN affects from loading and storing."""
+        for origin in self._origins.values():
+            if is_affected(origin.request):
+                origin.is_stale = True
+
+    def _is_shared(self, key: OffloadKey, context: ReqContext) -> bool:
+        """Returns whether a chunk is known to end before the first named image or other item of its request."""
+        end_token = context.get_offload_key_position(key) or ALL_TOKENS
+        return end_token <= shared_tokens(self._origins[context.req_id].request)
 
     def _is_stale(self, request: Request) -> bool:
         """Returns whether a request that starts now may use blocks that do not have the current origin."""
@@ -556,7 +577,7 @@ class Chunk(NamedTuple):
     """Its row in vLLM's memory."""
 
 
-def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int]) -> Iterator[ChunkRun]:
+def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int], omitted: Container[OffloadKey] = ()) -> Iterator[ChunkRun]:
     """Splits the chunks of vLLM's job into runs that are consecutive in the prompt, and that each fit into one call.
 
     A put needs such a run, because Hearth evicts blocks by their position. Chunks without a known position count as the first
@@ -564,6 +585,8 @@ def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int]) -> Iterator[Ch
     """
     chunks = []
     for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
+        if key in omitted:
+            continue
         end_token = job.req_context.get_offload_key_position(key) or 0
         chunks.append(Chunk(get_offload_group_idx(key), end_token, key, row))
 

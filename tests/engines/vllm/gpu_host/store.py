@@ -3,6 +3,7 @@
 It keeps only the size of each block.
 """
 
+import json
 import os
 import sys
 from collections import defaultdict
@@ -125,6 +126,12 @@ class StoreClient:
     def report_engine(self, *_: object) -> None:
         """Ends the reporting thread, which does not run on the model's clock."""
         raise ClosedError
+
+    def epochs(self, cluster_formed_at_ms: int, *_: object) -> str:
+        """Answers the first question, and then ends the asking thread, because the model has no purges."""
+        if cluster_formed_at_ms:
+            raise ClosedError
+        return json.dumps({"cluster_formed_at_ms": 1, "latest": 1, "spared": [], "now_ms": 1 << 40})
 
     def submit_lookup(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
         keys = list(keys)

@@ -3,6 +3,7 @@
 import os
 import random
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,15 +12,18 @@ from conftest import print_engine_flags
 from models import write_checkpoint
 from server import Server
 
-from hearth_testkit import Node
+from hearth_testkit import Node, until
 
 PROMPT_TOKENS = 530
 TRAINER = """
 class Extension:
     def update_of_a_trainer(self):
         self.get_model().model.embed_tokens.weight.data.neg_()
+
+    def toggle_fault(self):
+        self.update_of_a_trainer()
 """
-"""A method of workers, as frameworks for reinforcement learning add them."""
+"""A method of workers, as frameworks for reinforcement learning add them, and one that imitates a fault of the hardware."""
 
 
 @dataclass
@@ -29,6 +33,8 @@ class Fleet:
     first: Server
     second: Server
     plain: Server
+    model: str
+    """The served name."""
     checkpoint: Callable[[int], str]
     """Writes the checkpoint with a seed to a new folder, and returns its path."""
 
@@ -59,6 +65,8 @@ def is_loaded(server: Server, asked: list[int], expected: list[int]) -> bool:
 @pytest.fixture(scope="module")
 def servers(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     folder, flags = tmp_path_factory.mktemp("weights"), print_engine_flags(cluster, "--run", "tests").replace("\\\n", " ")
+    # Hearth must not notice the fault.
+    flags = flags.replace('"run":', '"harmless":["toggle_fault"],"run":')
     model = Path(write_checkpoint(folder / "model", 0))
     (folder / "trainer.py").write_text(TRAINER)
     options = "--skip-tokenizer-init", "--worker-extension-cls", "trainer.Extension"
@@ -69,7 +77,7 @@ def servers(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> It
     try:
         for server in servers:
             server.wait()
-        yield Fleet(*servers, lambda seed: write_checkpoint(tmp_path_factory.mktemp("checkpoint"), seed))
+        yield Fleet(*servers, str(model), lambda seed: write_checkpoint(tmp_path_factory.mktemp("checkpoint"), seed))
         for server in servers:
             server.end()
     finally:
@@ -150,3 +158,57 @@ def test_a_pause_and_a_plain_reset_keep_the_blocks(fleet: Fleet):
         for path in paths:
             fleet.first.post(path)
         assert is_loaded(fleet.first, asked, expected)
+
+
+def test_a_resumed_run_does_not_load_the_blocks_of_its_former_version(fleet: Fleet):
+    def resume(server: Server, seed: int) -> None:
+        server.post("update_weight_version", new_version="0")
+        reload(server, fleet.checkpoint(seed), resets=False)
+        server.post("update_weight_version", new_version="1")
+        server.post("reset_prefix_cache")
+
+    asked = prompt()
+    resume(fleet.first, 5)
+    old = stored_answer(fleet.first, asked)
+    resume(fleet.second, 5)
+    assert is_loaded(fleet.second, asked, old)
+    for server in (fleet.second, fleet.plain):
+        resume(server, 6)
+    new = fleet.plain.complete(asked).tokens
+    assert new != old
+    assert not is_loaded(fleet.second, asked, new)
+
+
+def test_a_purge_under_traffic_takes_a_miscomputed_system_prompt_back(fleet: Fleet, cluster: list[Node]):
+    system, node = prompt(), cluster[0]
+    questions = [system + prompt()[:20] for _ in range(4)]
+
+    def answers_of(server: Server) -> list[list[int]]:
+        return [server.complete(asked).tokens for asked in questions]
+
+    expected = answers_of(fleet.plain)
+    fleet.first.post("collective_rpc", method="toggle_fault")
+    stored_answer(fleet.first, system)
+    fleet.first.post("collective_rpc", method="toggle_fault")
+    wrong = answers_of(fleet.second)
+    assert all(answer != right for answer, right in zip(wrong, expected, strict=True)), "the fault reaches a healthy engine"
+
+    with ThreadPoolExecutor(1) as thread:
+        purge = thread.submit(node.purge, fleet.model)
+        while not purge.done():
+            answers_of(fleet.first)
+            answers_of(fleet.second)
+        purge.result()
+    assert answers_of(fleet.second) == wrong, "the engine still uses its own cache"
+    fleet.second.wait_until_saved()
+    assert len(node.engines_to_empty(fleet.model)) == 2
+
+    fleet.first.post("reset_prefix_cache?reset_external=true")
+    until(lambda: len(node.engines_to_empty(fleet.model)) == 1)
+    assert answers_of(fleet.first) == expected
+    fleet.first.wait_until_saved()
+    fleet.second.post("pause?mode=wait")
+    fleet.second.post("resume")
+    until(lambda: not node.engines_to_empty(fleet.model))
+    assert is_loaded(fleet.second, questions[0], expected[0])
+    assert answers_of(fleet.second) == expected

@@ -24,11 +24,11 @@ from hearth.engine.identity.epochs import EpochWatcher
 from hearth.engine.jobs.lookup import ATTEMPTS_MAX
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
-from hearth.vllm.adapters import adapter_of, add_adapter, forget_unknown_adapters
 from hearth.vllm.connector.plan import LoadMeasurement, WorkerReport
 from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
 from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.layout import WorkerRegistration
+from hearth.vllm.requests.adapters import adapter_of, add_adapter, forget_unknown_adapters
 from hearth.vllm.weight_changes import EngineWeights
 from hearth_testkit import Node, until
 

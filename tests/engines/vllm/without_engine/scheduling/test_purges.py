@@ -1,0 +1,124 @@
+"""Purges of a model whose engines use the connector or the tier (INV-REVOKE)."""
+
+import pytest
+from purge_scenarios import (
+    TURN_TOKENS,
+    PurgedEngine,
+    StartEngine,
+    VersionScenarios,
+    hashes_of_turns,
+    new_turn,
+    served_name,
+    wait_for_epochs,
+)
+from test_features import Engines, new_request, serve, serve_with_image, step_until
+from test_segments import Engine, engine, own_node, prompt
+from test_tier import Memory, asked, chunks
+from vllm.v1.kv_offload.base import LookupResult
+
+from hearth.engine.identity.identity import EngineIdentity
+from hearth_testkit import Node, until
+
+__all__ = ["engine", "own_node"]
+
+
+@pytest.fixture
+def node(own_node: Node) -> Node:
+    return own_node
+
+
+def identity_of(ours: Engine) -> EngineIdentity:
+    return ours.scheduler.connector._scheduler._identity
+
+
+def purge(node: Node, ours: Engine) -> None:
+    node.purge(served_name(node))
+    wait_for_epochs(node, identity_of(ours))
+
+
+class TestConnector(VersionScenarios):
+    @pytest.fixture
+    def start(self, engine: Engines, node: Node) -> StartEngine:
+        def start_engine() -> PurgedEngine:
+            ours = engine(ranks=2, addr=node.addr, run="run")
+
+            def serve_turns(tokens: list[int]) -> int:
+                return ours.serve([*tokens, 3])
+
+            def empty() -> None:
+                assert ours.core.reset_prefix_cache(reset_connector=True)
+
+            return PurgedEngine(identity_of(ours), serve_turns, serve_turns, empty, ours.core.set_weight_version)
+
+        return start_engine
+
+
+class TestTier(VersionScenarios):
+    @pytest.fixture
+    def start(self, node: Node, request: pytest.FixtureRequest) -> StartEngine:
+        def start_engine() -> PurgedEngine:
+            ours = Memory([node.addr], run="run", lookup_timeout_ms=10_000, load_timeout_ms=10_000)
+            request.addfinalizer(ours.close)
+            weights = ours.manager.secondary_tiers[0]._store._weights
+
+            def compute(tokens: list[int]) -> None:
+                hashes = hashes_of_turns(tokens)
+                ours.store(asked(tokens, hashes), chunks(len(hashes), hashes))
+
+            def load(tokens: list[int]) -> int:
+                hashes = hashes_of_turns(tokens)
+                context = asked(tokens, hashes)
+                ours.add(context)
+                results = ours.lookup(context, list(chunks(len(hashes), hashes)))
+                ours.manager.on_request_finished(context)
+                return results.count(LookupResult.HIT) * TURN_TOKENS
+
+            def set_version(version: str) -> None:
+                weights._set_version(lambda _: None, version)
+
+            return PurgedEngine(weights.identity, compute, load, ours.manager.reset_cache, set_version)
+
+        return start_engine
+
+
+def test_a_request_that_runs_during_a_purge_saves_nothing_more(engine: Engines, node: Node):
+    ours, tokens = engine(ranks=1, addr=node.addr, step_tokens=256), prompt(1_025)
+    running = ours.add(tokens)
+    step_until(ours, lambda: running.num_computed_tokens == 256)
+    purge(node, ours)
+    assert not ours.core.reset_prefix_cache(reset_connector=True), "a refused reset must not use up the explanation"
+    step_until(ours, running.is_finished)
+    ours.finish_saves()
+    assert ours.core.reset_prefix_cache(reset_connector=True)
+    assert ours.serve(tokens[:257]) == 0
+    assert engine(ranks=1, addr=node.addr).serve(tokens) == 256
+
+
+def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engines, node: Node):
+    ours, tokens = engine(ranks=1, addr=node.addr), prompt(900)
+    serve_with_image(ours, tokens, "cat")
+    purge(node, ours)
+    assert ours.core.reset_prefix_cache()
+    assert identity_of(ours)._cache_epoch() == 0
+    serve_with_image(ours, tokens, "cat")
+    ours.core.reset_encoder_cache()
+    assert ours.core.reset_prefix_cache()
+    until(lambda: not node.engines_to_empty(ours.model))
+    assert serve_with_image(ours, tokens, "cat") == (0, True)
+
+
+def test_after_a_purge_a_decode_engine_saves_nothing_that_it_has_received(engine: Engines, node: Node):
+    decode = engine(ranks=1, addr=node.addr)
+    decode.scheduler.connector._is_in_multi_connector = True
+    decode.serve(new_turn())
+
+    def count_shared_tokens() -> int:
+        request = new_request(prompt(513))
+        request.kv_transfer_params = {"do_remote_prefill": True}
+        serve(decode, request)
+        return engine(ranks=1, addr=node.addr).serve(request.prompt_token_ids)
+
+    assert count_shared_tokens() == 512
+    purge(node, decode)
+    assert decode.core.reset_prefix_cache()
+    assert count_shared_tokens() == 0
