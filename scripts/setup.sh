@@ -149,6 +149,7 @@ for part in "$@"; do
     faults)
       command -v tc >/dev/null || required+=(iproute2)
       command -v mkfs.ext4 >/dev/null || required+=(e2fsprogs)
+      command -v mkfs.xfs >/dev/null || optional+=(xfsprogs)
       command -v openssl >/dev/null || required+=(openssl)
       command -v socat >/dev/null || optional+=(socat)
       command -v sshfs >/dev/null || optional+=(sshfs)

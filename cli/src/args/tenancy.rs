@@ -53,7 +53,10 @@ pub(crate) struct PurgeArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PurgeWaitArgs {
-    /// How long to wait until the running nodes have erased the blocks. They continue after that.
+    /// Waits until the running nodes have overwritten the blocks, and not only until they have stopped serving them.
+    #[arg(long)]
+    pub(crate) wait_for_zeros: bool,
+    /// How long to wait for the running nodes. They continue after that.
     #[arg(long, default_value_t = 600, value_name = "SECONDS")]
     pub(crate) timeout_seconds: u64,
 }
@@ -76,6 +79,10 @@ pub(crate) struct NamespacePutArgs {
     /// Seconds after which that priority falls back to 35; 0 is never.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
+    /// Seconds after its first put by which a block is removed and then overwritten, even if it is used or pinned. At most
+    /// 30 days; 0 is never.
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) max_age: Option<u64>,
     /// Number of replicas of each block; 0 uses the cluster policy.
     #[arg(long)]
     pub(crate) replicas: Option<u32>,

@@ -75,12 +75,15 @@ fn apply_namespace_flags(spec: &mut v1::NamespaceSpec, args: &NamespacePutArgs) 
     if let Some(ttl_seconds) = args.ttl {
         spec.default_duration_ms = ttl_seconds.saturating_mul(1_000);
     }
+    if let Some(max_age_seconds) = args.max_age {
+        spec.max_age_ms = max_age_seconds.saturating_mul(1_000);
+    }
     if let Some(replicas) = args.replicas {
         spec.replicas = replicas;
     }
 }
 
-/// Deletes a namespace, and waits until the nodes have erased its blocks.
+/// Deletes a namespace, and follows the purge of its blocks.
 async fn delete_namespace(
     client: &Client,
     format: OutputFormat,
@@ -105,7 +108,7 @@ async fn list_namespaces(client: &Client, format: OutputFormat) -> anyhow::Resul
         let entries: Vec<_> = namespaces.iter().filter_map(namespace_json).collect();
         output::print_json(&json!({ "namespaces": entries }))?;
     } else {
-        let header = ["ID", "NAME", "QUOTA", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS"];
+        let header = ["ID", "NAME", "QUOTA", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS", "MAX AGE"];
         output::print_table(&header, namespaces.iter().filter_map(namespace_cells));
     }
     Ok(ExitStatus::Done)
@@ -122,6 +125,7 @@ fn namespace_json(namespace: &v1::NamespaceUse) -> Option<serde_json::Value> {
         "default_priority": spec.default_priority,
         "default_duration_ms": spec.default_duration_ms,
         "replicas": spec.replicas,
+        "max_age_ms": spec.max_age_ms,
     }))
 }
 
@@ -129,6 +133,7 @@ fn namespace_cells(namespace: &v1::NamespaceUse) -> Option<Vec<String>> {
     let spec = namespace.spec.as_ref()?;
     let quota = if spec.quota_bytes == 0 { "none".into() } else { output::format_bytes(spec.quota_bytes) };
     let replicas = if spec.replicas == 0 { "policy".into() } else { spec.replicas.to_string() };
+    let max_age = if spec.max_age_ms == 0 { "none".into() } else { format!("{} s", spec.max_age_ms / 1_000) };
     Some(vec![
         spec.namespace_id.to_string(),
         spec.name.clone(),
@@ -137,6 +142,7 @@ fn namespace_cells(namespace: &v1::NamespaceUse) -> Option<Vec<String>> {
         output::format_bytes(spec.pin_quota_bytes),
         spec.default_priority.to_string(),
         replicas,
+        max_age,
     ])
 }
 

@@ -75,6 +75,11 @@ impl TenancyCalls {
         retention_from_wire(spec.default_priority, spec.default_duration_ms).unwrap_or_default()
     }
 
+    pub(crate) fn max_age_ms(&self, namespace: NamespaceId) -> Option<u64> {
+        let max_age_ms = self.control.read().tenancy().namespaces().find(namespace)?.max_age_ms;
+        if max_age_ms == 0 { None } else { Some(max_age_ms) }
+    }
+
     /// Deletes the namespace with this name. Returns false if there is none.
     pub(crate) async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
         // Without a leader this node may not know a new namespace yet, and would report that it does not exist.

@@ -502,6 +502,11 @@ impl Cluster {
         self.0.tenancy.default_retention(namespace)
     }
 
+    /// The maximum age of a namespace's blocks if it has one, according to this node's copy of the control state.
+    pub fn max_age_ms(&self, namespace: NamespaceId) -> Option<u64> {
+        self.0.tenancy.max_age_ms(namespace)
+    }
+
     /// Reports blocks that this node's store has just received. Those that are pinned have their pins sent to the target
     /// of [`Self::sync_pins`] in the background, because a store ignores pins of blocks that it lacks.
     pub fn blocks_stored(&self, blocks: &[BlockId]) {

@@ -410,6 +410,7 @@ pub fn copy_head(namespace: NamespaceId) -> CopyHead {
         purpose: CopyPurpose::Replica,
         queue: v1::EvictionQueue::Probation,
         idle_ms: 1_234,
+        age_ms: 5_678,
         is_pinned: true,
     }
 }

@@ -269,6 +269,8 @@ pub struct CopyHead {
     pub queue: EvictionQueue,
     /// Milliseconds since the last use of the block.
     pub idle_ms: u64,
+    /// Milliseconds since the first put of the block on any node.
+    pub age_ms: u64,
     /// True if the block is pinned on the sender.
     pub is_pinned: bool,
 }
@@ -278,6 +280,7 @@ impl CopyHead {
         out.extend_from_slice(&self.namespace.0.to_le_bytes());
         out.extend_from_slice(&[self.purpose as u8, self.queue as u8, u8::from(self.is_pinned), 0]);
         out.extend_from_slice(&self.idle_ms.to_le_bytes());
+        out.extend_from_slice(&self.age_ms.to_le_bytes());
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
@@ -289,7 +292,8 @@ impl CopyHead {
         let is_pinned = fields.bool("pinned")?;
         fields.zeros::<1>()?;
         let idle_ms = fields.u64("idle_ms")?;
-        Ok(Self { namespace, purpose, queue, idle_ms, is_pinned })
+        let age_ms = fields.u64("age_ms")?;
+        Ok(Self { namespace, purpose, queue, idle_ms, age_ms, is_pinned })
     }
 }
 

@@ -147,3 +147,8 @@ pub const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest time between two equal warnings whose cause is outside the process and recurs all the time, such as a peer
 /// with a wrong certificate or an unavailable collector of traces.
 pub const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+// Blocks
+
+/// Highest maximum age of a namespace: 30 days. A store does not measure a longer downtime.
+pub const BLOCK_AGE_MS_MAX: u64 = 30 * 86_400_000;

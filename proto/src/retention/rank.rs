@@ -43,7 +43,13 @@ impl BlockRank {
             queue: queue.into(),
             idle_ms,
             retention_ms: retention.duration_ms,
+            age_ms: 0,
         }
+    }
+
+    /// Returns the time of the block's first put, on a clock that shows `now_us`.
+    pub fn created_us(&self, now_us: u64) -> u64 {
+        now_us.saturating_sub(self.age_ms.saturating_mul(1_000))
     }
 
     /// Returns the remaining retention. A priority above the highest one counts as the highest.

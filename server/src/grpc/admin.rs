@@ -20,7 +20,7 @@ impl Admin for DirectoryService {
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             pool: Some(self.pool.usage.status()),
             groups: self.cluster.groups(),
-            purge_progress: self.purger.progress(),
+            purge_progress: Some(self.purger.progress()),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
             findings: self.observer.findings(),
             node_id: self.member.node_id.0,

@@ -112,8 +112,8 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<GetHit<GetLease>, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
-        // The store removes revoked blocks a little later (INV-REVOKE).
-        if self.cluster.is_revoked(&id) {
+        // The store removes revoked and expired blocks a little later (INV-REVOKE).
+        if self.cluster.is_revoked(&id) || self.purger.expiry.has_expired(&id) {
             GET_MISSES.record(BlockStatus::Miss);
             return Err(BlockStatus::Miss);
         }
@@ -133,6 +133,10 @@ impl BlockService for StoreService {
     /// Lets the pool refuse a copy from another node before memory is reserved for it. Puts of clients always pass.
     fn admit(&self, namespace: NamespaceId, request: &PutRequest, len: usize) -> Result<(), BlockStatus> {
         match incoming_copy(BlockId { namespace, key: request.key }, request, len) {
+            // A repair would otherwise bring back a block that this node has just removed for its age.
+            Some(copy) if self.purger.expiry.is_due(namespace, copy.rank.age_ms) => {
+                Err(BlockStatus::BadRequest)
+            }
             Some(copy) => self.pool.incoming.admit(&copy),
             None => Ok(()),
         }
@@ -382,7 +386,10 @@ fn incoming_copy(id: BlockId, request: &PutRequest, len: usize) -> Option<Incomi
         id,
         payload_len: u32::try_from(len).expect("payloads are bounded by BLOCK_BYTES_MAX"),
         purpose: head.purpose,
-        rank: v1::BlockRank::new(request.retention, head.queue, head.idle_ms),
+        rank: v1::BlockRank {
+            age_ms: head.age_ms,
+            ..v1::BlockRank::new(request.retention, head.queue, head.idle_ms)
+        },
         is_pinned: head.is_pinned,
         ack: request.ack,
     })

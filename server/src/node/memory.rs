@@ -53,7 +53,7 @@ const HUGE_PAGE_BYTES: u64 = 2 << 20;
 /// Memory that a node needs besides the arena and the router's index: buffers of transfers, both RocksDB instances,
 /// threads and code.
 const PROCESS_BYTES: u64 = 320 << 20;
-/// Memory for the metadata of a block on disk: 117 bytes in the store's index and 96 in the directory, rounded up.
+/// Memory for the metadata of a block on disk: 121 bytes in the store's index and 96 in the directory, rounded up.
 const BLOCK_METADATA_BYTES: u64 = 256;
 
 /// Longest wait for engines to release the arena of the previous run. The shared memory may belong to other programs

@@ -100,7 +100,12 @@ impl PinTarget for StoreKeeper {
             tracing::warn!(%error, "--nvme-capacity is not effective yet");
         }
         self.pool.notify_pins_applied();
-        capacity.is_ok()
+
+        let returned = self.store.return_withdrawn_space();
+        if let Err(error) = &returned {
+            tracing::warn!(%error, "the space beyond --nvme-capacity is not returned yet");
+        }
+        capacity.is_ok() && returned.is_ok()
     }
 }
 

@@ -235,6 +235,7 @@ fn put_item(copy: OutgoingCopy) -> PutItem {
         purpose,
         queue: block.rank.queue(),
         idle_ms: block.rank.idle_ms,
+        age_ms: block.rank.age_ms,
         is_pinned: block.is_pinned,
     };
     PutItem {

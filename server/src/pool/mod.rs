@@ -4,6 +4,7 @@
 //! passes the calls of other nodes to it. `drain` tracks the progress of drains, and `purge` carries out purges.
 
 pub(crate) mod drain;
+mod expiry;
 mod host;
 mod metrics;
 pub(crate) mod purge;

@@ -1,12 +1,15 @@
 //! Carries out the cluster's purges on this node: removes their blocks, erases the free space, and reports that.
+//! The erasure also follows each sweep for the maximum age.
 //!
 //! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
 use hearth_cluster::{Cluster, Member, PurgePlan};
 use hearth_fabric::BlockStatus;
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
@@ -15,6 +18,8 @@ use hearth_store::{EraseError, Scrub, Store};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+
+use super::expiry::Expiry;
 
 /// The folder of the disk tier within the data folder.
 pub(crate) const DISK_TIER_FOLDER: &str = "blocks";
@@ -29,6 +34,8 @@ const COPIES_REFUSED_MS: u64 = 30_000;
 const REPORT_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Pause after a failure that may last for days, such as a missing drive or a cluster without a leader.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Records of a previous run that are verified at a time: one for each drive of a large host.
+const VERIFYING_READS: usize = 8;
 
 const _: () = assert!(
     POLL_INTERVAL.as_millis() < SETTLE_TIME.as_millis(),
@@ -80,14 +87,35 @@ pub(crate) struct Purger {
     all_purges: RwLock<PurgePlan>,
     /// The purges whose removed blocks are not reported yet.
     unreported: Mutex<Vec<v1::Purge>>,
-    progress: Mutex<String>,
+    pub(crate) expiry: Expiry,
+    /// What the latest attempt of a step has failed for; `None` if it has succeeded.
+    obstacle: Mutex<Option<String>>,
+    /// The blocks of the latest removal.
+    removed_blocks: AtomicU64,
+    /// The last purge that the running erasure covers, and the most zeros that it still writes.
+    erasing_id: AtomicU64,
+    left_bytes: AtomicU64,
+    /// The number of the store's shards in which all records of a previous run are verified.
+    verified_shards: AtomicUsize,
 }
 
-/// One pass over the free space of the store.
-struct ErasePass {
-    scrub: Scrub,
-    /// The last purge whose blocks were removed before the pass began.
+/// The events that have freed space, up to one moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Removals {
+    /// The last purge whose blocks were removed.
     purge_id: u64,
+    sweep_count: u64,
+    /// Whether the records that a crash has torn were removed.
+    is_verified: bool,
+}
+
+/// The erasure of the store's free space.
+struct Erasure {
+    scrub: Scrub,
+    /// The removals whose space the scrub includes.
+    covered: Removals,
+    /// Whether the previous attempt has left only space that was in use.
+    awaits_transfers: bool,
 }
 
 impl Purger {
@@ -110,13 +138,18 @@ impl Purger {
         };
         let empty_mark = PurgeMark { formed_at_ms, ..PurgeMark::default() };
         let purger = Arc::new(Self {
+            expiry: Expiry::new(cluster.clone(), store.clone()),
             cluster,
             store,
             path,
             mark: watch::Sender::new(own_mark.unwrap_or(empty_mark)),
             all_purges: RwLock::default(),
             unreported: Mutex::default(),
-            progress: Mutex::default(),
+            obstacle: Mutex::default(),
+            removed_blocks: AtomicU64::new(0),
+            erasing_id: AtomicU64::new(0),
+            left_bytes: AtomicU64::new(0),
+            verified_shards: AtomicUsize::new(0),
         });
 
         if let StoredMark::Missing = stored_mark {
@@ -166,16 +199,45 @@ impl Purger {
         Ok(())
     }
 
-    /// Returns a text for operators about the current step of this node's unfinished purges, or what that step waits for.
-    /// The text is empty if there is no such step.
-    pub(crate) fn progress(&self) -> String {
-        self.progress.lock().clone()
+    /// Returns how far this node is with its unfinished purges.
+    pub(crate) fn progress(&self) -> v1::PurgeProgress {
+        let mark = *self.mark.borrow();
+        let unremoved = self.cluster.purge_plan(mark.removed_id).unwrap_or_default().purges;
+        // Gets refuse the blocks of a served model before their removal (INV-REVOKE).
+        let last_revoked = unremoved.iter().take_while(|purge| purge.model.is_some()).last();
+
+        let is_measured = unremoved.is_empty() && self.erasing_id.load(Ordering::Relaxed) == mark.removed_id;
+        let left_bytes =
+            if is_measured { self.left_bytes.load(Ordering::Relaxed) } else { self.drive_bytes() };
+
+        let verified_percent = 100 * self.verified_shards.load(Ordering::Relaxed) / Store::SHARDS;
+        let step = match self.obstacle.lock().clone() {
+            Some(obstacle) => format!("waiting: {obstacle}"),
+            None if !unremoved.is_empty() => "removing blocks".into(),
+            None if mark.erased_id == mark.removed_id => "waiting for the cluster".into(),
+            None if left_bytes == 0 && verified_percent < 100 => {
+                format!("verifying the records from before its start: {verified_percent}%")
+            }
+            None => "writing zeros".into(),
+        };
+        v1::PurgeProgress {
+            step,
+            revoked_purge_id: last_revoked.map_or(mark.removed_id, |purge| purge.id),
+            removed_blocks: self.removed_blocks.load(Ordering::Relaxed),
+            left_bytes,
+        }
     }
 
     /// Carries out all purges, and never returns. Removing and erasing run concurrently, so that new purges free their
     /// space at once, even while an earlier one waits for a drive.
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.remove_blocks(), self.erase_space());
+        tokio::join!(
+            self.remove_blocks(),
+            self.expiry.run(),
+            self.verify_records(),
+            self.erase_space(),
+            self.report_purges()
+        );
     }
 
     /// Polls the cluster for new purges. After each one, updates the list that [`Self::check_put`] uses, and removes the
@@ -195,13 +257,14 @@ impl Purger {
     }
 
     /// Removes the blocks of the purges in `plan` that this node has not carried out yet, and records them as removed in
-    /// the mark. That wakes [`Self::erase_space`], which erases their bytes and reports the purges.
+    /// the mark. [`Self::erase_space`] then erases their bytes.
     async fn remove_unfinished(self: &Arc<Self>, mut plan: PurgePlan) {
         let removed_id = self.mark.borrow().removed_id;
         plan.purges.retain(|purge| purge.id > removed_id);
         // The report to the cluster counts only the blocks that this node removes now.
         for purge in &mut plan.purges {
             purge.blocks = 0;
+            purge.zeroed_bytes = 0;
         }
         let Some(latest) = plan.purges.last() else { return };
         let latest_id = latest.id;
@@ -214,6 +277,7 @@ impl Purger {
             plan = self.remove(plan).await;
         }
 
+        self.removed_blocks.store(plan.purges.iter().map(|purge| purge.blocks).sum(), Ordering::Relaxed);
         self.unreported.lock().extend(plan.purges);
         self.save(move |mark| mark.removed_id = latest_id).await;
     }
@@ -221,7 +285,6 @@ impl Purger {
     /// Removes the blocks of a plan from the store durably, and retries until that succeeds. Returns the plan with the
     /// number of removed blocks added to each purge.
     async fn remove(self: &Arc<Self>, plan: PurgePlan) -> PurgePlan {
-        self.set_progress("removing blocks".into());
         self.repeat(plan, Self::try_remove).await
     }
 
@@ -235,50 +298,101 @@ impl Purger {
         })
     }
 
-    /// Erases the free space after each removal, and reports the finished purges to the cluster. Never returns.
+    /// Waits until an erasure is needed, and then verifies all records of the previous run. After a crash, they may
+    /// contain parts of other blocks.
+    async fn verify_records(&self) {
+        while !self.has_unerased_purge() && self.expiry.sweep_count() == 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let shards = futures::stream::iter(0..Store::SHARDS);
+        shards.for_each_concurrent(VERIFYING_READS, |shard| self.verify_shard(shard)).await;
+    }
+
+    async fn verify_shard(&self, shard: usize) {
+        while self.store.verify_recovered_blocks(shard).await.is_err() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        self.verified_shards.fetch_add(1, Ordering::Release);
+        // A shard without such records never waits, and would keep the thread.
+        tokio::task::yield_now().await;
+    }
+
+    /// Erases the free space after each removal, and records the finished purges in the mark. Never returns.
     async fn erase_space(self: &Arc<Self>) {
-        let mut marks = self.mark.subscribe();
-        let mut reported_id = 0;
+        let covered = Removals { purge_id: self.mark.borrow().erased_id, sweep_count: 0, is_verified: false };
+        let scrub = self.blocking(|this| this.store.begin_scrub()).await;
+        let mut erasure = Erasure { scrub, covered, awaits_transfers: false };
+        let mut counted_bytes = 0;
         loop {
-            let mark = match marks.wait_for(|mark| mark.removed_id > reported_id).await {
-                Ok(mark) => *mark,
-                Err(_) => return,
-            };
-            // After a restart, the space may be erased already, and only the report is repeated.
-            if mark.erased_id < mark.removed_id {
-                self.erase(mark.removed_id).await;
+            if !self.has_unerased_purge() {
+                // The zeros until now are not the cost of a purge.
+                counted_bytes = self.store.zeroed_bytes();
             }
-            reported_id = self.mark.borrow().erased_id;
-            self.report_erased(reported_id).await;
+            if self.removals() == erasure.covered {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            erasure = self.repeat(erasure, Self::try_erase).await;
+
+            let Removals { purge_id, is_verified, .. } = erasure.covered;
+            if is_verified && purge_id > self.mark.borrow().erased_id {
+                let total_bytes = self.store.zeroed_bytes();
+                self.record_erased(purge_id, total_bytes - counted_bytes).await;
+                counted_bytes = total_bytes;
+            }
         }
     }
 
-    /// Erases the store's free space, which may still contain the bytes of removed blocks, and retries until that
-    /// succeeds. Then records the purge `removed_id` as erased, or a later purge whose blocks were removed before the
-    /// last attempt began.
-    async fn erase(self: &Arc<Self>, removed_id: u64) {
-        let pass = ErasePass { scrub: self.store.begin_scrub(), purge_id: removed_id };
-        let purge_id = self.repeat(pass, Self::try_erase).await.purge_id;
+    /// Records that all purges up to `purge_id` are finished here, and the zeros that they have cost.
+    async fn record_erased(self: &Arc<Self>, purge_id: u64, zeroed_bytes: u64) {
+        {
+            let mut unreported = self.unreported.lock();
+            match unreported.iter_mut().find(|purge| purge.id == purge_id) {
+                Some(purge) => purge.zeroed_bytes = zeroed_bytes,
+                // A previous run has removed the blocks.
+                None => unreported.push(v1::Purge { id: purge_id, zeroed_bytes, ..Default::default() }),
+            }
+        }
         self.save(move |mark| mark.erased_id = purge_id).await;
-        tracing::info!(purge_id, "the purged blocks are erased");
+        tracing::info!(purge_id, zeroed_bytes, "the purged blocks are erased");
     }
 
-    /// Makes one attempt to finish erasing the free space, from where the previous attempt has stopped. If another purge
-    /// has removed blocks since `pass` began, the pass starts again and covers that purge too. Blocks the thread.
-    fn try_erase(&self, pass: &mut ErasePass) -> Result<(), EraseError> {
-        // A later purge may have freed space that this pass has visited already. Its bytes on the working drives must not
-        // remain while this pass waits for a drive that is out of service.
-        let removed_id = self.mark.borrow().removed_id;
-        if pass.purge_id != removed_id {
-            *pass = ErasePass { scrub: self.store.begin_scrub(), purge_id: removed_id };
+    /// Makes one attempt to finish erasing the free space, from where the previous attempt has stopped. Blocks the thread.
+    fn try_erase(&self, erasure: &mut Erasure) -> Result<(), EraseError> {
+        // The bytes of later removals must not remain on the working drives while the erasure waits for a failed one.
+        let mut removals = self.removals();
+        if erasure.awaits_transfers && self.has_unerased_purge() {
+            // Each extension finds new transfers, so frequent sweeps would keep the purge from ending.
+            removals.sweep_count = erasure.covered.sweep_count;
         }
-        pass.scrub.run(|left_bytes| self.set_progress(format!("{} MiB left to erase", left_bytes >> 20)))?;
+        if removals != erasure.covered {
+            erasure.scrub.extend();
+            erasure.covered = removals;
+            self.left_bytes.store(self.drive_bytes(), Ordering::Relaxed);
+            self.erasing_id.store(removals.purge_id, Ordering::Relaxed);
+        }
+        let result = erasure.scrub.run(&self.left_bytes);
+        erasure.awaits_transfers = matches!(result, Err(EraseError::InUse(_)));
+        result?;
 
         // A disk tier that is not open may still have the purged bytes.
         if let Some(folder) = self.unopened_tier() {
             return Err(EraseError::TierOff(folder));
         }
         Ok(())
+    }
+
+    /// Reports each finished purge to the cluster, and the last one again after a restart. Never returns.
+    async fn report_purges(&self) {
+        let mut marks = self.mark.subscribe();
+        let mut reported_id = 0;
+        loop {
+            reported_id = match marks.wait_for(move |mark| mark.erased_id > reported_id).await {
+                Ok(mark) => mark.erased_id,
+                Err(_) => return,
+            };
+            self.report_erased(reported_id).await;
+        }
     }
 
     /// Reports to the cluster that all purges up to `erased_id` are finished here. Repeats the report until it succeeds.
@@ -290,10 +404,9 @@ impl Purger {
             let Err(error) = self.cluster.report_purges(erased_id, finished.clone(), deadline).await else {
                 break;
             };
-            self.set_progress(format!("erased, but not reported: {error}"));
+            tracing::debug!(%error, "cannot report the finished purges");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        self.set_progress(String::new());
     }
 
     /// Runs `step` on a blocking thread until it succeeds, and returns `state` as the attempts have left it. After each
@@ -312,11 +425,14 @@ impl Purger {
             let (result, returned_state) = attempt.await;
             state = returned_state;
 
+            *self.obstacle.lock() = result.as_ref().err().map(ToString::to_string);
             let Err(error) = result else { return state };
-            self.set_progress(format!("waiting: {error}"));
             let pause = match error {
                 EraseError::InUse(_) => POLL_INTERVAL,
-                _ => RETRY_DELAY,
+                _ => {
+                    tracing::warn!(%error, "removed blocks cannot be erased yet");
+                    RETRY_DELAY
+                }
             };
             tokio::time::sleep(pause).await;
         }
@@ -372,8 +488,22 @@ impl Purger {
         self.cluster.time_ms() < purge.id + COPIES_REFUSED_MS
     }
 
-    fn set_progress(&self, text: String) {
-        *self.progress.lock() = text;
+    fn has_unerased_purge(&self) -> bool {
+        let mark = self.mark.borrow();
+        mark.erased_id < mark.removed_id
+    }
+
+    fn removals(&self) -> Removals {
+        Removals {
+            purge_id: self.mark.borrow().removed_id,
+            sweep_count: self.expiry.sweep_count(),
+            is_verified: self.verified_shards.load(Ordering::Acquire) == Store::SHARDS,
+        }
+    }
+
+    /// The capacity of the drives, which limits the zeros of an erasure that has not measured its space yet.
+    fn drive_bytes(&self) -> u64 {
+        if self.store.has_nvme() { self.store.last_tier().capacity_bytes } else { 0 }
     }
 }
 

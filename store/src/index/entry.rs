@@ -1,6 +1,7 @@
 //! The index entry of one block. It is packed, because a store may have hundreds of millions.
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use hearth_proto::v1::BlockRank;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
@@ -22,6 +23,8 @@ const NO_HOST: [u8; 3] = [u8::MAX; 3];
 const NEVER: u32 = 0;
 /// Unit of `expires`: a tenth of a second, with which 32 bits last for 13 years.
 const EXPIRY_UNIT_US: u64 = 100_000;
+/// Unit of `created`: a second.
+const CREATION_UNIT_US: u64 = 1_000_000;
 
 // The bits of `flags`.
 const VERIFIED: u8 = 1;
@@ -52,12 +55,14 @@ pub(crate) struct IndexEntry {
     pub(crate) used_at: Tick,
     /// The end of the retention, in units of `EXPIRY_UNIT_US` since the store opened, or `NEVER`.
     expires: u32,
+    /// The time of the block's first put on any node, rounded down to units of `CREATION_UNIT_US`.
+    created: u32,
     depth: u16,
     priority: u8,
     flags: u8,
 }
 
-const _: () = assert!(size_of::<Option<IndexEntry>>() <= 76);
+const _: () = assert!(size_of::<Option<IndexEntry>>() <= 80);
 
 /// The state of a block's replica on NVMe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +120,8 @@ pub(crate) struct NewBlock {
     pub(crate) crc32: u32,
     pub(crate) nvme: NvmeReplica,
     pub(crate) retention: BlockRetention,
+    /// The time of the block's first put on any node, on the store's clock.
+    pub(crate) created_us: u64,
     pub(crate) used_at: Tick,
     /// Position in the eviction queues of the NVMe tier, if the block enters it.
     pub(crate) queue_position: QueuePosition,
@@ -137,6 +144,7 @@ impl IndexEntry {
             queue_position: block.queue_position.to_bits(),
             used_at: block.used_at,
             expires: NEVER,
+            created: (block.created_us / CREATION_UNIT_US) as u32,
             depth: 0,
             priority: 0,
             flags: if block.verified { VERIFIED } else { 0 },
@@ -197,7 +205,29 @@ impl IndexEntry {
     pub(crate) fn rank(&self, now_us: u64) -> BlockRank {
         let QueuePosition { segment, queued_at } = self.last_use();
         let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
-        BlockRank::new(self.retention().remaining(now_us), segment.into(), idle_ms)
+        let age_ms = self.age(now_us).as_millis() as u64;
+        BlockRank { age_ms, ..BlockRank::new(self.retention().remaining(now_us), segment.into(), idle_ms) }
+    }
+
+    /// The time of the block's first put on any node, on the store's clock.
+    pub(crate) fn created_us(&self) -> u64 {
+        u64::from(self.created) * CREATION_UNIT_US
+    }
+
+    /// The time since the block's first put on any node.
+    pub(crate) fn age(&self, now_us: u64) -> Duration {
+        Duration::from_micros(now_us.saturating_sub(self.created_us()))
+    }
+
+    /// Adopts the time of the first put of another copy, if that is earlier. Returns true if the entry has changed.
+    pub(crate) fn merge_creation(&mut self, created_us: u64) -> bool {
+        let created = (created_us / CREATION_UNIT_US) as u32;
+        // Each node rounds down. Without the margin of one unit, two copies would make each other older with each exchange.
+        let is_earlier = created + 1 < self.created;
+        if is_earlier {
+            self.created = created;
+        }
+        is_earlier
     }
 
     pub(crate) fn set_queue_position(&mut self, queue_position: QueuePosition) {
@@ -403,6 +433,7 @@ mod tests {
             crc32: 6,
             nvme: NvmeReplica::Stored(SECTORS_MAX - 1),
             retention,
+            created_us: 0,
             used_at: Tick::default(),
             queue_position: QueuePosition::from_bits(0),
             verified: false,

@@ -54,6 +54,8 @@ pub enum EvictionReason {
     LongerBlock(Priority),
     /// Space was needed, and the retention of the block had ended.
     RetentionExpired,
+    /// The block reached the maximum age of its namespace.
+    MaximumAge,
     /// The block's record on disk was damaged.
     Corrupt,
     /// The block's slot held the record of another block, which is possible after a crash.
@@ -131,6 +133,7 @@ impl fmt::Display for EvictionReason {
                 write!(f, "priority {}, and the size of the disk tier was reduced", priority.value())
             }
             Self::RetentionExpired => f.write_str("retention ended, and space was needed"),
+            Self::MaximumAge => f.write_str("maximum age of its namespace"),
             Self::Corrupt => f.write_str("record damaged"),
             Self::Overwritten => f.write_str("slot reused by another block before a crash"),
             Self::ExtentFailed => f.write_str("extent out of service after an I/O error"),

@@ -23,6 +23,7 @@ fn block(n: u32, generation: u64) -> NewBlock {
         crc32: n,
         nvme: NvmeReplica::Stored(n.into()),
         retention: BlockRetention::new(Retention::default(), 0, 0),
+        created_us: 0,
         used_at: Tick::default(),
         queue_position: QueuePosition::from_bits(0),
         verified: true,

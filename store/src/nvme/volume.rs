@@ -13,7 +13,7 @@ use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::planted_bug;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use super::device::{CompletionCallback, Device, Request};
+use super::device::Device;
 use super::format::ExtentLocation;
 use super::growth::{GROWTH_RETRY_MS, GrowthBackoff, GrowthError, lengthen};
 
@@ -209,13 +209,6 @@ impl Volume {
 
     pub(crate) fn device(&self, slab: usize) -> &dyn Device {
         &*self.slabs[slab].device
-    }
-
-    /// Asks the device to discard (TRIM) the contents of an extent. `done` receives the result later.
-    pub(crate) fn discard(&self, extent: u32, done: CompletionCallback) {
-        let first_sector = u64::from(extent) * (self.extent_bytes / SECTOR_BYTES as u64);
-        let SlabOffset { slab, offset } = self.locate(first_sector);
-        self.device(slab).submit(Request::Discard { offset, len: self.extent_bytes, done });
     }
 
     /// The slabs that have more extents than their maximum.

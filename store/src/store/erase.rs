@@ -1,24 +1,26 @@
-//! Erasure: removes selected blocks, and zeroes all space that holds no block.
+//! Erasure: removes selected blocks, and overwrites the old bytes in all space that holds no block.
 //!
 //! Erasing only the records of the removed blocks would not do. Evicted blocks of the same tenant stay readable in free
 //! space until it is reused, and the store no longer knows where.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, Classified, ErrorKind};
+use hearth_proto::{BlockId, Classified, ErrorKind, NamespaceId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Store;
 use crate::arena::space::{ScrubStep, SpaceMap};
-use crate::index::{EvictionReason, IndexEntry, NvmeReplica};
+use crate::error::GetError;
+use crate::index::{BlockVersion, EvictionReason, IndexEntry, NvmeReplica};
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
-use crate::nvme::volume::SlabOffset;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
@@ -26,6 +28,8 @@ use crate::tiers::{Core, NvmeTier};
 const ARENA_STEP_SECTORS: u32 = 256;
 /// Free sectors of a drive that are erased at a time: 32 MiB.
 const DRIVE_STEP_SECTORS: u32 = 8_192;
+/// Timeout of the read that verifies a record. The read has the lowest urgency, and the caller repeats it.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why an erasure is not complete. The caller repeats the call.
 #[derive(Debug, thiserror::Error)]
@@ -40,11 +44,16 @@ pub enum EraseError {
     #[error("{0} cannot be erased: {1}; replace it, and destroy it")]
     Io(PathBuf, #[source] io::Error),
     /// The store was opened without its disk tier, whose folder this is.
-    #[error("the disk tier in {0} is switched off; restart with it, or delete that folder and its slabs")]
+    #[error(
+        "the disk tier in {0} is switched off; restart with it, or overwrite its slabs and delete that folder"
+    )]
     TierOff(PathBuf),
     /// Some of the space is in use by transfers.
     #[error("{0} bytes are being transferred or read by clients")]
     InUse(u64),
+    /// The system has refused a thread.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] io::Error),
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
@@ -56,21 +65,19 @@ impl Classified for EraseError {
     }
 }
 
-/// The space of a store that may still hold the bytes of blocks that were removed or evicted before [`Store::begin_scrub`].
+/// The space of a store that may still hold the bytes of blocks that were removed or evicted.
 pub struct Scrub {
     store: Store,
-    /// The sectors of the arena that are left to erase. Each range is within one extent.
-    arena: Vec<Range<u64>>,
-    /// The sectors of the drives that are left to erase. Each range is within one extent.
-    drives: Vec<Range<u64>>,
+    arena: UnerasedSectors,
+    /// One entry for each drive.
+    drives: Vec<UnerasedSectors>,
+    /// The rounds up to which the changed extents of the arena and of the drives were listed.
+    arena_round: u64,
+    drives_round: u64,
 }
 
-/// The progress of one call of [`Scrub::run`].
-struct ScrubProgress<'a> {
-    core: &'a Core,
-    remaining_bytes: u64,
-    report: &'a mut dyn FnMut(u64),
-}
+/// The sectors that are left to erase, by extent.
+type UnerasedSectors = BTreeMap<u32, Vec<Range<u64>>>;
 
 impl Store {
     /// Removes the selected blocks from all tiers, also pinned ones. Their space is free when this returns, and the removal
@@ -84,157 +91,326 @@ impl Store {
             let ids: Vec<BlockId> = shard.entries().map(IndexEntry::id).collect();
             drop(shard);
             for id in &ids {
-                if !is_selected(id) {
-                    continue;
-                }
-                let removed = core.remove_from_tiers(id, EvictionReason::Removed, |_| true);
-                // The removal has queued the deletion of a durable replica, but not that of a pending one.
-                if let Some(removed) = removed
-                    && removed.nvme == NvmeReplica::Pending
-                    && let Some(nvme) = &core.nvme
-                {
-                    // A closed store is reported below.
-                    let _ = nvme.mailbox.send(WriterMessage::Delete { version: removed.version, done: None });
+                if is_selected(id) {
+                    core.remove_for_erasure(id, EvictionReason::Removed, |_| true);
                 }
             }
         }
-
-        let Some(nvme) = &core.nvme else { return Ok(()) };
-        let (done, committed) = oneshot::channel();
-        nvme.mailbox.send(WriterMessage::AwaitDeletion { done }).map_err(|_| EraseError::Closed)?;
-        committed.blocking_recv().map_err(|_| EraseError::Index)
+        core.await_deletions()
     }
 
-    /// Prepares the erasure of all space that holds no block, by listing the extents of both tiers. Nothing is erased
-    /// until [`Scrub::run`].
-    pub fn begin_scrub(&self) -> Scrub {
+    /// Removes the blocks that have reached the age given for their namespace, as [`Store::remove_all`] does. The age of a
+    /// block counts from its first put on any node. The call also records the time on disk, so that no block is younger
+    /// after a restart than it is now, whatever the wall clock does.
+    ///
+    /// # Errors
+    /// The errors of [`Store::remove_all`].
+    pub fn remove_older_than(&self, ages: &BTreeMap<NamespaceId, Duration>) -> Result<(), EraseError> {
         let core = self.core();
-        let mut drives = Vec::new();
+        let now_us = core.clock.now_us();
+        let is_too_old =
+            |entry: &IndexEntry| ages.get(&entry.id().namespace).is_some_and(|age| entry.age(now_us) >= *age);
         if let Some(nvme) = &core.nvme {
-            let extents = extent_ranges(&nvme.space);
-            for (sectors, stripe) in extents.into_iter().zip(nvme.volume.stripes()) {
-                // A missing extent has no stripe.
-                if stripe.is_some() {
-                    drives.push(sectors);
+            nvme.mailbox.send(WriterMessage::SaveClock).map_err(|_| EraseError::Closed)?;
+        }
+        for shard in core.index.shards() {
+            let ids: Vec<BlockId> =
+                shard.entries().filter(|entry| is_too_old(entry)).map(IndexEntry::id).collect();
+            drop(shard);
+            for id in &ids {
+                core.remove_for_erasure(id, EvictionReason::MaximumAge, is_too_old);
+            }
+        }
+        core.await_deletions()
+    }
+
+    /// Reads the records of a previous run that were not verified yet, and frees those that are not intact. `shard` must
+    /// be below [`Store::SHARDS`].
+    ///
+    /// After a crash, the index may name a record that another block has overwritten in part or in full. A scrub skips
+    /// the records of stored blocks, so it is complete only if it was extended after this call for all shards.
+    ///
+    /// # Errors
+    /// [`GetError`]. A repeated call continues with the remaining records.
+    pub async fn verify_recovered_blocks(&self, shard: usize) -> Result<(), GetError> {
+        let index = &self.core().index;
+        let versions: Vec<BlockVersion> = index
+            .shard_at(shard)
+            .entries()
+            .filter(|entry| !entry.is_verified())
+            .map(IndexEntry::version)
+            .collect();
+        for version in versions {
+            let is_intact = self.read_copy(&version.id, Instant::now() + VERIFY_TIMEOUT).await?.is_some();
+            if is_intact && let Some(entry) = index.shard(&version.id).entry_of_version(&version) {
+                entry.set_verified();
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares the erasure of all blocks that were removed or evicted until now. Nothing is erased until [`Scrub::run`].
+    pub fn begin_scrub(&self) -> Scrub {
+        let drives = vec![UnerasedSectors::new(); self.inner.drives.len()];
+        let mut scrub = Scrub {
+            store: self.clone(),
+            arena: UnerasedSectors::new(),
+            drives,
+            arena_round: 0,
+            drives_round: 0,
+        };
+        scrub.extend();
+        scrub
+    }
+
+    /// Overwrites the extents that [`Store::apply_capacity`] has withdrawn, and then returns them to the file system.
+    /// Blocks the caller.
+    ///
+    /// # Errors
+    /// [`EraseError`] for one of the extents that are left. The others are returned.
+    pub fn return_withdrawn_space(&self) -> Result<(), EraseError> {
+        let Some(nvme) = &self.core().nvme else { return Ok(()) };
+        let mut result = Ok(());
+        for (slab, drive) in self.inner.drives.iter().enumerate() {
+            let eraser = DriveEraser { core: self.core(), nvme, drive };
+            for extent in nvme.volume.extents_of(slab) {
+                let is_withdrawn = nvme.space.lock().is_withdrawn(extent);
+                if is_withdrawn && let Err(error) = eraser.deallocate(extent) {
+                    result = Err(error);
                 }
             }
         }
-        Scrub { store: self.clone(), arena: extent_ranges(core.arena.space()), drives }
+        result
+    }
+
+    /// The zeros that the store has written to its drives since it opened, in bytes.
+    pub fn zeroed_bytes(&self) -> u64 {
+        self.core().counters.zeroed_bytes.value()
     }
 }
 
 impl Scrub {
-    /// Erases the free space that earlier calls have not erased yet, while the store keeps serving. Blocks the caller.
-    /// After each extent, `report` receives the number of bytes that remain.
+    /// Adds the blocks that were removed or evicted since the scrub began or was last extended.
+    pub fn extend(&mut self) {
+        let core = self.store.core();
+        self.arena.extend(changed_sectors(core.arena.space(), &mut self.arena_round));
+
+        let Some(nvme) = &core.nvme else { return };
+        let changed = changed_sectors(&nvme.space, &mut self.drives_round);
+        let stripes = nvme.volume.stripes();
+        for (extent, ranges) in changed {
+            // A missing extent has no stripe.
+            if let Some(stripe) = stripes[extent as usize] {
+                self.drives[usize::from(stripe)].insert(extent, ranges);
+            }
+        }
+    }
+
+    /// Erases the space that earlier calls have not erased yet, on all drives at once, while the store keeps serving.
+    /// Blocks the caller. `left_bytes` follows the space on the drives that is left, which is the most that the scrub
+    /// still writes.
     ///
     /// # Errors
     /// [`EraseError`] for the part that is still left. Everything else is erased, and the next call continues.
-    pub fn run(&mut self, mut report: impl FnMut(u64)) -> Result<(), EraseError> {
-        let core = self.store.core();
-        let remaining_bytes = self.arena.iter().chain(&self.drives).map(bytes_of).sum();
-        let mut progress = ScrubProgress { core, remaining_bytes, report: &mut report };
+    pub fn run(&mut self, left_bytes: &AtomicU64) -> Result<(), EraseError> {
+        let core = &**self.store.core();
+        let Some(nvme) = &core.nvme else { return scrub_arena(core, &mut self.arena) };
+        nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
 
-        scrub(core.arena.space(), &mut self.arena, ARENA_STEP_SECTORS, &mut progress, |sectors| {
-            core.arena.erase(sectors);
-            Ok(())
-        })?;
-        if let Some(nvme) = &core.nvme {
-            nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
-            scrub_drives(nvme, &self.store.inner.drives, &mut self.drives, &mut progress)?;
+        let mut sizes = BTreeMap::new();
+        for (extent, ranges) in self.drives.iter().flatten() {
+            let sectors: u64 = ranges.iter().map(|range| nvme.space.lock().unowned_sectors(range)).sum();
+            sizes.insert(*extent, sectors * SECTOR_BYTES as u64);
         }
+        left_bytes.store(sizes.values().sum(), Ordering::Relaxed);
+        let on_erased = |extent: u32| {
+            left_bytes.fetch_sub(sizes[&extent], Ordering::Relaxed);
+        };
 
-        if progress.remaining_bytes > 0 {
-            return Err(EraseError::InUse(progress.remaining_bytes));
-        }
-        Ok(())
+        std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for (drive, unerased) in self.store.inner.drives.iter().zip(&mut self.drives) {
+                let eraser = DriveEraser { core, nvme, drive };
+                let builder = std::thread::Builder::new().name("hearth-erase".into());
+                let thread = builder.spawn_scoped(scope, move || eraser.scrub(unerased, on_erased));
+                threads.push(thread.map_err(EraseError::Thread)?);
+            }
+            let mut result = scrub_arena(core, &mut self.arena);
+            for thread in threads {
+                result = worse_of(result, thread.join().expect("erasing does not panic"));
+            }
+            result
+        })
     }
 }
 
-/// Erases the free sectors in `ranges` on the drives, syncs the drives, and deletes damaged slab files that were set
-/// aside. Afterwards `ranges` has the sectors that are left for a later call. A failure does not stop the remaining work;
-/// the last failure is returned.
-fn scrub_drives(
-    nvme: &NvmeTier,
-    drives: &[Arc<Drive>],
-    ranges: &mut Vec<Range<u64>>,
-    progress: &mut ScrubProgress<'_>,
-) -> Result<(), EraseError> {
-    let initial_ranges = ranges.clone();
-    let mut result = scrub(&nvme.space, ranges, DRIVE_STEP_SECTORS, progress, |sectors| {
-        let SlabOffset { slab, offset } = nvme.volume.locate(sectors.start);
-        let erased = with_file(&drives[slab], |file| file.erase(offset, bytes_of(&sectors)));
-        nvme.space.lock().release(sectors.start);
-        erased
-    });
+/// Erases the sectors of one drive.
+struct DriveEraser<'a> {
+    core: &'a Core,
+    nvme: &'a NvmeTier,
+    drive: &'a Drive,
+}
 
-    for drive in drives {
-        let finished = with_file(drive, |file| {
-            file.sync()?;
-            delete_damaged_copies(&drive.path)
-        });
-        if let Err(error) = finished {
-            // After a failed sync, the erased ranges may have their old contents again (INV-EIO).
-            if matches!(error, EraseError::Io(..)) {
-                ranges.clone_from(&initial_ranges);
+impl DriveEraser<'_> {
+    /// Erases the free sectors in `unerased` durably, and the damaged slab files that were set aside. Afterwards
+    /// `unerased` has the sectors that are left. `on_erased` receives each finished extent.
+    fn scrub(&self, unerased: &mut UnerasedSectors, on_erased: impl Fn(u32)) -> Result<(), EraseError> {
+        // A drive that is out of service may have blocks even if the store knows none of its extents.
+        self.drive.slab()?;
+        let mut left = unerased.clone();
+        let mut result = Ok(());
+        for (extent, ranges) in &mut left {
+            match self.erase(ranges) {
+                Ok(()) => on_erased(*extent),
+                failure => result = worse_of(result, failure),
             }
-            result = Err(error);
+        }
+
+        // After a failed sync, all erased ranges may have their old contents again (INV-EIO).
+        with_file(self.drive, SlabFile::sync)?;
+        left.retain(|_, ranges| !ranges.is_empty());
+        *unerased = left;
+
+        let path = &self.drive.path;
+        erase_damaged_copies(self.core, path).map_err(|error| EraseError::Io(path.clone(), error))?;
+        result
+    }
+
+    /// Erases a withdrawn extent, and returns it to the file system.
+    fn deallocate(&self, extent: u32) -> Result<(), EraseError> {
+        let sectors = self.nvme.space.lock().sectors_of(extent);
+        if !self.nvme.blocks_in_extent(extent).is_empty() {
+            return Err(EraseError::InUse(bytes_of(&sectors)));
+        }
+        self.erase(&mut vec![sectors.clone()])?;
+        let offset = self.nvme.volume.locate(sectors.start).offset;
+        with_file(self.drive, |file| {
+            file.sync()?;
+            file.deallocate(offset, bytes_of(&sectors))
+        })
+    }
+
+    fn erase(&self, ranges: &mut Vec<Range<u64>>) -> Result<(), EraseError> {
+        scrub_extent(self.core, &self.nvme.space, ranges, DRIVE_STEP_SECTORS, |sectors| {
+            let offset = self.nvme.volume.locate(sectors.start).offset;
+            let range = offset..offset + bytes_of(&sectors);
+            let erased =
+                with_file(self.drive, |file| file.erase(range, |bytes| self.core.record_zeros(bytes)));
+            self.nvme.space.lock().release(sectors.start);
+            erased
+        })
+    }
+}
+
+impl Core {
+    /// Counts zeros that were written to a drive. Fails if the store is closed, so that no erasure delays a shutdown.
+    pub(super) fn record_zeros(&self, bytes: u64) -> io::Result<()> {
+        self.counters.zeroed_bytes.add(bytes);
+        self.counters.nvme_written_bytes.add(bytes);
+        if self.is_closed() { Err(io::Error::other(EraseError::Closed)) } else { Ok(()) }
+    }
+
+    /// Removes a block if `may_remove` accepts it, and queues its deletion from the index on disk.
+    fn remove_for_erasure(
+        &self,
+        id: &BlockId,
+        reason: EvictionReason,
+        may_remove: impl FnOnce(&IndexEntry) -> bool,
+    ) {
+        // The removal queues the deletion of a durable replica, but not that of a pending one.
+        if let Some(removed) = self.remove_from_tiers(id, reason, may_remove)
+            && removed.nvme == NvmeReplica::Pending
+            && let Some(nvme) = &self.nvme
+        {
+            // `await_deletions` reports a closed store.
+            let _ = nvme.mailbox.send(WriterMessage::Delete { version: removed.version, done: None });
         }
     }
+
+    /// Blocks until the index on disk has committed all queued deletions.
+    fn await_deletions(&self) -> Result<(), EraseError> {
+        let Some(nvme) = &self.nvme else { return Ok(()) };
+        let (done, committed) = oneshot::channel();
+        nvme.mailbox.send(WriterMessage::AwaitDeletion { done }).map_err(|_| EraseError::Closed)?;
+        committed.blocking_recv().map_err(|_| EraseError::Index)
+    }
+}
+
+/// Erases the free sectors in `unerased` of the arena. Afterwards `unerased` has the sectors that were in use.
+fn scrub_arena(core: &Core, unerased: &mut UnerasedSectors) -> Result<(), EraseError> {
+    let mut result = Ok(());
+    for ranges in unerased.values_mut() {
+        let erased = scrub_extent(core, core.arena.space(), ranges, ARENA_STEP_SECTORS, |sectors| {
+            core.arena.erase(sectors);
+            Ok(())
+        });
+        result = worse_of(result, erased);
+    }
+    unerased.retain(|_, ranges| !ranges.is_empty());
     result
 }
 
-/// Erases the free sectors in `ranges` of one tier, at most `step_sectors` at a time, and skips the sectors of stored
-/// blocks. Afterwards `ranges` has the sectors that were in use or could not be erased. Stops early if the store closes.
+/// Erases the free sectors in `ranges` of one extent, at most `step_sectors` at a time, and skips the sectors of stored
+/// blocks. Afterwards `ranges` has the sectors that were in use or could not be erased, and the call fails if there are any.
 ///
-/// `erase` receives sectors that are allocated as a record, and must release that record. Its last failure is returned.
-fn scrub(
+/// `erase` receives sectors that are allocated as a record, and must release that record.
+fn scrub_extent(
+    core: &Core,
     space: &Mutex<SpaceMap>,
     ranges: &mut Vec<Range<u64>>,
     step_sectors: u32,
-    progress: &mut ScrubProgress<'_>,
-    mut erase: impl FnMut(Range<u64>) -> Result<(), EraseError>,
+    erase: impl Fn(Range<u64>) -> Result<(), EraseError>,
 ) -> Result<(), EraseError> {
     let mut result = Ok(());
-    let mut deferred = Vec::new();
-    while let Some(mut range) = ranges.pop() {
+    for mut range in std::mem::take(ranges) {
         while !range.is_empty() {
+            if core.is_closed() {
+                ranges.push(range);
+                return Err(EraseError::Closed);
+            }
             let (step, step_end) = space.lock().begin_scrub(range.clone(), step_sectors);
             let sectors = range.start..step_end;
             range.start = step_end;
-            match step {
-                ScrubStep::Skip => progress.remaining_bytes -= bytes_of(&sectors),
-                ScrubStep::Defer => deferred.push(sectors),
-                ScrubStep::Erase => match erase(sectors.clone()) {
-                    Ok(()) => progress.remaining_bytes -= bytes_of(&sectors),
-                    Err(error) => {
-                        deferred.push(sectors);
-                        result = Err(error);
-                    }
-                },
+            let erased = match step {
+                ScrubStep::Skip => Ok(()),
+                ScrubStep::Defer => Err(EraseError::InUse(bytes_of(&sectors))),
+                ScrubStep::Erase => erase(sectors.clone()),
+            };
+            if erased.is_err() {
+                ranges.push(sectors);
             }
-        }
-
-        (progress.report)(progress.remaining_bytes);
-        if progress.core.is_closed() {
-            break;
+            result = worse_of(result, erased);
         }
     }
-    ranges.append(&mut deferred);
     result
 }
 
-/// The sectors of each extent of a tier.
-fn extent_ranges(space: &Mutex<SpaceMap>) -> Vec<Range<u64>> {
-    let space = space.lock();
-    (0..space.count()).map(|extent| space.sectors_of(extent)).collect()
+/// Combines the results for two parts of the space. A fault takes precedence over sectors in use, which add up.
+fn worse_of(first: Result<(), EraseError>, second: Result<(), EraseError>) -> Result<(), EraseError> {
+    match (first, second) {
+        (Err(EraseError::InUse(first_bytes)), Err(EraseError::InUse(second_bytes))) => {
+            Err(EraseError::InUse(first_bytes + second_bytes))
+        }
+        (Ok(()) | Err(EraseError::InUse(_)), Err(error)) => Err(error),
+        (first, _) => first,
+    }
 }
 
-/// Deletes the former slabs at `path` that were renamed because they were damaged.
-fn delete_damaged_copies(path: &Path) -> io::Result<()> {
+/// Returns the sectors of the extents that have changed after `listed_round`, and advances that value.
+fn changed_sectors(space: &Mutex<SpaceMap>, listed_round: &mut u64) -> UnerasedSectors {
+    let extents = space.lock().changed_extents(listed_round);
+    extents.into_iter().map(|extent| (extent, vec![space.lock().sectors_of(extent)])).collect()
+}
+
+/// Overwrites and deletes the former slabs at `path` that were renamed because they were damaged.
+fn erase_damaged_copies(core: &Core, path: &Path) -> io::Result<()> {
     let prefix = format!("{}.damaged-", path.file_name().unwrap_or_default().display());
     let folder = path.with_file_name(".");
     for entry in std::fs::read_dir(folder)?.flatten() {
         if entry.file_name().to_string_lossy().starts_with(&prefix) {
+            let file = SlabFile::open(&entry.path()).map_err(io::Error::other)?;
+            file.erase(0..file.len_bytes(), |bytes| core.record_zeros(bytes))?;
+            file.sync()?;
             std::fs::remove_file(entry.path())?;
         }
     }

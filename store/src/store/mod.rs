@@ -310,8 +310,9 @@ impl Store {
         is_stored
     }
 
-    /// Reduces the NVMe tier to its configured size, if that was larger before: evicts the least valuable blocks and
-    /// returns the disk space. Call it after opening the store and pinning its blocks. Returns the number of evicted blocks.
+    /// Reduces the NVMe tier to its configured size, if that was larger before: evicts the least valuable blocks.
+    /// Call it after opening the store and pinning its blocks, and then [`Store::return_withdrawn_space`].
+    /// Returns the number of evicted blocks.
     ///
     /// # Errors
     /// [`CapacityError`]: pinned blocks take more space. The tier is then as small as possible.

@@ -79,9 +79,10 @@ impl RankedBlock {
         }
     }
 
-    /// Adds `time` to the time for which the block has been unused.
+    /// Adds `time` to the age of the block, and to the time for which it has been unused.
     pub(super) fn aged_by(mut self, time: Duration) -> Self {
         self.rank.idle_ms += time.as_millis() as u64;
+        self.rank.age_ms += time.as_millis() as u64;
         self
     }
 
@@ -272,13 +273,14 @@ impl Store {
 
     /// Applies the rank that another node reports for a block. Returns false if no tier holds the block.
     ///
-    /// The rank of a copy contributes a later use and a stronger retention. A lookup by an engine contributes only its
-    /// use, which this node then passes on to the other copies. A retention that a client has set applies as in
-    /// [`Store::retain`].
+    /// The rank of a copy contributes a higher age, a later use and a stronger retention. A lookup by an engine
+    /// contributes only its use, which this node then passes on to the other copies. A retention that a client has
+    /// set applies as in [`Store::retain`].
     pub fn update_rank(&self, id: &BlockId, rank: &v1::BlockRank, source: v1::RankSource) -> bool {
         let core = self.core();
         match source {
             v1::RankSource::Copy => {
+                core.merge_age(id, rank);
                 core.merge_retention(id, rank);
                 core.merge_last_use(id, rank)
             }

@@ -314,6 +314,10 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         crc32: request.crc32.expect("the put of a new block has bytes"),
         nvme: if write_time == WriteTime::Now { NvmeReplica::Pending } else { NvmeReplica::Absent },
         retention: request.retention,
+        created_us: match &request.origin {
+            PutOrigin::Client => request.now_us,
+            PutOrigin::Copy(_, rank) => rank.created_us(request.now_us),
+        },
         used_at: host_position.queued_at,
         queue_position,
         verified: true,
@@ -395,6 +399,7 @@ async fn finish_repeated_put(
     deadline: Instant,
 ) -> Result<PutOutcome, PutError> {
     if let PutOrigin::Copy(_, rank) = &request.origin {
+        core.merge_age(&request.id, rank);
         core.merge_last_use(&request.id, rank);
         core.merge_retention(&request.id, rank);
     } else if existing.retention_changes {

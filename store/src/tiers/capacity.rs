@@ -1,6 +1,5 @@
 //! Makes the NVMe tier smaller after its configured size was reduced.
 
-use super::nvme::write::WriterMessage;
 use super::victims::NvmeCandidates;
 use super::{Core, NvmeTier};
 use crate::error::CapacityError;
@@ -10,8 +9,8 @@ use crate::nvme::volume::OversizedSlab;
 use crate::tiers::evictor::EvictableBlocks;
 
 impl Core {
-    /// Withdraws the extents beyond the configured size, those with the least valuable blocks first. The durability thread
-    /// then returns their space to the file system. Returns the number of evicted blocks.
+    /// Withdraws the extents beyond the configured size, those with the least valuable blocks first.
+    /// Returns the number of evicted blocks.
     pub(crate) fn apply_capacity(&self) -> Result<u64, CapacityError> {
         let Some(nvme) = &self.nvme else { return Ok(0) };
         let mut evicted_count = 0;
@@ -79,10 +78,6 @@ impl Core {
                 evicted_count += 1;
             }
         }
-        drop(evictor);
-
-        // The durability thread discards the extent. Fails only if the store is closed.
-        let _ = nvme.mailbox.send(WriterMessage::ExtentWithdrawn);
         evicted_count
     }
 }

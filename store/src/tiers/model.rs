@@ -98,6 +98,7 @@ impl TierModel {
             crc32: 0,
             nvme: NvmeReplica::Stored(sector),
             retention,
+            created_us: 0,
             used_at: queue_position.queued_at,
             queue_position,
             verified: true,

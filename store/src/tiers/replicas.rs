@@ -374,6 +374,16 @@ impl Core {
         true
     }
 
+    /// Adopts the age that `rank` reports for a copy on another node, if that copy is older.
+    pub(crate) fn merge_age(&self, id: &BlockId, rank: &BlockRank) {
+        let mut shard = self.index.shard(id);
+        let Some(handle) = shard.find(id) else { return };
+        let has_changed = shard.entry_mut(handle).merge_creation(rank.created_us(self.clock.now_us()));
+        if has_changed {
+            shard.unsaved_ranks.insert(handle);
+        }
+    }
+
     /// Adopts the retention that `rank` reports for a copy on another node, if it has a higher priority than the block
     /// has here, or an equal priority for a longer time.
     pub(crate) fn merge_retention(&self, id: &BlockId, rank: &BlockRank) {

@@ -120,6 +120,8 @@ pub(crate) struct StoreCounters {
     pub(crate) evictions_for_space: Counter,
     /// The sum of the times for which the blocks of `evictions_for_space` had been unused.
     pub(crate) evicted_idle_ms: Counter,
+    /// Zeros that were written to the drives.
+    pub(crate) zeroed_bytes: Counter,
     /// The time of the latest eviction for space.
     pub(crate) full_at_us: Counter,
     /// The bytes that the last tier held at `full_at_us`.

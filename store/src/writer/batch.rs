@@ -35,6 +35,8 @@ pub(super) struct Batch {
     has_failed_extents: bool,
     /// The end of a new reservation of generations.
     pub(super) generations_until: Option<u64>,
+    /// True if the batch is committed even without other changes, because each commit records its time.
+    pub(super) saves_clock: bool,
 }
 
 impl Batch {
@@ -50,6 +52,7 @@ impl Batch {
             && self.generations_until.is_none()
             && self.rank_changes.is_empty()
             && self.extents.is_empty()
+            && !self.saves_clock
     }
 
     /// True if something waits for this commit: a written block for its publication, a call for its deletions, or future
@@ -63,9 +66,12 @@ impl Batch {
         self.has_waiters() || self.has_failed_extents
     }
 
-    /// True if the batch has changes that can wait for a later commit: deletions, ranks or extents.
+    /// True if the batch has changes that can wait for a later commit: deletions, ranks, extents or the time.
     pub(super) fn has_deferred_changes(&self) -> bool {
-        !self.deletes.is_empty() || !self.rank_changes.is_empty() || !self.extents.is_empty()
+        !self.deletes.is_empty()
+            || !self.rank_changes.is_empty()
+            || !self.extents.is_empty()
+            || self.saves_clock
     }
 
     /// True if [`DEFERRED_DELETES_MAX`] deletions have accumulated. They then no longer wait for other changes.

@@ -45,12 +45,6 @@ pub(crate) struct Writer {
     next_batch: Batch,
     /// The changes of the commit in flight.
     committing: Option<Batch>,
-    /// True while a discard is in flight.
-    is_discarding: bool,
-    /// True after a device refused a discard: no further ones are requested.
-    discard_refused: bool,
-    /// True while the space of withdrawn extents has to be returned.
-    is_shrinking: bool,
     encoder: Lz4Encoder,
     /// True from a refused commit until the next successful one, so that the refusal is logged once.
     index_refuses: bool,
@@ -80,9 +74,6 @@ impl Writer {
             backlog: VecDeque::new(),
             next_batch: Batch::default(),
             committing: None,
-            is_discarding: false,
-            discard_refused: false,
-            is_shrinking: false,
             encoder: Lz4Encoder::new(),
             index_refuses: false,
             may_commit: true,
@@ -106,9 +97,9 @@ impl Writer {
         self.shut_down();
     }
 
-    /// True if the durability thread can exit: it was asked to stop, and no write, commit or discard is left.
+    /// True if the durability thread can exit: it was asked to stop, and no write or commit is left.
     pub(crate) fn has_ended(&self) -> bool {
-        let is_idle = self.next_batch.is_empty() && self.committing.is_none() && !self.is_discarding;
+        let is_idle = self.next_batch.is_empty() && self.committing.is_none();
         self.is_stopping && is_idle && self.pending_write_count() == 0
     }
 
@@ -122,11 +113,10 @@ impl Writer {
         let writes = self.pending_write_count();
         let commits = self.committing.is_some() || !self.next_batch.is_empty();
         let backlog = self.backlog.len();
-        let discards = self.is_discarding;
-        format!("{writes} writes, {backlog} without a slot, commits {commits}, discards {discards}")
+        format!("{writes} writes, {backlog} without a slot, commits {commits}")
     }
 
-    /// Performs one round of the durability thread: handles the queued messages, and starts the writes, the discard and
+    /// Performs one round of the durability thread: handles the queued messages, and starts the writes and
     /// the commit that are due. Does not wait for any of them; their results arrive as messages.
     pub(crate) fn run_once(&mut self) {
         let core = Arc::clone(&self.core);
@@ -138,7 +128,6 @@ impl Writer {
 
         self.start_writes(nvme);
         start_waiting_writes(&core, nvme);
-        self.start_discard(nvme);
         self.collect_changed_ranks();
         self.start_commit(nvme);
         self.drop_refused_changes(nvme);
@@ -181,7 +170,7 @@ impl Writer {
             WriterMessage::Committed(result) => self.finish_commit(nvme, result),
             WriterMessage::RetentionChanged(version) => self.next_batch.add_rank_change(version),
             WriterMessage::SaveRanks => self.shards_to_save = SHARDS,
-            WriterMessage::Discarded(extent, result) => self.finish_discard(nvme, extent, result),
+            WriterMessage::SaveClock => self.next_batch.saves_clock = true,
             WriterMessage::Delete { version, done } => self.delete_replica(version, done),
             WriterMessage::AwaitDeletion { done } => {
                 self.next_batch.add_waiter(done);
@@ -195,7 +184,6 @@ impl Writer {
                 notify_waiter(done);
             }
             WriterMessage::DriveReturned { slab, is_new } => self.restore_drive(nvme, slab, is_new),
-            WriterMessage::ExtentWithdrawn => self.is_shrinking = true,
             WriterMessage::ExtentFailed(extent) => {
                 planted_bug!(FailedExtentForgotten => return);
                 if let Some(failed_extent) = nvme.extent_entry(extent, true) {
@@ -256,6 +244,7 @@ impl Writer {
     fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
         for extent in nvme.volume.extents_of(slab) {
             let mut space = nvme.space.lock();
+            space.mark_changed(extent..extent + 1);
             if is_new && space.is_failed(extent) {
                 space.reuse_failed(extent);
                 if let Some(usable_extent) = nvme.extent_entry(extent, false) {
@@ -298,47 +287,12 @@ impl Writer {
     }
 
     /// True if the job that was just taken from the backlog may get a slot once the work in flight has ended. Blocks that
-    /// are being written or committed can then be evicted, and an extent that is being discarded becomes free.
+    /// are being written or committed can then be evicted.
     fn expects_free_space(&self, nvme: &NvmeTier) -> bool {
         // The write queue also counts the jobs without a slot as in flight.
         let jobs_without_slot = self.backlog.len() + 1;
         let has_other_writes = nvme.write_queue.lock().in_flight() > jobs_without_slot;
-        has_other_writes || self.committing.is_some() || self.is_discarding
-    }
-
-    /// Asks the device to discard (TRIM) the old contents of one free extent, unless a discard is in flight. The result
-    /// arrives as a message. While blocks wait to be written, extents are discarded only if the tier is shrinking.
-    fn start_discard(&mut self, nvme: &NvmeTier) {
-        if self.is_discarding || self.discard_refused || self.is_stopping {
-            return;
-        }
-        if !self.is_shrinking && nvme.pending_writes.lock().len() > 0 {
-            return;
-        }
-        let Some(extent) = nvme.space.lock().begin_discard() else {
-            self.is_shrinking = false;
-            return;
-        };
-
-        self.is_discarding = true;
-        let mailbox = Arc::clone(&nvme.mailbox);
-        let done = move |result| {
-            // Fails only if the thread has ended, and then it assigns no extents.
-            let _ = mailbox.send(WriterMessage::Discarded(extent, result));
-        };
-        nvme.volume.discard(extent, Box::new(done));
-    }
-
-    /// Returns an extent to the space map after its discard has ended, whatever the result. If the device has refused the
-    /// discard, no further discards are requested.
-    fn finish_discard(&mut self, nvme: &NvmeTier, extent: u32, result: io::Result<()>) {
-        debug_assert!(self.is_discarding, "a discard that ends was started");
-        self.is_discarding = false;
-        // The error of a stopped device does not show whether the device supports discards.
-        if result.is_err_and(|error| !is_device_stopped(&error)) {
-            self.discard_refused = true;
-        }
-        nvme.space.lock().end_discard(extent);
+        has_other_writes || self.committing.is_some()
     }
 
     /// Makes a record whose commit has succeeded the NVMe replica of its block, which can then be evicted from the arena.

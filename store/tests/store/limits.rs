@@ -161,12 +161,9 @@ async fn a_smaller_capacity_evicts_the_least_valuable_blocks_and_returns_the_spa
         put(&store, n, AckLevel::Durable).await;
     }
     assert!(store.stats().nvme_blocks <= BLOCKS_PER_EXTENT * 3, "the tier does not grow again");
-    let end = soon();
-    while before - blocks_on_disk() < 5 * EXTENT_BYTES as u64 {
-        let returned = before - blocks_on_disk();
-        assert!(std::time::Instant::now() < end, "only {returned} bytes are returned");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    store.return_withdrawn_space().unwrap();
+    let returned = before - blocks_on_disk();
+    assert!(returned >= 5 * EXTENT_BYTES as u64, "only {returned} bytes are returned");
     store.close().await;
     drop(store);
     let (store, report) = open(Some(dir.path()), 1, 3);

@@ -54,7 +54,11 @@ async fn a_purge_covers_forgotten_and_unregistered_weights_and_spares_other_mode
         assert!(is_served(&client, &engine_layout(version)).await);
     }
 
-    let purged = hearth_ok(&cluster.nodes[0].control_address(), &["purge", "--model=m", "-o", "json"]).json();
+    let purged = hearth_ok(
+        &cluster.nodes[0].control_address(),
+        &["purge", "--model=m", "--wait-for-zeros", "-o", "json"],
+    )
+    .json();
 
     assert_eq!(engines_to_empty(&purged), ["trained"]);
     for version in 0..50 {

@@ -208,7 +208,7 @@ async fn two_layouts_of_one_name_have_separate_answers_and_are_erased_together()
 
     hearth(&address, &["put", "/etc/passwd", "--model=m"]).assert_refused("engines serve");
     hearth(&address, &["purge", "--model=n"]).assert_refused(r#"the served names are ["m"]"#);
-    let purged = hearth_ok(&address, &["purge", "--model=m", "-o", "json"]).json();
+    let purged = hearth_ok(&address, &["purge", "--model=m", "--wait-for-zeros", "-o", "json"]).json();
     assert_eq!(purged["purges"][0]["blocks"], 4);
 }
 

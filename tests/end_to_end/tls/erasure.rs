@@ -1,12 +1,15 @@
-//! `hearth namespace delete` and `hearth purge`, checked against the bytes in the nodes' slabs.
+//! `hearth namespace delete`, `hearth purge` and the maximum age, checked against the bytes in the nodes' slabs.
 
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 use hearth_client::{CallError, Chain, Client, RouteError};
 use hearth_harness::blocks::{chain, chain_in, get_all, get_until_found, put_all};
 use hearth_harness::{CertificateAuthority, NodeProcess, TIMEOUT};
+use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
 use hearth_proto::{AckLevel, LayoutId, router};
 use hearth_workload::content;
 
@@ -51,7 +54,8 @@ async fn a_deleted_namespace_leaves_no_bytes_and_other_tenants_keep_theirs() {
         assert!(has_traces(&node, &chain(seed, 20)));
         tenants.push(client);
     }
-    let delete = || hearth(&node.control_address(), &[&tls, "namespace", "delete", "alice"]);
+    let delete =
+        || hearth(&node.control_address(), &[&tls, "namespace", "delete", "alice", "--wait-for-zeros"]);
     delete().assert_printed(0, "no node is pending");
     assert!(!has_traces(&node, &chain(0, 20)) && has_traces(&node, &chain(1, 20)));
     assert_eq!(get_all(&tenants[1], &chain(1, 20), BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len(), 20);
@@ -176,10 +180,13 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
         .report(report_of("forged", Some(forged)), Some(TIMEOUT))
         .await
         .expect("the report is valid");
-    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=other"]);
+    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=other", "--wait-for-zeros"]);
     assert!(has_traces(&node, &blocks));
 
-    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=m", "--namespace=alice"]);
+    hearth_ok(
+        &node.control_address(),
+        &[&tls, "purge", "--model=m", "--namespace=alice", "--wait-for-zeros"],
+    );
     assert!(!has_traces(&node, &blocks));
 }
 
@@ -197,7 +204,7 @@ async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
     hearth(&address, &["purge", "--layout-model=c"]).assert_refused("check the name");
 
     cluster.nodes[2].kill().expect("the node runs");
-    hearth(&address, &["purge", "--layout-model=a"])
+    hearth(&address, &["purge", "--layout-model=a", "--wait-for-zeros"])
         .assert_printed(0, "it erases the blocks when it returns");
     assert!(!has_traces(&cluster.nodes[0], &chains[0]) && has_traces(&cluster.nodes[2], &chains[1]));
     cluster.launch_all().await.expect("the node returns");
@@ -206,7 +213,7 @@ async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
     let drained = cluster.node_id(1).await.expect("the node answers").to_string();
     std::thread::scope(|scope| {
         scope.spawn(|| hearth_ok(&address, &["node", "drain", &drained]));
-        hearth_ok(&address, &["purge", "--layout", &layouts[2].to_string()]);
+        hearth_ok(&address, &["purge", "--layout", &layouts[2].to_string(), "--wait-for-zeros"]);
     });
     for node in &cluster.nodes {
         assert_eq!(chains[..3].iter().position(|blocks| has_traces(node, blocks)), None);
@@ -223,16 +230,72 @@ async fn a_purge_waits_for_a_disk_tier_that_is_switched_off() {
     cluster.nodes[0].kill().expect("the node runs");
     let capacity = std::mem::replace(&mut cluster.nodes[0].options.nvme_capacity, "0".into());
     cluster.launch_all().await.expect("the node returns");
-    let mut purge = hearth_harness::hearth_command(&address)
-        .args(["purge", "--layout-model=a"])
-        .spawn()
-        .expect("it starts");
+    let purge = hearth(&address, &["purge", "--layout-model=a", "--wait-for-zeros", "--timeout-seconds=1"]);
+    purge.assert_printed(1, "the erasure is not complete");
     let status = || hearth(&address, &["purge", "--status"]);
     wait_until("the purge waits", async || status().out.contains("is switched off")).await;
-    purge.kill().and_then(|()| purge.wait()).expect("the command ends");
+    // The revocation does not wait for the zeros.
+    hearth(&address, &["purge", "--all-models"]).assert_printed(0, "revoked on all nodes");
     cluster.nodes[0].kill().expect("the node runs");
     cluster.nodes[0].options.nvme_capacity = capacity;
     cluster.launch_all().await.expect("the node returns");
     wait_until("no node is pending", async || status().code == Some(0)).await;
     assert!(!has_traces(&cluster.nodes[0], &blocks));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_erases_what_a_killed_node_wrote_over_other_blocks_and_states_its_zeros() {
+    let mut cluster = start_nodes(1).await;
+    let address = cluster.nodes[0].control_address();
+    let kept = chain_in(layout_of("kept", 1), 0, 4);
+    let purged = chain_in(layout_of("purged", 1), 0, 4);
+    for blocks in [&kept, &purged] {
+        cluster.put_on(0, blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    }
+    cluster.nodes[0].kill().expect("the node runs");
+    // The node has evicted the first record, and has begun to reuse its space before the index on disk knew that.
+    let mut payload = vec![0; BLOCK];
+    content::fill(&purged.keys()[0], &mut payload);
+    let slab = File::options().write(true).open(cluster.nodes[0].data_dir().join("blocks/blocks.slab"));
+    slab.and_then(|slab| slab.write_all_at(&payload[..4_096], SLAB_DATA_OFFSET_BYTES))
+        .expect("the slab is writable");
+    cluster.launch_all().await.expect("the node returns");
+
+    let report =
+        hearth_ok(&address, &["purge", "--layout-model=purged", "--wait-for-zeros", "-o", "json"]).json();
+    assert!(!has_traces(&cluster.nodes[0], &purged) && has_traces(&cluster.nodes[0], &kept));
+    assert_eq!(report["purges"][0]["zeroed_bytes"], 5 * (BLOCK + 128).next_multiple_of(4_096));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_maximum_age_erases_blocks_that_were_pinned_and_moved_before_it_was_set() {
+    const MAX_AGE: Duration = Duration::from_secs(8);
+    let cluster = start_nodes(2).await;
+    let address = cluster.nodes[0].control_address();
+    let client = cluster.client(0).await.expect("the node answers");
+    let (old, young) = (chain(0, 4), chain(1, 4));
+    cluster.put_on(1, &old, BLOCK, AckLevel::Durable).await.expect("stored");
+    tokio::time::sleep(MAX_AGE).await;
+    client
+        .pin([1; 16], &old, Duration::from_secs(600), Some(TIMEOUT))
+        .await
+        .expect("the blocks fit the quota");
+    let drained = cluster.node_id(1).await.expect("the node answers").to_string();
+    hearth_ok(&address, &["node", "drain", &drained]);
+    assert_eq!(get_until_found(&client, &old, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
+    assert!(has_traces(&cluster.nodes[0], &old));
+
+    hearth_ok(&address, &["namespace", "put", "default", "--max-age", &MAX_AGE.as_secs().to_string()]);
+    put_all(&client, &young, BLOCK, AckLevel::Durable).await.expect("stored");
+    assert_eq!(get_until_found(&client, &young, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
+    assert!(get_all(&client, &old, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.is_empty());
+
+    wait_until("the blocks in use expire", async || {
+        get_all(&client, &young, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.is_empty()
+    })
+    .await;
+    for node in &cluster.nodes {
+        wait_until("the blocks are erased", async || !has_traces(node, &old) && !has_traces(node, &young))
+            .await;
+    }
 }

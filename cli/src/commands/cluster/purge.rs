@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::StreamExt;
 use hearth_client::Client;
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{LayoutId, v1};
@@ -17,8 +17,11 @@ use crate::output;
 
 /// Interval at which the progress of a purge is polled. The command ends up to this time after the purge.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of pending nodes that are asked for their progress.
-const DESCRIBED_NODES_MAX: usize = 16;
+/// Maximum number of pending nodes that are asked for their progress at a time.
+const CONCURRENT_CALLS_MAX: usize = 64;
+/// How long the command follows the erasure without `--wait-for-zeros`. A small erasure ends in this time, and a large one
+/// has usually measured its cost.
+const ERASURE_WAIT: Duration = Duration::from_secs(5);
 
 /// The purges that a report is about.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,10 +33,17 @@ enum ReportedPurges {
 }
 
 /// A node that has not finished a purge.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct PendingNode {
     name: String,
-    /// Empty if the node was not asked.
+    is_running: bool,
+    is_replaced: bool,
+    /// Whether the node has confirmed that it no longer serves the blocks.
+    has_revoked: bool,
+    removed_blocks: u64,
+    /// The most zeros that the node still writes to its drives.
+    left_bytes: u64,
+    nvme_capacity_bytes: u64,
     progress: String,
 }
 
@@ -86,28 +96,31 @@ fn subject_of(namespace: &str, model: Option<&str>) -> String {
 /// replaced has yet to finish one.
 async fn show_earlier_purges(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let state = client.admin().purges().await?;
-    print_state(client, format, &state, ReportedPurges::Earlier).await?;
+    let nodes = describe_pending_nodes(client, &state).await;
+    print_state(client, format, &state, &nodes, ReportedPurges::Earlier).await?;
     Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed })
 }
 
 /// Waits for the purges that `is_followed` selects, and prints their result. Nodes that are down are not awaited.
 ///
-/// The exit status is "failed" if a running node has not finished in time. A finished purge of a tag that has
-/// found no blocks is an error, because the name is probably wrong.
+/// The exit status is "failed" if a running node has not revoked the blocks in time, or with `--wait-for-zeros` has not
+/// overwritten them. A purge of a tag that has found no blocks is an error, because the name is probably wrong.
 pub(crate) async fn follow(
     client: &Client,
     format: OutputFormat,
     is_followed: impl Fn(&v1::Purge) -> bool,
     wait: &PurgeWaitArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let state = wait_for_running_nodes(client, is_followed, wait).await?;
-    print_state(client, format, &state, ReportedPurges::New).await?;
-    if first_running_pending_node(&state).is_some() {
+    let (state, nodes) = wait_for_running_nodes(client, is_followed, wait).await?;
+    print_state(client, format, &state, &nodes, ReportedPurges::New).await?;
+    if nodes.iter().any(|node| is_awaited(node, wait)) {
         return Ok(ExitStatus::Failed);
     }
 
     // Other purges have an empty tag. The cluster has checked the name of their namespace or served model.
-    let has_found_nothing = is_finished(&state) && state.purges.iter().all(|purge| purge.blocks == 0);
+    let may_have_blocks =
+        nodes.iter().any(|node| !node.is_replaced && (!node.has_revoked || node.removed_blocks > 0));
+    let has_found_nothing = !may_have_blocks && state.purges.iter().all(|purge| purge.blocks == 0);
     if has_found_nothing
         && let Some(purge) = state.purges.first()
         && !purge.tag.is_empty()
@@ -118,13 +131,13 @@ pub(crate) async fn follow(
     Ok(ExitStatus::Done)
 }
 
-/// Polls the followed purges until every running node has finished them, or until the time limit in `wait`. Prints
-/// the progress to standard error meanwhile. Returns the last state of these purges, also at the time limit.
+/// Polls the followed purges until no node is awaited, or until the time limit in `wait`. Prints the progress to standard
+/// error meanwhile. Returns the last state of these purges and of their pending nodes, also at the time limit.
 async fn wait_for_running_nodes(
     client: &Client,
     is_followed: impl Fn(&v1::Purge) -> bool,
     wait: &PurgeWaitArgs,
-) -> anyhow::Result<v1::ListPurgesResponse> {
+) -> anyhow::Result<(v1::ListPurgesResponse, Vec<PendingNode>)> {
     let started = Instant::now();
     let mut last_line = String::new();
     loop {
@@ -134,13 +147,23 @@ async fn wait_for_running_nodes(
             .await
             .context("the purge continues; follow it with `hearth purge --status`")?;
         state.purges.retain(&is_followed);
-        let Some(node) = first_running_pending_node(&state) else { return Ok(state) };
-        if started.elapsed().as_secs() >= wait.timeout_seconds {
-            return Ok(state);
+        let nodes = describe_pending_nodes(client, &state).await;
+        let Some(node) = nodes.iter().filter(|node| node.is_running).min_by_key(|node| node.has_revoked)
+        else {
+            return Ok((state, nodes));
+        };
+        let may_end = !is_awaited(node, wait) && started.elapsed() >= ERASURE_WAIT;
+        if may_end || started.elapsed().as_secs() >= wait.timeout_seconds {
+            return Ok((state, nodes));
         }
 
-        let progress = progress_of(client, node).await;
-        let line = format!("pending nodes: {}; {}: {progress}", state.pending_nodes.len(), node.name);
+        let line = format!(
+            "{}; {}: {}, at most {} left",
+            describe_revocation(&nodes),
+            node.name,
+            node.progress,
+            output::format_bytes(node.left_bytes)
+        );
         if line != last_line {
             eprintln!("{line}");
             last_line = line;
@@ -149,9 +172,9 @@ async fn wait_for_running_nodes(
     }
 }
 
-/// Returns the first node that has not finished its purges and is not down.
-fn first_running_pending_node(state: &v1::ListPurgesResponse) -> Option<&v1::Node> {
-    state.pending_nodes.iter().find(|node| node.state() != v1::NodeState::Down)
+/// Whether the command has to wait for a node before it succeeds.
+fn is_awaited(node: &PendingNode, wait: &PurgeWaitArgs) -> bool {
+    node.is_running && (!node.has_revoked || wait.wait_for_zeros)
 }
 
 /// Whether no node is pending, apart from replaced nodes, which have usually lost their disks.
@@ -159,32 +182,72 @@ fn is_finished(state: &v1::ListPurgesResponse) -> bool {
     state.pending_nodes.iter().all(|node| node.is_replaced)
 }
 
-/// Describes how far a pending node is with its purges. Only a running node is asked.
-async fn progress_of(client: &Client, node: &v1::Node) -> String {
+/// Describes how far a pending node is with the purges up to `purge_id`. Only a running node is asked.
+async fn describe_pending_node(client: &Client, node: &v1::Node, purge_id: u64) -> PendingNode {
+    let is_running = !node.is_replaced && node.state() != v1::NodeState::Down;
+    let pending = PendingNode {
+        name: node.name.clone(),
+        is_running,
+        is_replaced: node.is_replaced,
+        ..PendingNode::default()
+    };
     if node.is_replaced {
-        return "replaced; it erases the blocks if it returns".into();
+        return PendingNode { progress: "replaced; it erases the blocks if it returns".into(), ..pending };
     }
-    if node.state() == v1::NodeState::Down {
-        return "down; it erases the blocks when it returns".into();
+    if !is_running {
+        return PendingNode { progress: "down; it erases the blocks when it returns".into(), ..pending };
     }
-    match client.admin().node_status(node).await {
-        Ok(status) if status.purge_progress.is_empty() => "starting".into(),
-        Ok(status) => status.purge_progress,
-        Err(error) => error.to_string(),
+    let status = match client.admin().node_status(node).await {
+        Ok(status) => status,
+        Err(error) => return PendingNode { progress: error.to_string(), ..pending },
+    };
+    let progress = status.purge_progress.unwrap_or_default();
+    PendingNode {
+        has_revoked: progress.revoked_purge_id >= purge_id,
+        removed_blocks: progress.removed_blocks,
+        left_bytes: progress.left_bytes,
+        nvme_capacity_bytes: status.store.map_or(0, |store| store.nvme_capacity_bytes),
+        progress: progress.step,
+        ..pending
     }
 }
 
-/// Returns all pending nodes, and asks the first [`DESCRIBED_NODES_MAX`] of them for their progress.
-async fn describe_pending_nodes(client: &Client, nodes: &[v1::Node]) -> Vec<PendingNode> {
-    let calls = nodes.iter().take(DESCRIBED_NODES_MAX).map(|node| progress_of(client, node));
-    let progress_texts = join_all(calls).await;
+async fn describe_pending_nodes(client: &Client, state: &v1::ListPurgesResponse) -> Vec<PendingNode> {
+    // Without a purge, the node that was asked has not applied the command yet, and nothing is confirmed.
+    let purge_id = state.purges.last().map_or(u64::MAX, |purge| purge.id);
+    let calls: Vec<_> =
+        state.pending_nodes.iter().map(|node| describe_pending_node(client, node, purge_id)).collect();
+    futures::stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await
+}
 
-    let mut pending_nodes = Vec::new();
-    for (index, node) in nodes.iter().enumerate() {
-        let progress = progress_texts.get(index).cloned().unwrap_or_default();
-        pending_nodes.push(PendingNode { name: node.name.clone(), progress });
+/// States which nodes no longer serve the blocks, and names the others.
+fn describe_revocation(nodes: &[PendingNode]) -> String {
+    let missing: Vec<&str> =
+        nodes.iter().filter(|node| !node.has_revoked).map(|node| node.name.as_str()).collect();
+    if missing.is_empty() {
+        "revoked on all nodes".into()
+    } else if nodes.iter().any(|node| node.is_running && !node.has_revoked) {
+        format!("not revoked yet on {}", missing.join(", "))
+    } else {
+        format!("revoked on all running nodes; missing: {}", missing.join(", "))
     }
-    pending_nodes
+}
+
+/// Prints the progress of the pending nodes, and what their zeros cost.
+fn print_pending_nodes(nodes: &[PendingNode]) {
+    let rows = nodes.iter().map(|node| vec![node.name.clone(), node.progress.clone()]);
+    output::print_table(&["PENDING NODE", "PROGRESS"], rows);
+
+    let left_bytes: u64 = nodes.iter().map(|node| node.left_bytes).sum();
+    let capacity_bytes: u64 = nodes.iter().map(|node| node.nvme_capacity_bytes).sum();
+    if left_bytes > 0 && capacity_bytes > 0 {
+        let drive_writes = left_bytes as f64 / capacity_bytes as f64;
+        output::print_line(format_args!(
+            "the running nodes still write at most {} of zeros, which is the wear of {drive_writes:.2} drive writes",
+            output::format_bytes(left_bytes)
+        ));
+    }
+    output::print_line("the erasure is not complete; follow it with `hearth purge --status`");
 }
 
 /// Prints the erased blocks of each purge, the progress of the pending nodes, and the engines that must be emptied.
@@ -192,9 +255,9 @@ async fn print_state(
     client: &Client,
     format: OutputFormat,
     state: &v1::ListPurgesResponse,
+    pending_nodes: &[PendingNode],
     reported: ReportedPurges,
 ) -> anyhow::Result<()> {
-    let pending_nodes = describe_pending_nodes(client, &state.pending_nodes).await;
     let engines = find_engines_to_empty(client, state).await;
 
     if format == OutputFormat::Json {
@@ -204,14 +267,17 @@ async fn print_state(
         return output::print_json(&document);
     }
 
-    let purge_rows = state.purges.iter().map(|purge| vec![purge.subject.clone(), purge.blocks.to_string()]);
-    output::print_table(&["PURGE", "ERASED BLOCKS"], purge_rows);
+    let purge_rows = state.purges.iter().map(|purge| {
+        vec![purge.subject.clone(), purge.blocks.to_string(), output::format_bytes(purge.zeroed_bytes)]
+    });
+    output::print_table(&["PURGE", "ERASED BLOCKS", "ZEROS WRITTEN"], purge_rows);
+    if !state.purges.is_empty() {
+        output::print_line(describe_revocation(pending_nodes));
+    }
     if pending_nodes.is_empty() {
         output::print_line("no node is pending");
     } else {
-        let node_rows = pending_nodes.into_iter().map(|node| vec![node.name, node.progress]);
-        output::print_table(&["PENDING NODE", "PROGRESS"], node_rows);
-        output::print_line("follow these nodes with `hearth purge --status`");
+        print_pending_nodes(pending_nodes);
     }
     print_engines(engines);
     Ok(())
@@ -257,5 +323,5 @@ fn print_engines(engines: Option<Vec<EngineToEmpty>>) {
 
 fn purge_json(purge: &v1::Purge) -> serde_json::Value {
     // The id of a purge is the replicated time of its start.
-    json!({ "subject": purge.subject, "started_at_ms": purge.id, "blocks": purge.blocks })
+    json!({ "subject": purge.subject, "started_at_ms": purge.id, "blocks": purge.blocks, "zeroed_bytes": purge.zeroed_bytes })
 }

@@ -169,6 +169,12 @@ fn check_spec(spec: &v1::NamespaceSpec) -> Result<(), String> {
     if spec.default_duration_ms > limits::RETENTION_MS_MAX {
         return Err(format!("a duration is up to {} ms; 0 is without end", limits::RETENTION_MS_MAX));
     }
+    if spec.max_age_ms > limits::BLOCK_AGE_MS_MAX {
+        return Err(format!(
+            "a maximum age is up to {} seconds; 0 is none",
+            limits::BLOCK_AGE_MS_MAX / 1_000
+        ));
+    }
     if spec.replicas > limits::REPLICAS_MAX {
         return Err(format!("a block has up to {} copies, not {}", limits::REPLICAS_MAX, spec.replicas));
     }

@@ -125,6 +125,7 @@ impl Control {
             }
             if let Some(removal) = removals.iter().find(|removal| removal.id == purge.id) {
                 purge.blocks = purge.blocks.saturating_add(removal.blocks);
+                purge.zeroed_bytes = purge.zeroed_bytes.saturating_add(removal.zeroed_bytes);
             }
         }
         node.purge_id = finished_id;
@@ -138,7 +139,7 @@ impl Control {
 pub(super) fn append(cluster: &mut v1::ClusterRecord, purge: v1::Purge) {
     let id = cluster.time_ms.max(last_purge_id(cluster) + 1);
     cluster.purges.retain(|earlier| earlier.tag != purge.tag || earlier.model != purge.model);
-    cluster.purges.push(v1::Purge { id, blocks: 0, ..purge });
+    cluster.purges.push(v1::Purge { id, blocks: 0, zeroed_bytes: 0, ..purge });
 }
 
 /// The id of the newest purge; zero if there is none.

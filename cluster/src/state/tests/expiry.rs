@@ -184,6 +184,7 @@ fn invalid_namespaces_are_refused() {
         (v1::NamespaceSpec { default_priority: 101, ..spec.clone() }, "0 to 100"),
         (v1::NamespaceSpec { replicas: limits::REPLICAS_MAX + 1, ..spec.clone() }, "copies"),
         (v1::NamespaceSpec { quota_bytes: 5, pin_quota_bytes: 6, ..spec.clone() }, "pin quota"),
+        (v1::NamespaceSpec { max_age_ms: u64::MAX, ..spec.clone() }, "maximum age"),
         (v1::NamespaceSpec { default_duration_ms: u64::MAX, ..spec.clone() }, "without end"),
     ] {
         let refused = apply(&mut state, 1, Body::PutNamespace(v1::PutNamespace { spec: Some(bad) }));

@@ -51,6 +51,7 @@ fn samples() -> Vec<(Body, u32)> {
         purpose: CopyPurpose::Move,
         queue: EvictionQueue::Demoted,
         idle_ms: 0xf1f2_f3f4_f5f6,
+        age_ms: 0xe1e2_e3e4_e5e6,
         is_pinned: true,
     };
     let retain =
@@ -367,12 +368,13 @@ fn any_put_stored() -> impl Strategy<Value = Body> {
 }
 
 fn any_copy_head() -> impl Strategy<Value = CopyHead> {
-    (any::<u32>(), 1..=5_u8, 0..=2_i32, any::<u64>(), any::<bool>()).prop_map(
-        |(namespace, purpose, queue, idle_ms, is_pinned)| CopyHead {
+    (any::<u32>(), 1..=5_u8, 0..=2_i32, any::<u64>(), any::<u64>(), any::<bool>()).prop_map(
+        |(namespace, purpose, queue, idle_ms, age_ms, is_pinned)| CopyHead {
             namespace: NamespaceId(namespace),
             purpose: CopyPurpose::from_wire(purpose).expect("within range"),
             queue: EvictionQueue::try_from(queue).expect("within range"),
             idle_ms,
+            age_ms,
             is_pinned,
         },
     )

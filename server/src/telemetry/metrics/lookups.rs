@@ -95,7 +95,7 @@ pub(crate) fn miss_reason(reason: EvictionReason) -> MissReason {
         | EvictionReason::Moved
         | EvictionReason::CopyUnused
         | EvictionReason::CapacityReduced(_) => MissReason::Evicted,
-        EvictionReason::RetentionExpired => MissReason::Expired,
+        EvictionReason::RetentionExpired | EvictionReason::MaximumAge => MissReason::Expired,
         EvictionReason::Corrupt | EvictionReason::ExtentFailed => MissReason::Corrupt,
         EvictionReason::Overwritten => MissReason::StateLost,
         EvictionReason::Removed => MissReason::Deleted,

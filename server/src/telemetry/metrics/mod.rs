@@ -258,7 +258,7 @@ fn describe_store() {
     );
     describe_counter!(
         "hearth_nvme_written_bytes_total",
-        "Bytes written to NVMe, footers and padding included"
+        "Bytes written to NVMe, including footers, padding and the zeros of erasures"
     );
     describe_counter!("hearth_nvme_written_payload_bytes_total", "Payload bytes written to NVMe");
     describe_gauge!("hearth_nvme_payload_bytes", "Payload bytes of the blocks on NVMe");

@@ -12,8 +12,7 @@
 //! Extents are the units in which a tier grows, shrinks and fails. Records may cross from one extent to the next
 //! where the device continues. The map does no I/O and does not know the contents of records.
 //!
-//! *Invariant*: every sector of an extent in service is in exactly one free run, record or reservation, or it is being
-//! discarded (INV-LEAK).
+//! *Invariant*: every sector of an extent in service is in exactly one free run, record or reservation (INV-LEAK).
 
 mod free_runs;
 mod record_table;
@@ -24,7 +23,6 @@ mod stripes;
 mod tests;
 mod window;
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use free_runs::FreeRuns;
@@ -61,8 +59,8 @@ pub(crate) struct SpaceMap {
     free: FreeRuns,
     records: RecordTable,
     reserved: Option<ReservedRange>,
-    /// Extents that were free at some time since they were last discarded.
-    undiscarded: BTreeSet<u32>,
+    /// Increases whenever a scrub lists the changed extents.
+    scrub_round: u64,
     used_sectors: u64,
 }
 
@@ -71,6 +69,8 @@ struct Extent {
     /// True if the extent begins where the previous one ends on its device.
     continues: bool,
     state: ExtentState,
+    /// The last scrub round in which sectors of the extent were allocated or lost their block; zero if there is none.
+    changed_round: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl SpaceMap {
             free: FreeRuns::default(),
             records: RecordTable::default(),
             reserved: None,
-            undiscarded: BTreeSet::new(),
+            scrub_round: 1,
             used_sectors: 0,
         }
     }
@@ -111,7 +111,7 @@ impl SpaceMap {
             let previous_stripe = self.extents.last().map(|previous| previous.stripe);
             assert!(previous_stripe == Some(stripe), "only a device continues itself");
         }
-        self.extents.push(Extent { stripe, continues, state: ExtentState::Absent });
+        self.extents.push(Extent { stripe, continues, state: ExtentState::Absent, changed_round: 0 });
         self.extents.len() as u32 - 1
     }
 
@@ -187,17 +187,15 @@ impl SpaceMap {
         self.extents[extent as usize].state == ExtentState::Absent
     }
 
-    /// Clears the failure of an extent without records, and schedules the discard of its old contents. The extent stays
+    /// Clears the failure of an extent without records. The extent stays
     /// out of service until [`SpaceMap::put_in_service`].
     pub(crate) fn reuse_failed(&mut self, extent: u32) {
         self.set_state(extent, ExtentState::Absent);
-        self.undiscarded.insert(extent);
     }
 
-    /// Takes an extent out of service because the tier shrinks. Its contents are discarded once its records are released.
+    /// Takes an extent out of service because the tier shrinks.
     pub(crate) fn withdraw(&mut self, extent: u32) {
         self.take_out_of_service(extent, ExtentState::Withdrawn);
-        self.undiscarded.insert(extent);
     }
 
     pub(crate) fn is_in_service(&self, extent: u32) -> bool {
@@ -208,7 +206,7 @@ impl SpaceMap {
         self.extents[extent as usize].state == ExtentState::Failed
     }
 
-    fn is_withdrawn(&self, extent: u32) -> bool {
+    pub(crate) fn is_withdrawn(&self, extent: u32) -> bool {
         self.extents[extent as usize].state == ExtentState::Withdrawn
     }
 
@@ -263,23 +261,17 @@ impl SpaceMap {
             planted_bug!(SectorAllocatedTwice => let end = run.start + u64::from(sectors.div_ceil(2)));
             self.cut_free(run.start..end);
             self.add_record(run.start, sectors);
+            self.mark_changed(self.extents_at(run.start, sectors));
             return Some(run.start);
         }
         None
     }
 
-    /// Frees the sectors of the record that begins at `start`, and schedules the discard of extents that become empty.
+    /// Frees the sectors of the record that begins at `start`.
     /// The caller must no longer read or write the record.
     pub(crate) fn release(&mut self, start: u64) {
         let range = self.remove_record(start).range();
-        self.add_free(range.clone());
-
-        for extent in self.extents_of(range) {
-            // A withdrawn extent has no free runs. `begin_discard` checks whether this was its last record.
-            if self.is_withdrawn(extent) || self.is_free(&self.sectors_of(extent)) {
-                self.undiscarded.insert(extent);
-            }
-        }
+        self.add_free(range);
     }
 
     /// True if at least an eighth of the tier is free, and the free sectors add up to at least `sectors`. The caller asks
@@ -300,6 +292,9 @@ impl SpaceMap {
     /// while the block is in the eviction queues. It lets the caller find the blocks to evict from a range of sectors.
     pub(crate) fn set_owner(&mut self, start: u64, owner: Option<u32>) {
         self.records.set_owner(start, owner);
+        if owner.is_none() {
+            self.mark_changed(self.extents_of_record(start));
+        }
     }
 
     /// The records that lie in an extent, in full or in part.
@@ -334,29 +329,6 @@ impl SpaceMap {
         self.used_sectors * SECTOR_BYTES as u64
     }
 
-    /// Returns an extent without records whose old contents the device should discard (TRIM), or `None` if there is no
-    /// such extent. The sectors of the extent are not free until [`SpaceMap::end_discard`], so that the discard cannot
-    /// erase a new record.
-    pub(crate) fn begin_discard(&mut self) -> Option<u32> {
-        while let Some(extent) = self.undiscarded.pop_first() {
-            let sectors = self.sectors_of(extent);
-            // Records may have been allocated there since it was free.
-            if self.is_free(&sectors) {
-                self.cut_free(sectors);
-                return Some(extent);
-            }
-            if self.is_withdrawn(extent) && self.records_in(extent).next().is_none() {
-                return Some(extent);
-            }
-        }
-        None
-    }
-
-    /// Frees the sectors of an extent whose discard has ended.
-    pub(crate) fn end_discard(&mut self, extent: u32) {
-        self.add_free(self.sectors_of(extent));
-    }
-
     pub(crate) fn sectors_of(&self, extent: u32) -> Range<u64> {
         let start = u64::from(extent) * self.extent_sectors;
         start..start + self.extent_sectors
@@ -368,13 +340,12 @@ impl SpaceMap {
     }
 
     /// Gives an extent a `state` other than `InService`, so that no further record is allocated there. Also ends the
-    /// reservation of a window, and cancels a discard of the extent that has not begun.
+    /// reservation of a window.
     fn take_out_of_service(&mut self, extent: u32, state: ExtentState) {
         // The reserved window may lie in this extent.
         self.end_reservation();
         self.cut_free(self.sectors_of(extent));
         self.set_state(extent, state);
-        self.undiscarded.remove(&extent);
     }
 
     /// Sets the state of an extent and updates the counts of extents.
@@ -431,11 +402,6 @@ impl SpaceMap {
         let record = self.records.remove(start);
         self.used_sectors -= u64::from(record.sectors);
         record
-    }
-
-    /// True if one free run contains the whole range.
-    fn is_free(&self, range: &Range<u64>) -> bool {
-        self.free.at(range.start).is_some_and(|run| run.end >= range.end)
     }
 
     /// Frees the sectors of a range that are in no record.

@@ -40,6 +40,7 @@ impl SpaceMap {
         let ReservedRange { range, .. } =
             self.reserved.take_if(|reserved| reserved.is_for(sectors) && reserved.is_free())?;
         self.add_record(range.start, sectors);
+        self.mark_changed(self.extents_at(range.start, sectors));
         Some(range.start)
     }
 

@@ -16,6 +16,31 @@ pub(crate) enum ScrubStep {
 }
 
 impl SpaceMap {
+    /// Records that these extents may have bytes that belong to no stored block, so that the next scrub visits them.
+    pub(crate) fn mark_changed(&mut self, extents: Range<u32>) {
+        for extent in extents {
+            self.extents[extent as usize].changed_round = self.scrub_round;
+        }
+    }
+
+    /// Returns the extents that have changed after `listed_round`, and advances that value for the next call. With zero,
+    /// returns all extents that were ever used.
+    pub(crate) fn changed_extents(&mut self, listed_round: &mut u64) -> Vec<u32> {
+        let previous_round = std::mem::replace(listed_round, self.scrub_round);
+        self.scrub_round += 1;
+        (0..self.count())
+            .filter(|extent| self.extents[*extent as usize].changed_round > previous_round)
+            .collect()
+    }
+
+    /// The number of sectors in `range` that belong to no stored block.
+    pub(crate) fn unowned_sectors(&self, range: &Range<u64>) -> u64 {
+        let owned = self.records.overlapping(range.clone()).filter(|record| record.owner.is_some());
+        let owned_sectors: u64 =
+            owned.map(|record| record.end().min(range.end) - record.start.max(range.start)).sum();
+        range.end - range.start - owned_sectors
+    }
+
     /// Decides the next step of a scrub, which erases all sectors that hold no block. `range` is the rest to examine, and
     /// lies within one extent. Returns the step for the first sectors of `range`, and the end of those sectors.
     ///
@@ -37,7 +62,7 @@ impl SpaceMap {
         let step_end = gap_end.min(start + u64::from(sectors_max));
         let end = match self.free.at(start) {
             Some(run) => run.end.min(step_end),
-            // The sectors are reserved or being discarded, or their drive is out of service.
+            // The sectors are reserved, or their drive is out of service.
             None if self.is_in_service(extent) || self.is_absent(extent) => {
                 return (ScrubStep::Defer, step_end);
             }

@@ -219,16 +219,20 @@ fn a_failed_extent_ends_the_reservation() {
 }
 
 #[test]
-fn emptied_extents_are_discarded_once() {
-    let mut map = map(1, 2);
-    assert_eq!(map.begin_discard(), None, "they were never used");
+fn a_scrub_visits_only_the_extents_that_have_changed() {
+    let mut map = map(1, 3);
+    let mut round = 0;
+    assert!(map.changed_extents(&mut round).is_empty(), "they were never used");
     let record = map.allocate(70).unwrap();
-    map.release(record);
-    assert_eq!((map.begin_discard(), map.begin_discard(), map.begin_discard()), (Some(0), Some(1), None));
-    assert_eq!(map.allocate(1), None);
-    map.end_discard(1);
-    map.end_discard(0);
-    assert_eq!((map.begin_discard(), map.allocate(128)), (None, Some(0)));
+    map.set_owner(record, Some(1));
+    assert_eq!(map.changed_extents(&mut round), [0, 1]);
+
+    assert_eq!(map.begin_scrub(70..128, 8), (ScrubStep::Erase, 78));
+    map.release(70);
+    assert!(map.changed_extents(&mut round).is_empty(), "zeros are no change");
+
+    map.set_owner(record, None);
+    assert_eq!(map.changed_extents(&mut round), [0, 1], "a lease may delay the release");
 }
 
 #[test]
@@ -279,7 +283,6 @@ enum Step {
     EndReservation,
     Fail(u32),
     PutInService(u32),
-    Discard,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -293,7 +296,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::EndReservation),
         1 => (0..6_u32).prop_map(Step::Fail),
         1 => (0..6_u32).prop_map(Step::PutInService),
-        1 => Just(Step::Discard),
     ]
 }
 
@@ -359,11 +361,6 @@ impl Model {
             Step::EndReservation => self.map.end_reservation(),
             Step::Fail(extent) => self.map.mark_failed(extent),
             Step::PutInService(extent) => self.map.put_in_service(extent),
-            Step::Discard => {
-                if let Some(extent) = self.map.begin_discard() {
-                    self.map.end_discard(extent);
-                }
-            }
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_proto::limits::SECTOR_BYTES;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs, ioctl_blksszget, major, minor};
@@ -22,8 +23,8 @@ const DEVICE_BUSY_MS_MAX: u64 = 1_000;
 const DEVICE_BUSY_RETRIES_MAX: u64 = 100;
 /// Pause between those attempts, so that they are spread evenly over the longest wait.
 const DEVICE_BUSY_RETRY_MS: u64 = DEVICE_BUSY_MS_MAX / DEVICE_BUSY_RETRIES_MAX;
-/// Bytes of one write on a file system that cannot zero a range by itself.
-const ZEROS_BYTES: usize = 1 << 20;
+/// Bytes that an erasure reads and overwrites at a time. A get waits for at most one such transfer.
+const ERASE_STEP_BYTES: usize = 1 << 20;
 /// Unit in which stat counts the blocks of a file, on every file system.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -103,36 +104,70 @@ impl SlabFile {
         Ok(None)
     }
 
-    /// Makes `len` bytes from `offset` on read as zeros, by the cheapest method that is supported: punching a hole,
-    /// zeroing the range, or writing zeros. The change is durable only after [`Self::sync`].
+    /// Overwrites the sectors in a range of bytes with zeros, except those that are zero already. The change is durable
+    /// only after [`Self::sync`]. After each step, `on_step` receives the bytes written, and ends the call if it fails.
     ///
-    /// *Source*: fallocate(2). On a block device both modes send "write zeroes", and the kernel writes the zeros of
-    /// `ZERO_RANGE` itself where the device lacks that command.
-    pub(crate) fn erase(&self, offset: u64, len: u64) -> io::Result<()> {
-        let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        if fallocate(&self.file, punch_hole, offset, len).is_ok() {
-            return Ok(());
-        }
+    /// Only a write replaces the bytes on the device. The modes of fallocate(2) change the file system's metadata.
+    pub(crate) fn erase(&self, range: Range<u64>, on_step: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
+        // Direct transfers need aligned memory.
+        let mut memory = vec![0_u8; ERASE_STEP_BYTES + SECTOR_BYTES];
+        let aligned_start = memory.as_ptr().align_offset(SECTOR_BYTES);
+        let buffer = &mut memory[aligned_start..];
 
-        let zero_range = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
-        match fallocate(&self.file, zero_range, offset, len) {
-            Ok(()) => Ok(()),
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.write_zeros(offset, len),
-            Err(error) => Err(error.into()),
+        let mut offset = self.skip_hole(range.start);
+        while offset < range.end {
+            let started_at = Instant::now();
+            let step_bytes =
+                ERASE_STEP_BYTES.min((range.end - offset) as usize).next_multiple_of(SECTOR_BYTES);
+            on_step(self.erase_step(offset, &mut buffer[..step_bytes])?)?;
+            // The pause leaves at least half of the drive's time to gets and puts, whatever its speed.
+            std::thread::sleep(started_at.elapsed());
+            offset = self.skip_hole(offset + step_bytes as u64);
+        }
+        Ok(())
+    }
+
+    /// Returns the offset of the first sector from `offset` on that may ever have been written.
+    fn skip_hole(&self, offset: u64) -> u64 {
+        if self.is_block_device() {
+            return offset;
+        }
+        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
+            Ok(data_offset) => data_offset - data_offset % SECTOR_BYTES as u64,
+            // Only a hole follows.
+            Err(Errno::NXIO) => u64::MAX,
+            Err(_) => offset,
         }
     }
 
-    fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        // Direct transfers need aligned memory.
-        let memory = vec![0_u8; ZEROS_BYTES + SECTOR_BYTES];
-        let aligned_start = memory.as_ptr().align_offset(SECTOR_BYTES);
-        let zeros = &memory[aligned_start..];
+    /// Reads the sectors at `offset` into `buffer`, and overwrites those that are not zero. Returns the bytes written.
+    fn erase_step(&self, offset: u64, buffer: &mut [u8]) -> io::Result<u64> {
+        // A sector that cannot be read may hold anything.
+        let is_unreadable = self.file.read_exact_at(buffer, offset).is_err();
+        let are_used: Vec<bool> =
+            buffer.chunks(SECTOR_BYTES).map(|sector| is_unreadable || sector != [0; SECTOR_BYTES]).collect();
+        buffer.fill(0);
 
-        for written_bytes in (0..len).step_by(ZEROS_BYTES) {
-            let write_bytes = ZEROS_BYTES.min((len - written_bytes) as usize);
-            self.file.write_all_at(&zeros[..write_bytes], offset + written_bytes)?;
+        let mut run_offset = offset;
+        let mut written_bytes = 0;
+        for run in are_used.chunk_by(bool::eq) {
+            let zeros = &buffer[..run.len() * SECTOR_BYTES];
+            if run[0] {
+                self.file.write_all_at(zeros, run_offset)?;
+                written_bytes += zeros.len() as u64;
+            }
+            run_offset += zeros.len() as u64;
         }
-        Ok(())
+        Ok(written_bytes)
+    }
+
+    /// Returns a range to the file system or the device, where that is supported. The caller has erased and synced the
+    /// range, because its bytes are out of reach afterwards.
+    pub(crate) fn deallocate(&self, offset: u64, len: u64) -> io::Result<()> {
+        match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len) {
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {

@@ -23,11 +23,6 @@ pub(crate) enum Request {
     /// Writes the whole record of `block` and ends when it is durable. Writes that end close together share a
     /// sync.
     Write { offset: u64, block: Arc<HostBlock>, done: CompletionCallback },
-    /// Lets the device discard a range, whose contents are unspecified afterwards. Fails with `Unsupported`
-    /// where that is not possible, which is harmless.
-    ///
-    /// Requests are not ordered among each other: the range must not be used until this has ended.
-    Discard { offset: u64, len: u64, done: CompletionCallback },
 }
 
 impl Request {
@@ -35,12 +30,12 @@ impl Request {
     pub(crate) fn refuse(self, error: io::Error) {
         match self {
             Self::Read { done, .. } => done.end(Err(error)),
-            Self::Write { done, .. } | Self::Discard { done, .. } => done(Err(error)),
+            Self::Write { done, .. } => done(Err(error)),
         }
     }
 }
 
-/// Called once, when a write or a discard has ended.
+/// Called once, when a write has ended.
 pub(crate) type CompletionCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The device's end of a read.

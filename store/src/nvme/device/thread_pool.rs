@@ -8,7 +8,6 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
-use rustix::fs::{FallocateFlags, fallocate};
 
 use super::file::SlabFile;
 use super::request::Request;
@@ -155,11 +154,6 @@ impl ThreadPoolShared {
                 file.write_at(record, span.offset)
             }
             (Operation::Sync, _) => file.sync_data().map(|()| 0),
-            (Operation::Discard { offset, len }, _) => {
-                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fallocate(file, punch, *offset, *len)?;
-                Ok(0)
-            }
             _ => unreachable!("reads come with a slot and writes with a block"),
         }
     }

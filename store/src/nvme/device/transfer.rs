@@ -31,7 +31,6 @@ pub(super) enum TransferKind {
     Write,
     /// Makes the writes durable that had ended when it began. Only the table creates it.
     Sync,
-    Discard,
 }
 
 /// The receiver of the result of a transfer.
@@ -58,7 +57,7 @@ pub(super) struct Transfer {
     submissions: u32,
     /// True for a write during which a sync failed.
     must_fail: bool,
-    /// Absent for a sync or a discard, and while the driver has taken it.
+    /// Absent for a sync, and while the driver has taken it.
     memory: Option<TransferMemory>,
     waiter: Waiter,
 }
@@ -85,9 +84,6 @@ impl Transfer {
                 memory: Some(TransferMemory::Block(block)),
                 ..Self::empty(TransferKind::Write, Waiter::Callback(done))
             },
-            Request::Discard { offset, len, done } => {
-                Self { offset, len, ..Self::empty(TransferKind::Discard, Waiter::Callback(done)) }
-            }
         }
     }
 
@@ -106,10 +102,6 @@ impl Transfer {
 
     pub(super) fn offset(&self) -> u64 {
         self.offset
-    }
-
-    pub(super) fn len(&self) -> u64 {
-        self.len
     }
 
     pub(super) fn progress(&self) -> u64 {
@@ -175,7 +167,7 @@ impl Transfer {
 
     /// Records the bytes that a successful submission has transferred, and decides whether another one follows.
     fn record_success(&mut self, transferred_bytes: u64) -> TransferStep {
-        if matches!(self.kind, TransferKind::Sync | TransferKind::Discard) {
+        if matches!(self.kind, TransferKind::Sync) {
             return TransferStep::Completed(Ok(()));
         }
         planted_bug!(FooterBeforePayload => if self.is_first_write() { return TransferStep::Resubmit });

@@ -16,7 +16,6 @@ pub(super) struct TransferQueue {
     /// Number of reads that were queued so far.
     arrivals: u64,
     writes: VecDeque<Transfer>,
-    discards: VecDeque<Transfer>,
 }
 
 /// Orders the reads of one urgency: by deadline, then by arrival.
@@ -37,7 +36,6 @@ impl TransferQueue {
             }
             TransferKind::Write => self.writes.push_back(transfer),
             TransferKind::Sync => unreachable!("syncs are not queued"),
-            TransferKind::Discard => self.discards.push_back(transfer),
         }
     }
 
@@ -67,22 +65,15 @@ impl TransferQueue {
         self.writes.pop_front()
     }
 
-    pub(super) fn pop_discard(&mut self) -> Option<Transfer> {
-        self.discards.pop_front()
-    }
-
     /// Takes a waiting transfer of any kind, so that a failed driver can empty the queue.
     pub(super) fn pop_any(&mut self) -> Option<Transfer> {
         if let Some(read) = self.pop_read() {
             return Some(read);
         }
-        if let Some(discard) = self.pop_discard() {
-            return Some(discard);
-        }
         self.pop_write()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.reads.iter().all(BTreeMap::is_empty) && self.writes.is_empty() && self.discards.is_empty()
+        self.reads.iter().all(BTreeMap::is_empty) && self.writes.is_empty()
     }
 }

@@ -22,7 +22,7 @@ use super::transfer_queue::TransferQueue;
 
 /// Smallest capacity of the transfer table at which no kind of transfer starves.
 pub(crate) const TRANSFERS_MIN: usize = 8;
-/// Minimum number of transfers that reads leave to the others: a sync, a discard and two writes.
+/// Minimum number of transfers that reads leave to the others: a sync and three writes.
 const OTHERS_RESERVED_MIN: usize = 4;
 
 /// Index of a transfer in the table; reused when the transfer has ended.
@@ -41,7 +41,6 @@ pub(crate) enum Operation {
     Read(RecordSpan),
     Write(RecordSpan),
     Sync,
-    Discard { offset: u64, len: u64 },
 }
 
 /// The rest of a record, on the device and in memory.
@@ -67,12 +66,11 @@ pub(crate) struct TransferTable {
     resubmissions: VecDeque<TransferId>,
     completed: VecDeque<CompletedTransfer>,
     reads: TransferQuota,
-    /// Writes, syncs and discards together.
+    /// Writes and syncs together.
     others: TransferQuota,
     writes_in_flight: usize,
     /// Writes that have ended and are not durable yet.
     sync_group: SyncGroup,
-    is_discarding: bool,
 }
 
 /// The number of transfers of a kind in flight, and its maximum.
@@ -106,7 +104,6 @@ impl TransferTable {
             others: TransferQuota { in_flight: 0, max: capacity - reserved_for_reads },
             writes_in_flight: 0,
             sync_group: SyncGroup::default(),
-            is_discarding: false,
         }
     }
 
@@ -173,7 +170,7 @@ impl TransferTable {
     }
 
     /// Takes the memory of a transfer out of the table, so that a driver can use it in a blocking call without the
-    /// table's lock. Returns `None` for a sync or a discard. The driver must call [`TransferTable::return_memory`] before
+    /// table's lock. Returns `None` for a sync. The driver must call [`TransferTable::return_memory`] before
     /// it reports the result.
     pub(crate) fn take_memory(&mut self, id: TransferId) -> Option<TransferMemory> {
         let transfer = self.table[id.0 as usize].as_mut()?;
@@ -242,18 +239,12 @@ impl TransferTable {
         Some(other)
     }
 
-    /// Takes the next transfer that is not a read, and records that it has begun. A due sync goes first, then a discard,
-    /// and then a write. Only one sync and one discard run at a time, which leaves capacity for the writes.
+    /// Takes the next transfer that is not a read, and records that it has begun. A due sync goes first,
+    /// and then a write. Only one sync runs at a time, which leaves capacity for the writes.
     fn pop_other(&mut self) -> Option<Transfer> {
         if self.sync_group.is_sync_due(self.writes_in_flight) {
             self.sync_group.begin_sync();
             return Some(Transfer::sync());
-        }
-        if !self.is_discarding
-            && let Some(discard) = self.queue.pop_discard()
-        {
-            self.is_discarding = true;
-            return Some(discard);
         }
         let write = self.queue.pop_write()?;
         self.writes_in_flight += 1;
@@ -268,7 +259,6 @@ impl TransferTable {
             TransferKind::Read { .. } => Operation::Read(remaining_span(transfer)),
             TransferKind::Write => Operation::Write(remaining_span(transfer)),
             TransferKind::Sync => Operation::Sync,
-            TransferKind::Discard => Operation::Discard { offset: transfer.offset(), len: transfer.len() },
         };
         Submission { id, operation }
     }
@@ -284,10 +274,6 @@ impl TransferTable {
                 self.writes_in_flight -= 1;
             }
             TransferKind::Sync => self.others.in_flight -= 1,
-            TransferKind::Discard => {
-                self.others.in_flight -= 1;
-                self.is_discarding = false;
-            }
         }
         transfer
     }

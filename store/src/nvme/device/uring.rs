@@ -80,10 +80,6 @@ impl Uring {
                 opcode::Write::new(fd, span.address.cast_const(), span.len as u32).offset(span.offset).build()
             }
             Operation::Sync => opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build(),
-            Operation::Discard { offset, len } => opcode::Fallocate::new(fd, *len)
-                .offset(*offset)
-                .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
-                .build(),
         };
         let entry = entry.user_data(u64::from(submission.id.0));
         // SAFETY: the caller keeps the memory valid; the file is registered.

@@ -13,9 +13,7 @@ use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
 /// The format of folder, index and records that this build reads and writes.
-const FORMAT: u32 = 4;
-/// The earliest format that this build reads. Its entries lack the last use.
-const FORMAT_MIN: u32 = 3;
+const FORMAT: u32 = 5;
 const INDEX_FOLDER: &str = "index.db";
 /// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
 /// without opening it, which would change its files.
@@ -64,7 +62,7 @@ impl RocksDiskIndex {
         let db = Self::open_database(dir)?;
         let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf() };
         match disk_index.read_u64(FORMAT_KEY)? {
-            Some(format) => disk_index.check_and_upgrade(format, create_options.extent_bytes)?,
+            Some(format) => disk_index.check_format(format, create_options.extent_bytes)?,
             None => disk_index.initialize(&create_options)?,
         }
         Ok(disk_index)
@@ -131,13 +129,13 @@ impl RocksDiskIndex {
         self.db().write_opt(batch, &synced()).map_err(|error| open_error(&self.dir, &error))
     }
 
-    /// Checks the format and the extent size of an existing index, and marks it with the current format.
-    fn check_and_upgrade(&self, format: u64, configured_extent_bytes: u64) -> Result<(), OpenError> {
+    /// Checks the format and the extent size of an existing index.
+    fn check_format(&self, format: u64, configured_extent_bytes: u64) -> Result<(), OpenError> {
         let format = u32::try_from(format).unwrap_or(u32::MAX);
         if format > FORMAT {
             return Err(OpenError::NewerFormat { dir: self.dir.clone(), found: format, supported: FORMAT });
         }
-        if format < FORMAT_MIN {
+        if format < FORMAT {
             return Err(self.damaged("it has an earlier format"));
         }
 
@@ -152,11 +150,6 @@ impl RocksDiskIndex {
             });
         }
 
-        if format < FORMAT {
-            // An earlier build must refuse the index from now on, because it cannot read new entries.
-            let result = self.db().put_opt(FORMAT_KEY, u64::from(FORMAT).to_le_bytes(), &synced());
-            result.map_err(|error| open_error(&self.dir, &error))?;
-        }
         Ok(())
     }
 
@@ -247,7 +240,7 @@ impl DiskIndex for RocksDiskIndex {
     }
 
     fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
-        if changes.list.is_empty() {
+        if changes.list.is_empty() && changes.clock.is_none() {
             return Ok(());
         }
         if self.must_reopen {
@@ -314,6 +307,8 @@ mod tests {
     use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
     use super::*;
+    use crate::eviction::Segment;
+    use crate::nvme::format::SavedUse;
 
     const CREATE_OPTIONS: CreateOptions =
         CreateOptions { store: StoreId([7; 16]), extent_bytes: 1 << 20, generation: 5 };
@@ -344,7 +339,8 @@ mod tests {
             depth: 3,
             priority: Priority::DEFAULT,
             expires_at_ms: None,
-            last_use: None,
+            last_use: SavedUse { segment: Segment::Probation, saved_us: 5 },
+            created_us: 4,
         };
         let mut disk_index = open(dir.path()).unwrap();
         let mut changes = DiskIndexChanges::default();
@@ -378,7 +374,7 @@ mod tests {
         drop(disk_index);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: FORMAT, .. }), "{error}");
-        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 4"), "{error}");
+        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 5"), "{error}");
     }
 
     #[test]
@@ -386,10 +382,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut disk_index = open(dir.path()).unwrap();
         disk_index.db.as_mut().unwrap().create_cf("of_the_future", &Options::default()).unwrap();
-        disk_index.db().put(FORMAT_KEY, 5_u64.to_le_bytes()).unwrap();
+        disk_index.db().put(FORMAT_KEY, 6_u64.to_le_bytes()).unwrap();
         drop(disk_index);
         let error = open(dir.path()).err().unwrap();
-        assert!(matches!(error, OpenError::NewerFormat { found: 5, .. }), "{error}");
+        assert!(matches!(error, OpenError::NewerFormat { found: 6, .. }), "{error}");
     }
 
     #[test]

@@ -51,30 +51,18 @@ pub(crate) struct Drive {
 struct DriveTransfers {
     /// The number of the latest request.
     last_number: u64,
-    /// The requests in flight, with the callbacks of writes and discards.
+    /// The requests in flight, with the callbacks of writes.
     in_flight: FxHashMap<u64, Option<CompletionCallback>>,
-    /// The discards that the driver has not completed. Their duration is no measure of the drive's speed.
-    discards: usize,
     /// The time up to which `activity` is counted.
     counted_at: Option<Instant>,
     activity: DriveActivity,
-}
-
-/// What a request contributes to the measurements.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RequestLoad {
-    /// A read or a write.
-    Record {
-        bytes: u64,
-    },
-    Discard,
 }
 
 /// A request in flight, whose end has to be recorded.
 struct TrackedRequest {
     transfers: Arc<Mutex<DriveTransfers>>,
     number: u64,
-    load: RequestLoad,
+    bytes: u64,
 }
 
 impl Drive {
@@ -107,7 +95,7 @@ impl Drive {
     }
 
     /// Puts the drive into service with a new slab, or takes it out of service if `slab` is the cause of a fault. Writes
-    /// and discards in flight on the previous slab fail at once. Returns when the previous driver has stopped, after
+    /// in flight on the previous slab fail at once. Returns when the previous driver has stopped, after
     /// which no late write can reach the drive.
     pub(crate) fn replace(&self, slab: Result<OpenSlab, String>) {
         let previous = std::mem::replace(&mut *self.slab.lock(), slab);
@@ -122,23 +110,20 @@ impl Drive {
         previous.device.stop();
     }
 
-    /// Records the start of a request. `done` is the callback of a write or a discard, and `None` for a read. The drive
+    /// Records the start of a request. `done` is the callback of a write, and `None` for a read. The drive
     /// keeps the callback, so that [`Drive::replace`] can fail the request early.
-    fn begin(&self, load: RequestLoad, done: Option<CompletionCallback>) -> TrackedRequest {
+    fn begin(&self, bytes: u64, done: Option<CompletionCallback>) -> TrackedRequest {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
-        if load == RequestLoad::Discard {
-            transfers.discards += 1;
-        }
         transfers.last_number += 1;
         let number = transfers.last_number;
         transfers.in_flight.insert(number, done);
-        TrackedRequest { transfers: Arc::clone(&self.transfers), number, load }
+        TrackedRequest { transfers: Arc::clone(&self.transfers), number, bytes }
     }
 
-    /// Records the start of a write or a discard. Returns a callback that records its end and then calls `done`.
-    fn track(&self, load: RequestLoad, done: CompletionCallback) -> CompletionCallback {
-        let tracked = self.begin(load, Some(done));
+    /// Records the start of a write. Returns a callback that records its end and then calls `done`.
+    fn track(&self, bytes: u64, done: CompletionCallback) -> CompletionCallback {
+        let tracked = self.begin(bytes, Some(done));
         Box::new(move |result| {
             if let Some(done) = tracked.end(result.as_ref().err()) {
                 done(result);
@@ -149,14 +134,11 @@ impl Drive {
 
 impl TrackedRequest {
     /// Records the end of the request in the drive's measurements, and returns the callback that the caller must run.
-    /// Returns `None` for a read, because the drive keeps only the callbacks of writes and discards. Also returns `None`
+    /// Returns `None` for a read, because the drive keeps only the callbacks of writes. Also returns `None`
     /// for a request that [`Drive::replace`] has already failed.
     fn end(self, error: Option<&io::Error>) -> Option<CompletionCallback> {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
-        if self.load == RequestLoad::Discard {
-            transfers.discards -= 1;
-        }
 
         // A request to a slab that was replaced is no longer listed, and does not count for the present slab.
         let callback_if_kept = transfers.in_flight.remove(&self.number)?;
@@ -164,8 +146,8 @@ impl TrackedRequest {
             if is_fault_of_drive(error) {
                 transfers.activity.errors += 1;
             }
-        } else if let RequestLoad::Record { bytes } = self.load {
-            transfers.activity.cost_bytes += bytes + TRANSFER_COST_BYTES;
+        } else {
+            transfers.activity.cost_bytes += self.bytes + TRANSFER_COST_BYTES;
         }
         callback_if_kept
     }
@@ -176,7 +158,7 @@ impl DriveTransfers {
     /// starts or ends.
     fn count_time(&mut self) {
         let now = Instant::now();
-        let was_busy = self.in_flight.len() > self.discards;
+        let was_busy = !self.in_flight.is_empty();
         if was_busy && let Some(counted_at) = self.counted_at {
             self.activity.busy += now - counted_at;
         }
@@ -200,17 +182,14 @@ impl Device for Drive {
     fn submit(&self, request: Request) {
         let request = match request {
             Request::Read { offset, slot, urgency, deadline, done } => {
-                let load = RequestLoad::Record { bytes: slot.slot().record_len() as u64 };
-                let tracked = self.begin(load, None);
+                let bytes = slot.slot().record_len() as u64;
+                let tracked = self.begin(bytes, None);
                 let done = done.observed(Box::new(move |error| drop(tracked.end(error))));
                 Request::Read { offset, slot, urgency, deadline, done }
             }
             Request::Write { offset, block, done } => {
-                let load = RequestLoad::Record { bytes: block.slot().record_len() as u64 };
-                Request::Write { offset, block, done: self.track(load, done) }
-            }
-            Request::Discard { offset, len, done } => {
-                Request::Discard { offset, len, done: self.track(RequestLoad::Discard, done) }
+                let bytes = block.slot().record_len() as u64;
+                Request::Write { offset, block, done: self.track(bytes, done) }
             }
         };
 
@@ -232,10 +211,10 @@ impl Device for Drive {
 }
 
 /// True if an error counts against the health of the drive. Errors with other causes do not count: a refusal by the
-/// store's own driver, a full file system, or a device that does not support discards.
+/// store's own driver, or a full file system.
 fn is_fault_of_drive(error: &io::Error) -> bool {
     match error.raw_os_error() {
-        Some(number) => ![libc::ENOSPC, libc::EDQUOT, libc::EFBIG, libc::EOPNOTSUPP].contains(&number),
+        Some(number) => ![libc::ENOSPC, libc::EDQUOT, libc::EFBIG].contains(&number),
         None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::WriteZero),
     }
 }

@@ -6,8 +6,8 @@ use crate::eviction::Segment;
 
 /// Length of a block's key: namespace, block key.
 const BLOCK_KEY_BYTES: usize = 36;
-/// Length of a block's value without `sector_high`.
-const BLOCK_VALUE_BYTES: usize = 35;
+/// Length of a block's value.
+const BLOCK_VALUE_BYTES: usize = 53;
 /// The value of `expires_at_ms` for a retention without an end.
 const NEVER: u64 = u64::MAX;
 /// Length of an extent's value.
@@ -19,11 +19,11 @@ const EXTENT_VALUE_BYTES: usize = 7;
 /// offset  0       4            8           16           20     24            32        33
 ///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors
 ///
-/// offset  35           36       37        45
-///         sector_high  segment  saved_us
+/// offset  35           36       37        45          53
+///         sector_high  segment  saved_us  created_us
 /// ```
 ///
-/// `sector_high` is the fifth byte of the sector. Entries of earlier versions end after it, or before it if it is zero.
+/// `sector_high` is the fifth byte of the sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockEntry {
     pub(crate) id: BlockId,
@@ -37,8 +37,9 @@ pub(crate) struct BlockEntry {
     pub(crate) priority: Priority,
     /// Time at which the priority becomes the default, in milliseconds since 1970; `None` is never.
     pub(crate) expires_at_ms: Option<u64>,
-    /// `None` in an entry of an earlier version.
-    pub(crate) last_use: Option<SavedUse>,
+    pub(crate) last_use: SavedUse,
+    /// The block's first put on any node, in microseconds of the time that continues across restarts.
+    pub(crate) created_us: u64,
 }
 
 /// The last use of a block, or its later demotion.
@@ -50,15 +51,15 @@ pub(crate) struct SavedUse {
 }
 
 impl SavedUse {
-    /// Decodes the last two fields of an entry; `None` if the segment is unknown or `time` does not have 8 bytes.
-    fn decode(segment: u8, time: &[u8]) -> Option<Self> {
+    /// Decodes the two fields of an entry; `None` if the segment is unknown.
+    fn decode(segment: u8, time: [u8; 8]) -> Option<Self> {
         let segment = match segment {
             0 => Segment::Demoted,
             1 => Segment::Probation,
             2 => Segment::Protected,
             _ => return None,
         };
-        let saved_us = u64::from_le_bytes(time.try_into().ok()?);
+        let saved_us = u64::from_le_bytes(time);
         Some(Self { segment, saved_us })
     }
 }
@@ -77,7 +78,7 @@ impl BlockEntry {
         let sector_bytes = self.sector.to_le_bytes();
         let sector_high = sector_bytes[4];
 
-        let mut value = vec![0; BLOCK_VALUE_BYTES + 1];
+        let mut value = vec![0; BLOCK_VALUE_BYTES];
         value[0..4].copy_from_slice(&sector_bytes[..4]);
         value[4..8].copy_from_slice(&self.payload_len.to_le_bytes());
         value[8..16].copy_from_slice(&self.generation.0.to_le_bytes());
@@ -87,14 +88,9 @@ impl BlockEntry {
         value[32] = self.priority.value();
         value[33..35].copy_from_slice(&length_bytes(self.sectors));
         value[35] = sector_high;
-
-        if let Some(last_use) = self.last_use {
-            value.push(last_use.segment as u8);
-            value.extend(last_use.saved_us.to_le_bytes());
-        } else if sector_high == 0 {
-            // Without a last use, this is an entry of an earlier version, which omits a `sector_high` of zero.
-            value.pop();
-        }
+        value[36] = self.last_use.segment as u8;
+        value[37..45].copy_from_slice(&self.last_use.saved_us.to_le_bytes());
+        value[45..53].copy_from_slice(&self.created_us.to_le_bytes());
         value
     }
 
@@ -102,14 +98,8 @@ impl BlockEntry {
     /// only one valid encoding, so [`BlockEntry::value`] returns exactly `value` again.
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let key: &[u8; BLOCK_KEY_BYTES] = key.try_into().ok()?;
-        let (value, rest) = value.split_first_chunk::<BLOCK_VALUE_BYTES>()?;
-        let (sector_high, last_use) = match rest {
-            [] => (0, None),
-            // This would be a second encoding of the entry that ends before `sector_high`.
-            [0] => return None,
-            [high] => (*high, None),
-            [high, segment, time @ ..] => (*high, Some(SavedUse::decode(*segment, time)?)),
-        };
+        let value: &[u8; BLOCK_VALUE_BYTES] = value.try_into().ok()?;
+        let sector_high = value[35];
 
         let (namespace, block_key) = key.split_first_chunk()?;
         let sector_low = u32::from_le_bytes(field_at(value, 0));
@@ -127,7 +117,8 @@ impl BlockEntry {
             expires_at_ms: if expires_at_ms == NEVER { None } else { Some(expires_at_ms) },
             priority: Priority::new(value[32]).ok()?,
             sectors: u16::from_le_bytes(field_at(value, 33)).into(),
-            last_use,
+            last_use: SavedUse::decode(value[36], field_at(value, 37))?,
+            created_us: u64::from_le_bytes(field_at(value, 45)),
         })
     }
 }
@@ -205,7 +196,7 @@ mod tests {
     fn block_entry_bytes_are_stable() {
         let entry = BlockEntry {
             id: BlockId { namespace: NamespaceId(0x0102_0304), key: BlockKey([9; 32]) },
-            sector: 0x0a0b_0c0d,
+            sector: 0x05_0a0b_0c0d,
             payload_len: 7,
             generation: Generation(0x0102_0304_0506_0708),
             payload_crc: 0x1112_1314,
@@ -213,21 +204,19 @@ mod tests {
             priority: Priority::new(80).unwrap(),
             expires_at_ms: None,
             sectors: 0x0201,
-            last_use: None,
+            last_use: SavedUse { segment: Segment::Protected, saved_us: 0x0809 },
+            created_us: 0x0607,
         };
         let key = BlockEntry::key_of(&entry.id);
         assert_eq!(key[..5], [1, 2, 3, 4, 9]);
         let mut golden = vec![0x0d, 0x0c, 0x0b, 0x0a, 7, 0, 0, 0, 8, 7, 6, 5, 4, 3, 2, 1];
         golden.extend([0x14, 0x13, 0x12, 0x11, 3, 0, 0, 0]);
         golden.extend([0xff; 8]);
-        golden.extend([80, 1, 2]);
+        golden.extend([80, 1, 2, 5]);
+        golden.extend([2, 9, 8, 0, 0, 0, 0, 0, 0]);
+        golden.extend([7, 6, 0, 0, 0, 0, 0, 0]);
         assert_eq!(entry.value(), golden);
         assert_eq!(BlockEntry::decode(&key, &golden), Some(entry));
-        golden.push(5);
-        assert_eq!(BlockEntry { sector: 0x05_0a0b_0c0d, ..entry }.value(), golden);
-        let last_use = Some(SavedUse { segment: Segment::Protected, saved_us: 0x0809 });
-        golden.extend([2, 9, 8, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(BlockEntry { sector: 0x05_0a0b_0c0d, last_use, ..entry }.value(), golden);
     }
 
     #[test]
@@ -244,7 +233,7 @@ mod tests {
         #[test]
         fn every_entry_has_one_encoding(
             key in prop::collection::vec(any::<u8>(), 0..40),
-            value in prop::collection::vec(any::<u8>(), 0..48),
+            value in prop::collection::vec(any::<u8>(), 0..56),
             block_key: [u8; BLOCK_KEY_BYTES], block_value: [u8; BLOCK_VALUE_BYTES],
             extent_key: [u8; 4], extent_value: [u8; EXTENT_VALUE_BYTES],
         ) {
@@ -264,14 +253,15 @@ mod tests {
         fn block_entries_round_trip(
             key: [u8; 32], numbers: (u32, u32, u64, u32, u32), sectors: u16, priority in 0..=100_u8,
             expires_at_ms in prop::option::of(0..u64::MAX), sector in prop_oneof![0..1_u64 << 32, 0..1_u64 << 40],
-            saved_us: Option<u64>,
+            saved_us: u64, created_us: u64,
         ) {
             let (namespace, payload_len, generation, payload_crc, depth) = numbers;
             let entry = BlockEntry {
                 id: BlockId { namespace: NamespaceId(namespace), key: BlockKey(key) },
                 sector, payload_len, payload_crc, depth, expires_at_ms,
                 sectors: sectors.into(),
-                last_use: saved_us.map(|saved_us| SavedUse { segment: Segment::Probation, saved_us }),
+                last_use: SavedUse { segment: Segment::Probation, saved_us },
+                created_us,
                 generation: Generation(generation),
                 priority: Priority::new(priority).unwrap(),
             };

@@ -50,10 +50,6 @@ enum SimulatedOperation {
     Sync {
         covered: u64,
     },
-    Discard {
-        offset: usize,
-        len: usize,
-    },
 }
 
 /// The bytes that a read or a write transfers.
@@ -138,7 +134,7 @@ impl SimulatedDevice {
         completion
     }
 
-    /// Cuts the power of the device, which refuses further requests. Writes and discards in flight reach the disk's cache,
+    /// Cuts the power of the device, which refuses further requests. Writes in flight reach the disk's cache,
     /// so that the crash of the disk decides their effect. No transfer is completed.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
@@ -150,7 +146,6 @@ impl SimulatedDevice {
                     self.disk.lock().write(offset, &record(&memory)[start..start + len]);
                     state.transfers.return_memory(id, memory);
                 }
-                SimulatedOperation::Discard { offset, len } => self.disk.lock().discard(offset, len),
                 SimulatedOperation::Read(_) | SimulatedOperation::Sync { .. } => {}
             }
         }
@@ -179,14 +174,6 @@ impl SimulatedDevice {
             SimulatedOperation::Read(range) => self.read(state, id, range, rng, faults),
             SimulatedOperation::Write(range) => self.write(state, id, range, rng, faults),
             SimulatedOperation::Sync { covered } => self.sync(state, covered, rng, faults),
-            SimulatedOperation::Discard { offset, len } => {
-                let completion = Completion { name: "discard", offset: offset as u64, count: len as u64 };
-                if !faults.discards {
-                    return (completion, Err(io::ErrorKind::Unsupported.into()));
-                }
-                self.disk.lock().discard(offset, len);
-                (completion, Ok(0))
-            }
         }
     }
 
@@ -291,9 +278,6 @@ impl DeviceState {
                 Operation::Read(span) => SimulatedOperation::Read(span.into()),
                 Operation::Write(span) => SimulatedOperation::Write(span.into()),
                 Operation::Sync => SimulatedOperation::Sync { covered: disk.lock().writes_ended() },
-                Operation::Discard { offset, len } => {
-                    SimulatedOperation::Discard { offset: offset as usize, len: len as usize }
-                }
             };
             self.in_flight.push(InFlightOperation { id: submission.id, operation });
         }

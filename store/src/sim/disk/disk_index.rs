@@ -161,7 +161,7 @@ impl DiskIndexState {
     /// Performs a commit, or injects a fault in its place: a power failure, which also fails all later commits of this run,
     /// or an error. After a fault, the changes may have been applied or not.
     fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
-        if changes.list.is_empty() {
+        if changes.list.is_empty() && changes.clock.is_none() {
             return Ok(());
         }
         let number = self.commits;

@@ -26,8 +26,6 @@ pub(crate) struct Faults {
     pub(crate) commit_crash: u32,
     /// The device ends no operations for a while, per step.
     pub(crate) stall: u32,
-    /// The device supports discards.
-    pub(crate) discards: bool,
 }
 
 impl Faults {
@@ -40,7 +38,6 @@ impl Faults {
             full: rng.pick(&[0, 0, 1_000]),
             commit_crash: rng.pick(&[0, 300, 1_000]),
             stall: rng.pick(&[0, 0, 50]),
-            discards: rng.one_in(2),
             ..Self::default()
         };
         match rng.below(10) {

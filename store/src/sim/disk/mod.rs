@@ -132,12 +132,6 @@ impl SimulatedDisk {
         range.len()
     }
 
-    /// Discards a range. The simulated disk treats this like a write that replaces the range with other bytes.
-    pub(crate) fn discard(&mut self, offset: usize, len: usize) {
-        let range = self.clamp(offset, len);
-        self.write(range.start, &vec![0xdd; range.len()]);
-    }
-
     /// The number of ended writes: a sync that starts now covers these.
     pub(crate) fn writes_ended(&self) -> u64 {
         self.writes_ended

@@ -22,11 +22,11 @@ use super::StoreConfig;
 use crate::arena::Arena;
 use crate::arena::space::{SpaceMap, record_sectors};
 use crate::error::OpenError;
-use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Random, Segment};
+use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Random};
 use crate::index::{HashSeed, Index, NewBlock, NvmeReplica, SECTORS_MAX};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::Compression;
-use crate::nvme::format::{BlockEntry, ExtentEntry, SavedUse};
+use crate::nvme::format::{BlockEntry, ExtentEntry};
 use crate::nvme::volume::{OversizedSlab, Volume, VolumeSlab};
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaQueue;
@@ -206,6 +206,8 @@ impl<'a> IndexLoader<'a> {
         for (extent, stripe) in (0..).zip(&stripes) {
             space.add_extent(stripe.unwrap_or(0), volume.continues(extent));
         }
+        // Earlier runs may have left bytes anywhere.
+        space.mark_changed(0..space.count());
         for entry in &metadata.extents {
             // The failures of a drive that was replaced or is absent do not count.
             if entry.failed && volume.has_slab(entry.location.slab) {
@@ -225,15 +227,7 @@ impl<'a> IndexLoader<'a> {
 
     /// The position of a recovered block in the eviction queues, which is also its last use.
     fn queue_position(&self, entry: &BlockEntry) -> QueuePosition {
-        let last_use = match entry.last_use {
-            Some(last_use) => last_use,
-            // Earlier versions saved no uses. Their blocks precede all others, in the order of their puts, 1 ms apart.
-            None => {
-                let puts_ago = self.first_generation - entry.generation.0;
-                let saved_us = Clock::OPENED_US.saturating_sub(puts_ago.saturating_mul(1_000));
-                SavedUse { segment: Segment::Protected, saved_us }
-            }
-        };
+        let last_use = entry.last_use;
         let queued_at = self.saved_time.to_tick(last_use.saved_us, &self.core.clock);
         QueuePosition { segment: last_use.segment, queued_at }
     }
@@ -282,6 +276,7 @@ impl<'a> IndexLoader<'a> {
                 expires_at_us: entry.expires_at_ms.map(|at_ms| self.core.clock.time_of_unix_ms(at_ms)),
                 depth: entry.depth,
             },
+            created_us: self.saved_time.to_store_us(entry.created_us, &self.core.clock),
             used_at: queue_position.queued_at,
             queue_position,
             verified: false,

@@ -242,7 +242,7 @@ impl SlabOpener {
     }
 }
 
-/// Opens the slab of a drive that was out of service, erases its old blocks, and writes `superblock` to it. Returns
+/// Opens the slab of a drive that was out of service, and writes `superblock` to it. Returns
 /// `None` if `accepted` allows only a replacement, and the path still has an intact slab of this store.
 ///
 /// # Errors
@@ -270,23 +270,8 @@ pub(super) fn reopen(
 
     let is_new = matches!(content, SlabContent::Absent | SlabContent::Blank);
     let file = open_locked(path).map_err(|error| error.with_cause())?;
-    if !is_new {
-        // The old blocks are erased now, because a later purge would miss them: it erases only the extents that the store
-        // knows, and the store does not know those of a drive that was absent.
-        erase_extents(&file, slab, superblock).map_err(|error| error.with_cause())?;
-    }
     write_superblock(&file, path, superblock).map_err(|error| error.with_cause())?;
     Ok(Some(ReopenedSlab { file, is_new }))
-}
-
-/// Erases all whole extents that a slab has within its configured capacity.
-fn erase_extents(file: &SlabFile, slab: &SlabConfig, superblock: &Superblock) -> Result<(), OpenError> {
-    let data_bytes = file.len_bytes().saturating_sub(superblock.data_offset).min(slab.capacity_bytes);
-    let whole_extents_bytes = data_bytes - data_bytes % superblock.extent_bytes;
-    if whole_extents_bytes == 0 {
-        return Ok(());
-    }
-    file.erase(superblock.data_offset, whole_extents_bytes).map_err(OpenError::io("erase its old blocks"))
 }
 
 /// Starts the driver of a slab, on the NUMA node of its device.

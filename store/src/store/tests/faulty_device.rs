@@ -84,7 +84,7 @@ impl FaultyDevice {
         *self.space.lock() = Some((total_bytes, available_bytes));
     }
 
-    /// Delays every transfer from now on, except discards, which come at any idle time.
+    /// Delays every transfer from now on.
     pub(super) fn hold(&self) {
         self.held.lock().get_or_insert_default();
     }
@@ -181,7 +181,6 @@ impl Device for FaultyDevice {
         let failing = match &request {
             Request::Read { .. } => take_failure(&self.reads_to_fail),
             Request::Write { .. } => take_failure(&self.writes_to_fail),
-            Request::Discard { .. } => false,
         };
         if failing {
             return request.refuse(eio());
@@ -192,9 +191,6 @@ impl Device for FaultyDevice {
             }
             request => request,
         };
-        if matches!(request, Request::Discard { .. }) {
-            return self.device.submit(request);
-        }
         self.pass(Box::new(move |device| device.submit(request)));
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the store on devices that fail or delay transfers.
 
+mod ages;
 mod failed_extents;
 mod faulty_device;
 mod queued_device;

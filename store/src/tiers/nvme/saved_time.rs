@@ -1,8 +1,10 @@
-//! The time in which the index on disk records the last uses of blocks.
+//! The time in which the index on disk records the first puts and the last uses of blocks.
 //!
 //! The store's clock starts again with each process, and the wall clock can jump. The saved time continues from one process
 //! to the next and never runs backwards, so blocks keep their order (INV-RANK). The wall clock only estimates how long
 //! the store was closed.
+
+use hearth_proto::limits::BLOCK_AGE_MS_MAX;
 
 use crate::eviction::Tick;
 use crate::nvme::disk_index::SavedClock;
@@ -12,6 +14,7 @@ use crate::sync::Clock;
 /// clock, all blocks would be older than the store's clock can express, and would lose their order.
 const GAP_MS_MAX: u64 = 30 * 86_400_000;
 const _: () = assert!(GAP_MS_MAX * 1_000 < Clock::OPENED_US, "the store's clock can express the last commit");
+const _: () = assert!(BLOCK_AGE_MS_MAX <= GAP_MS_MAX, "a longer gap exceeds every maximum age");
 
 /// Converts between the store's clock and the saved time.
 #[derive(Clone, Copy, Debug)]
@@ -37,15 +40,19 @@ impl SavedTime {
         SavedClock { saved_us: clock.now_us().saturating_add(self.offset_us), unix_ms: clock.unix_ms() }
     }
 
-    /// Converts a tick of the store's clock to the microseconds that the index on disk records.
-    pub(crate) fn to_saved_us(self, tick: Tick) -> u64 {
-        tick.begin_us().saturating_add(self.offset_us)
+    /// Converts a time on the store's clock to the microseconds that the index on disk records.
+    pub(crate) fn to_saved_us(self, store_us: u64) -> u64 {
+        store_us.saturating_add(self.offset_us)
     }
 
-    /// Converts a time from the index on disk to a tick of the store's clock. A time in the future counts as the present.
+    /// Converts a time from the index on disk to the store's clock. A time in the future counts as the present.
+    pub(crate) fn to_store_us(self, saved_us: u64, clock: &Clock) -> u64 {
+        saved_us.saturating_sub(self.offset_us).min(clock.now_us())
+    }
+
+    /// Converts a time from the index on disk to a tick of the store's clock.
     pub(crate) fn to_tick(self, saved_us: u64, clock: &Clock) -> Tick {
-        let store_us = saved_us.saturating_sub(self.offset_us);
-        Tick::from_us(store_us.min(clock.now_us()))
+        Tick::from_us(self.to_store_us(saved_us, clock))
     }
 }
 

@@ -73,10 +73,6 @@ fn is_served_by_every_driver(path: &Path, len_bytes: u64) {
         for n in 0..3 {
             bench.write(n * 65_536, bench.block(60_000, n as u8 + 1)).wait().unwrap();
         }
-        match bench.discard(65_536, 65_536).wait() {
-            Ok(()) => bench.assert_zeros(65_536, 60_000),
-            Err(error) => assert_eq!(error.kind(), io::ErrorKind::Unsupported),
-        }
         assert_eq!(bench.read_now(131_072, 60_000).unwrap()[..], [3; 60_000]);
         let error = bench.read_now(len_bytes - 4_096, 8_000).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);

@@ -111,30 +111,6 @@ fn a_truncated_file_fails_only_reads_beyond_its_end() {
 }
 
 #[test]
-fn discard_frees_only_its_range() {
-    on_every_driver(|bench, dir| {
-        for n in 0..3 {
-            bench.write(n * 65_536, bench.block(60_000, n as u8 + 1)).wait().unwrap();
-        }
-        let blocks = || std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(slab(dir)).unwrap());
-        let before = blocks();
-        match bench.discard(65_536, 65_536).wait() {
-            Ok(()) => {
-                assert!(blocks() < before, "{before} blocks before");
-                bench.assert_zeros(65_536, 60_000);
-            }
-            Err(error) => {
-                hearth_seeds::report_skip("this file system cannot discard");
-                assert_eq!(error.kind(), io::ErrorKind::Unsupported);
-            }
-        }
-        assert_eq!(bench.device.len_bytes(), FILE_BYTES);
-        assert_eq!(bench.read_now(0, 60_000).unwrap()[..], [1; 60_000]);
-        assert_eq!(bench.read_now(131_072, 60_000).unwrap()[..], [3; 60_000]);
-    });
-}
-
-#[test]
 fn abandoned_reads_release_their_slots() {
     on_every_driver(|bench, _| {
         for _ in 0..20 {

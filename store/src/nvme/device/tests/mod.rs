@@ -64,21 +64,9 @@ impl Bench {
         self.read(offset, len, soon()).wait()
     }
 
-    /// Checks that the device contains zeros.
-    fn assert_zeros(&self, offset: u64, len: usize) {
-        let read = self.read_now(offset, len).unwrap();
-        assert!(read.iter().all(|byte| *byte == 0));
-    }
-
     fn write(&self, offset: u64, block: Arc<HostBlock>) -> Wait {
         let (done, wait) = done();
         self.device.submit(Request::Write { offset, block, done });
-        wait
-    }
-
-    fn discard(&self, offset: u64, len: u64) -> Wait {
-        let (done, wait) = done();
-        self.device.submit(Request::Discard { offset, len, done });
         wait
     }
 
@@ -87,7 +75,7 @@ impl Bench {
     }
 }
 
-/// The waiter's end of a write or a discard.
+/// The waiter's end of a write.
 struct Wait(mpsc::Receiver<io::Result<()>>);
 
 impl Wait {

@@ -43,7 +43,7 @@ fn submit_all(transfers: &mut TransferTable, now: Instant) -> Vec<Submission> {
 fn len_of(submission: &Submission) -> usize {
     match &submission.operation {
         Operation::Read(span) | Operation::Write(span) => span.len,
-        Operation::Sync | Operation::Discard { .. } => 0,
+        Operation::Sync => 0,
     }
 }
 
@@ -52,7 +52,6 @@ fn name_of(submission: &Submission) -> &'static str {
         Operation::Read(_) => "read",
         Operation::Write(_) => "write",
         Operation::Sync => "sync",
-        Operation::Discard { .. } => "discard",
     }
 }
 
@@ -121,13 +120,10 @@ fn writes_do_not_delay_reads() {
 }
 
 #[test]
-fn syncs_and_discards_run_one_at_a_time() {
+fn syncs_run_one_at_a_time() {
     let (arena, now) = (arena(), Instant::now());
     let mut transfers = TransferTable::new(TRANSFERS_MIN);
     let block = block(&arena, 100, 1);
-    for n in 0..100 {
-        transfers.push(Request::Discard { offset: n * 4_096, len: 4_096, done: Box::new(drop) });
-    }
     for _ in 0..100 {
         transfers.push(write(&block));
         let (request, end) = read(&arena, 100, Urgency::Urgent, now + TIMEOUT);
@@ -135,15 +131,11 @@ fn syncs_and_discards_run_one_at_a_time() {
         transfers.push(request);
     }
     let (mut flying, mut most) = (Vec::new(), BTreeMap::new());
-    loop {
+    for _ in 0..500 {
         flying.extend(submit_all(&mut transfers, now));
         let mut counts = BTreeMap::new();
         for one in &flying {
             *counts.entry(name_of(one)).or_insert(0) += 1;
-        }
-        // As long as there are discards.
-        if !counts.contains_key("discard") {
-            break;
         }
         assert!(counts["write"] >= 2, "{counts:?}");
         for (name, count) in counts {
@@ -154,7 +146,7 @@ fn syncs_and_discards_run_one_at_a_time() {
         finish(&mut transfers, &oldest);
         transfers.push(write(&block));
     }
-    assert_eq!((most["sync"], most["discard"]), (1, 1), "{most:?}");
+    assert_eq!(most["sync"], 1, "{most:?}");
 }
 
 #[test]
@@ -409,7 +401,6 @@ enum Action {
     Write {
         sectors: usize,
     },
-    Discard,
     /// Drops the waiter of a read.
     Abandon(Index),
     /// Submits what is due.
@@ -439,7 +430,6 @@ fn action() -> impl Strategy<Value = Action> {
         4 => (0..3_usize, 1..50_u64, 1..5_usize)
             .prop_map(|(urgency, deadline_ms, sectors)| Action::Read { urgency, deadline_ms, sectors }),
         3 => (1..5_usize).prop_map(|sectors| Action::Write { sectors }),
-        1 => Just(Action::Discard),
         1 => any::<Index>().prop_map(Action::Abandon),
         4 => Just(Action::Submit),
         6 => (any::<Index>(), report()).prop_map(|(which, report)| Action::Complete(which, report)),
@@ -504,10 +494,6 @@ impl Model {
                 assert!(!self.in_use.contains(&block.slot().record_address().addr()), "memory in flight");
                 let done = self.done();
                 self.transfers.push(Request::Write { offset: 0, block, done });
-            }
-            Action::Discard => {
-                let done = self.done();
-                self.transfers.push(Request::Discard { offset: 0, len: 4_096, done });
             }
             Action::Abandon(which) if !self.reads.is_empty() => {
                 self.reads.swap_remove(which.index(self.reads.len()));

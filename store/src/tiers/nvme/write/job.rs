@@ -109,6 +109,7 @@ pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> Block
         depth: retention.depth,
         priority: retention.priority,
         expires_at_ms: retention.expires_at_us.map(|at_us| core.clock.unix_ms_at(at_us)),
-        last_use: Some(SavedUse { segment, saved_us: nvme.saved_time.to_saved_us(queued_at) }),
+        last_use: SavedUse { segment, saved_us: nvme.saved_time.to_saved_us(queued_at.begin_us()) },
+        created_us: nvme.saved_time.to_saved_us(entry.created_us()),
     }
 }

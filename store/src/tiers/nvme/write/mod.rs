@@ -31,16 +31,14 @@ pub(crate) enum WriterMessage {
     RetentionChanged(BlockVersion),
     /// Records all changed ranks in the index on disk.
     SaveRanks,
-    /// The discard of an extent has ended. The device need not support it.
-    Discarded(u32, io::Result<()>),
+    /// Records the current time in the index on disk.
+    SaveClock,
     /// An extent was taken out of service after an I/O error.
     ExtentFailed(u32),
     /// Takes the extents of a slab out of service with their blocks, and answers.
     DriveFailed { slab: usize, done: oneshot::Sender<()> },
     /// Returns the extents of a slab to service, empty. On a new drive, that includes those that had failed.
     DriveReturned { slab: usize, is_new: bool },
-    /// An extent was withdrawn because the tier becomes smaller.
-    ExtentWithdrawn,
     /// Erases the buffers of the encoder, which contain parts of blocks.
     EraseEncoder,
     /// Reserves more generations.
