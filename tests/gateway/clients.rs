@@ -108,6 +108,52 @@ async fn completions_and_embeddings_have_the_salt_and_the_priority_of_the_gatewa
     }
 }
 
+/// INV-TENANT
+#[tokio::test]
+async fn the_name_of_an_image_is_valid_within_one_tenant_and_salt() {
+    let keys = tempfile::tempdir().expect("a temporary folder");
+    let [one, two] = ["one", "two"].map(|name| Fixture::write_keys(keys.path(), name, name));
+    // Tenants that share blocks still do not share names.
+    let settings = format!(
+        "[tenants.one]\nkeys = {one:?}\ncache_salt = ''\n[tenants.two]\nkeys = {two:?}\ncache_salt = ''"
+    );
+    let fixture = Fixture::start_with(1, &settings, yes).await;
+    for (path, field, role, sent_part) in [
+        (PATHS[0], "messages", "user", "/messages/0/content/0"),
+        (PATHS[0], "messages", "assistant", "/messages/0/content/0"),
+        (PATHS[1], "input", "user", "/messages/0/content/0"),
+        (PATHS[2], "messages", "user", "/messages/0/content/0"),
+        ("/v1/embeddings", "messages", "user", "/messages/0/content/0"),
+        ("/v1/embeddings", "input", "user", "/input/0/content/0"),
+        ("/v1/embeddings", "input", "user", "/input/0/0/content/0"),
+    ] {
+        let sent_name = async |key: &str, salt: &str, name: Value| {
+            let image = json!({ "url": "data:,AAAA", "content_hash": "sha256:0" });
+            let part = json!({ "type": "image_url", "image_url": image, "uuid": name });
+            let messages = json!([{ "role": role, "content": [part] }]);
+            let is_batch = sent_part.contains("/0/0/");
+            let mut body = json!({ "model": MODEL, "cache_salt": salt });
+            body[field] = if is_batch { json!([messages]) } else { messages };
+            let reply = fixture.post(path, body.to_string(), &[("x-api-key", key)]).await;
+            assert_eq!(reply.status, StatusCode::OK, "{path}: {}", reply.text);
+
+            let sent = fixture.last().body;
+            let part = sent.pointer(sent_part).expect("the engine receives the image");
+            assert_eq!(part["image_url"], json!({ "url": "data:,AAAA" }), "{path}");
+            part["uuid"].clone()
+        };
+        for name in [json!("image-1"), json!(1)] {
+            let first = sent_name("one", "", name.clone()).await;
+            assert_eq!(sent_name("one", "", name.clone()).await, first, "{path}");
+            assert_ne!(sent_name("one", "", json!("image-2")).await, first, "{path}");
+            assert_ne!(sent_name("one", "salt", name.clone()).await, first, "{path}");
+            assert_ne!(sent_name("two", "", name).await, first, "{path}");
+            assert_ne!(sent_name("two", "", first.clone()).await, first, "{path}");
+        }
+        assert_eq!(sent_name("one", "", Value::Null).await, Value::Null, "{path}");
+    }
+}
+
 #[tokio::test]
 async fn stored_responses_can_be_read_referred_to_and_deleted() {
     let fixture = Fixture::start(1, call_twice).await;

@@ -14,7 +14,7 @@ use crate::placement::PlacementRequest;
 use crate::protocols::conversation::ItemContent;
 use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, Usage};
 use crate::sessions::{PromptSource, SessionTurn};
-use crate::tenants::Tenant;
+use crate::tenants::{MediaScope, Tenant};
 
 /// Words with which vLLM and SGLang refuse media for a model that reads only text.
 const TEXT_ONLY_ERRORS: [&str; 2] = ["is not a multimodal model", "only supports text input"];
@@ -123,6 +123,13 @@ impl EngineRequest {
         }
         if let Some(salt) = request.hints.cache_salt.as_deref() {
             fields.insert("cache_salt".into(), salt.into());
+        }
+        // vLLM embeds conversations from either field.
+        let scope = MediaScope { tenant: &self.tenant.name, cache_salt: request.hints.cache_salt.as_deref() };
+        for name in ["input", "messages"] {
+            if let Some(messages) = fields.get_mut(name) {
+                scope.apply(messages);
+            }
         }
         if let Some(priority) = self.priority(engine) {
             fields.insert("priority".into(), priority.into());

@@ -13,7 +13,7 @@ use crate::protocols::chat::template_arguments;
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolDefinition};
 use crate::protocols::{ErrorKind, GenerateRequest};
 use crate::sessions::PromptSource;
-use crate::tenants::Tenant;
+use crate::tenants::{MediaScope, Tenant};
 
 /// Stands for the text of a message that is not part of a prefix. Real messages do not begin with it.
 const UNKNOWN_TEXT: &str = "\u{2}";
@@ -74,7 +74,13 @@ impl Predictor<'_> {
     /// Returns the messages and the tools that the engine receives for a conversation.
     pub(super) fn input(&self, conversation: &Conversation) -> ChatInput {
         let tools = conversation.tools.iter().map(ToolDefinition::to_json).collect();
-        let input = ChatInput { messages: conversation.to_messages(self.request.protocol), tools };
+        let mut input = ChatInput { messages: conversation.to_messages(self.request.protocol), tools };
+        // The conversation keeps the client's names, because a stored response passes through here in every turn.
+        let scope =
+            MediaScope { tenant: &self.tenant.name, cache_salt: self.request.hints.cache_salt.as_deref() };
+        for message in &mut input.messages {
+            scope.apply(message);
+        }
         if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 

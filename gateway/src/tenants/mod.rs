@@ -2,6 +2,7 @@
 
 mod allowance;
 mod budget;
+mod media_names;
 mod memory;
 
 use std::collections::{BTreeMap, HashMap};
@@ -14,6 +15,7 @@ use serde::Deserialize;
 use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
 pub use budget::{RetainedPrefix, Retention, RetentionBudgets};
+pub use media_names::MediaScope;
 pub use memory::TenantMemory;
 
 /// Name of the tenant of `--api-keys`, and of all clients if no key is required.
