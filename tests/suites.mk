@@ -123,7 +123,7 @@ test-vllm-recipes: vllm-recipes-environment
 
 # Compares the answers of the newest release's server with and without Hearth.
 test-vllm-newest-server: vllm-newest-environment
-	$(VLLM_NEWEST_TESTS) over_http/test_turns.py over_http/test_control_calls.py $(PYTEST_FLAGS)
+	$(VLLM_NEWEST_TESTS) over_http/test_turns.py over_http/test_control_calls.py over_http/test_wrong_blocks.py $(PYTEST_FLAGS)
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment

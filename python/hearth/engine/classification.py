@@ -11,6 +11,7 @@ A name may be a pattern of `fnmatch`. A setting that is in no list is treated li
 
 import dataclasses
 import enum
+import hashlib
 import json
 import re
 import tomllib
@@ -23,6 +24,8 @@ from .weights import digest_of
 
 SHOWN_CHARACTERS_MAX = 100
 """A longer value is replaced by its digest."""
+FILE_BYTES_MAX = 64 << 20
+"""Limit of a file whose content is part of a setting. The engine's start waits while it is read."""
 DEPTH_MAX = 16
 """Limit of the nesting of a value, which may refer to itself."""
 
@@ -79,12 +82,13 @@ class Classification:
     def traits(self, settings: Iterable[tuple[str, Any]]) -> dict[str, str]:
         """Converts pairs of a setting's name and value to traits, the texts that become part of the layout.
 
-        The result is sorted by name. Settings that are harmless or `None` are omitted.
+        The result is sorted by name. Settings that are harmless or `None` are omitted. A path of a file is followed by the
+        digest of its content.
         """
         traits = {}
         for name, value in settings:
             if value is not None and not self.is_harmless(name):
-                traits[name] = self._trait_text(name, value)
+                traits[name] = self._trait_text(name, value) + _describe_file(value)
         return dict(sorted(traits.items()))
 
     def _is_classified(self, name: str) -> bool:
@@ -101,6 +105,21 @@ class Classification:
         if is_public and not has_url and len(text) <= SHOWN_CHARACTERS_MAX:
             return text
         return f"digest {digest_of(plain)}"
+
+
+def _describe_file(value: Any) -> str:
+    """Returns a text with the digest of the file that a setting names; empty if it names none, or a large one."""
+    # A word such as `auto` is no path, even if the working folder has such a file.
+    if not isinstance(value, str | PurePath) or not re.search("[./]", str(value)):
+        return ""
+    try:
+        path = Path(value)
+        if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+            return ""
+        return f" with content {hashlib.sha256(path.read_bytes()).hexdigest()[:32]}"
+    except OSError:
+        # The engine cannot read it either.
+        return ""
 
 
 def _names_in(groups: list[dict[str, Any]]) -> list[str]:

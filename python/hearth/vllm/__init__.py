@@ -79,6 +79,8 @@ def _checked_class(name: str) -> Any:
     module = import_module(CLASSES[name], __name__)
     adapter = getattr(module, name)
     adapter._check_interface()
+    # vLLM's frontend looks up the connector's class too, while it checks its configuration.
+    import_module(".requests.media", __name__).observe_frontend()
     return adapter
 
 

@@ -31,9 +31,9 @@ from ..engine.reports.reporter import EngineReporter
 from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
-from .adapters import list_adapters
 from .identity import engine_id_of
 from .internals import attention_backends, has_draft_model, hash_lookahead_tokens, model_runner, ranks_of_worker, root_hash
+from .requests.adapters import list_adapters
 from .settings import Settings
 
 if TYPE_CHECKING:

@@ -117,7 +117,7 @@ class EngineWeights:
     @property
     def is_trained(self) -> bool:
         """Whether the weights have changed or are expected to. Blocks from other connectors may then belong to other weights."""
-        return self._is_in_named_run or self._versions.changes > 0
+        return self._is_in_named_run or self._versions.has_changed
 
     @property
     def trusts_other_connectors(self) -> bool:

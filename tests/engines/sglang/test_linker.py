@@ -20,9 +20,8 @@ from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
 from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs, without_epochs
 from renaming import PACKAGE, attribute_names, imported_names, renamed
-from scheduler import ModellessScheduler, finish_request
+from scheduler import ModellessScheduler, finish_request, sample_logits
 from sglang.srt.managers.req import Req
-from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
 from slow_weights import slow_digests
@@ -208,6 +207,15 @@ def pending_step(patch: pytest.MonkeyPatch) -> Mock:
     step = Mock(**{"query.return_value": False})
     patch.setattr(HearthLinker, "record_transfer_ready", lambda _: TransferReady(torch.cpu.Event(), step))
     return step
+
+
+@pytest.mark.parametrize(("logit", "is_saved"), [(1.0, True), (float("nan"), False)])
+def test_a_save_depends_on_the_logits_of_the_step_that_it_awaits(linked, puts, monkeypatch, logit: float, *, is_saved: bool):
+    ours = linked()
+    pending_step(monkeypatch).synchronize.side_effect = lambda: sample_logits(monkeypatch, logit)
+    ours.compute(prompt(SEGMENT_TOKENS))
+    puts.wait()
+    assert bool(puts.jobs) == is_saved
 
 
 def start_load(ours: LinkedEngine, prompts: list[list[int]]) -> list[Req]:
@@ -508,12 +516,9 @@ def stored_prompt(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory)
 
 
 @pytest.mark.parametrize("name", sorted(NEEDED | attribute_names("sglang", FILES, [torch.Tensor, Event, ThreadPoolExecutor])))
-def test_an_engine_serves_without_a_name(linked, stored_prompt, monkeypatch, caplog, name: str):
+def test_an_engine_serves_without_a_name(linked, stored_prompt, own_hooks, monkeypatch, caplog, name: str):
     """Like the test of HiCache in `test_missing_names.py`."""
     model, tokens, stored = stored_prompt
-    # The copy of the adapter installs its own hooks.
-    monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
-    monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
     for method, original in WRAPPED.items():
         monkeypatch.setattr(OWNERS[method], method, original)
     monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())

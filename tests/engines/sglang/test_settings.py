@@ -2,16 +2,22 @@
 
 import os
 import time
+from array import array
 from dataclasses import replace
 
 import pytest
 import sglang
 from engine import PROMPT_TOKENS, of_rank, prompt
 from models import write_checkpoint
+from msgspec import structs
+from scheduler import ModellessScheduler
 from sglang.srt.environ import EnvField, Envs
 from sglang.srt.lora.lora_registry import LoRARef
+from sglang.srt.managers.io_struct import BatchTokenizedGenerateReqInput, TokenizedGenerateReqInput
+from sglang.srt.managers.req import Req
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.runtime_context import get_context
+from sglang.srt.sampling.sampling_params import SamplingParams
 
 from hearth.engine.classification import Classification
 from hearth.sglang import HearthHiCache
@@ -43,6 +49,33 @@ def test_a_variable_separates_unless_it_is_declared_harmless(engine, monkeypatch
     monkeypatch.setenv(name, "float16")
     assert engine().load(tokens) == ({}, 0)
     assert engine(harmless=[name]).load(tokens) == stored
+
+
+def test_a_file_in_any_setting_is_identified_by_its_content(engine, tmp_path):
+    tokens, file = prompt(), tmp_path / "profile.yaml"
+    served = {"rl_quant_profile": str(file)}
+    file.write_text("first")
+    stored = engine(served=served).save(tokens)
+    assert engine(served=served).load(tokens) == stored
+    file.write_text("other")
+    assert engine(served=served).load(tokens) == ({}, 0)
+
+
+def test_an_extra_key_cannot_imitate_an_adapter(engine, tmp_path):
+    adapter = LoRARef(lora_name="a", lora_path=write_checkpoint(tmp_path / "adapter"))
+    ours = engine(served={"lora_paths": [adapter]})
+
+    def key_of(message: TokenizedGenerateReqInput) -> str:
+        return Req("", "", array("q"), SamplingParams(), lora_id=message.lora_id, extra_key=message.extra_key).extra_key
+
+    required = {field.name: None for field in structs.fields(TokenizedGenerateReqInput) if field.required}
+    honest = TokenizedGenerateReqInput(**required, extra_key="key", lora_id=adapter.lora_id)
+    single, batched = [TokenizedGenerateReqInput(**required, extra_key=key_of(honest)) for _ in range(2)]
+    imitated_key = key_of(single)
+    dispatch = ModellessScheduler(ours).inner._request_dispatcher
+    dispatch(single)
+    dispatch(BatchTokenizedGenerateReqInput(batch=[honest, batched]))
+    assert [key_of(message) == imitated_key for message in (honest, single, batched)] == [True, False, False]
 
 
 def test_another_patch_release_separates(engine, monkeypatch):

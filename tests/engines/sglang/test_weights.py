@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import write_checkpoint
-from purge_scenarios import PurgedEngine, VersionScenarios
+from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs
 from scheduler import UPDATES, ModellessScheduler, sample_logits
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
@@ -208,3 +208,15 @@ class TestPurges(VersionScenarios):
             )
 
         return start_engine
+
+
+def test_after_a_purge_even_a_flushed_decode_engine_stores_nothing(engine, node):
+    served = {"disaggregation_mode": "decode", "hicache_ratio": 2}
+    ours = engine(addr=[node.addr], served=served, lookup_timeout_ms=10_000, load_timeout_ms=10_000)
+    tokens = prompt()
+    assert ours.save(tokens) == ours.load(tokens)
+    node.purge(served_name(node))
+    wait_for_epochs(node, ours.controller.storage_backend._identity)
+    ours.cache.reset()
+    ours.save(tokens)
+    assert ours.load(tokens) == MISS

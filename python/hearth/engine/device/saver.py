@@ -94,16 +94,20 @@ class SegmentSaver:
         self._free_jobs = JOBS_MAX
         self._queue = CompletionQueue()
         self._sent: dict[Job, StagedPut] = {}
-        # The puts whose blocks could not be copied. `process_completions` counts them as failed.
+        # The puts whose blocks could not be copied or were rejected. `process_completions` counts them as failed.
         self._unsent: deque[StagedPut] = deque()
         self._skipped: dict[tuple[str, int], int] = {}
+        self._held: dict[int, tuple[list[CopiedBatch], ClientFor]] = {}
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
 
-    def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor) -> bool:
+    def save(
+        self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor, held_step: int | None = None
+    ) -> bool:
         """Starts to save this worker's share of some transfers, and returns without waiting.
 
         The copies from the pages to staging memory are queued in the current stream, so later work in that stream may overwrite
-        the pages. The saver's thread stores the blocks once they are copied, with the clients that `client_for` returns.
+        the pages. The saver's thread stores the blocks once they are copied, with the clients that `client_for` returns. With
+        a `held_step`, the blocks stay in staging memory until `release` is called with that number.
 
         Segments that do not fit into the staging memory are skipped, and `take_skipped` returns them. The result is false only if
         the GPU transport has refused a copy.
@@ -123,10 +127,17 @@ class SegmentSaver:
                 self._unsent.extend(save.puts())
             raise
 
-        if copied_batches:
-            sending = self._sender.submit(self._send, copied_batches, client_for)
-            sending.add_done_callback(_log_failure)
+        if copied_batches and held_step is not None:
+            self._held[held_step] = (copied_batches, client_for)
+        elif copied_batches:
+            self._start_sending(copied_batches, client_for, {save.transfer.request for save in staged})
         return all(save.blocks.is_complete for save in staged)
+
+    def release(self, held_step: int, accepted_requests: set[str]) -> None:
+        """Starts to store the blocks of some requests that a step has held, if any. Its other blocks count as failed."""
+        if held_step in self._held:
+            batches, client_for = self._held.pop(held_step)
+            self._start_sending(batches, client_for, accepted_requests)
 
     def process_completions(self) -> None:
         """Releases the staging memory of the puts that have ended, and counts their results. The adapter calls this regularly."""
@@ -163,6 +174,8 @@ class SegmentSaver:
 
     def close(self, wait_seconds: float | None = None) -> None:
         """Waits until all blocks are stored or their deadlines have passed. Cancels the puts that outlast `wait_seconds`."""
+        for step in list(self._held):
+            self.release(step, accepted_requests=set())
         # This waits until the saver's thread has submitted all puts, so that `_sent` is complete.
         self._sender.shutdown()
         began = time.monotonic()
@@ -294,7 +307,11 @@ class SegmentSaver:
         if batch:
             yield batch
 
-    def _send(self, batches: list[CopiedBatch], client_for: ClientFor) -> None:
+    def _start_sending(self, batches: list[CopiedBatch], client_for: ClientFor, accepted_requests: set[str]) -> None:
+        sending = self._sender.submit(self._send, batches, client_for, accepted_requests)
+        sending.add_done_callback(_log_failure)
+
+    def _send(self, batches: list[CopiedBatch], client_for: ClientFor, accepted_requests: set[str]) -> None:
         """Starts the puts of each batch as soon as the device has copied it to staging memory. Runs on the saver's thread.
 
         The segments for which other engines wait are stored last, so that these engines then find all others too.
@@ -305,7 +322,9 @@ class SegmentSaver:
                 batch.end_event.synchronize()
             for save in batch.saves:
                 for put in save.puts():
-                    if put.is_awaited:
+                    if save.transfer.request not in accepted_requests:
+                        self._unsent.append(put)
+                    elif put.is_awaited:
                         awaited_puts.append(put)
                     else:
                         self._put(put, client_for)

@@ -16,6 +16,7 @@ from ...engine.device.saver import SegmentSaver
 from ...engine.device.transfer import SegmentTransfer, WorkerPart
 from ...engine.reports.causes import LostSaves
 from ..control_calls import cutoff
+from ..weight_changes import has_computed_nan
 
 WAIT_SECONDS_MAX = 1
 """Time after its submission for which a save may wait until earlier puts release staging memory. It is short,
@@ -59,6 +60,9 @@ class RankSaves:
         # Until these device events have passed, the device may still compute the pages, and copy their numbers to the host.
         for event in start_events:
             event.synchronize()
+        # The step may still have been running when the save was submitted.
+        if has_computed_nan():
+            return False
 
         while True:
             # This releases the staging memory of earlier puts. No other thread does that for this saver.

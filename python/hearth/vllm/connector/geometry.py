@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ..requests.media import shared_tokens
+
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
@@ -27,8 +29,8 @@ class BlockGeometry:
         return self.match_tokens < self.segment_tokens
 
     def hashed_tokens(self, request: "Request") -> int:
-        """Returns the number of a request's leading tokens that vLLM has hashed. Only these have keys."""
-        return len(request.block_hashes) * self.hash_tokens
+        """Returns the number of a request's leading tokens that vLLM has hashed by their content. Only these have keys."""
+        return min(len(request.block_hashes), shared_tokens(request) // self.hash_tokens) * self.hash_tokens
 
     def last_match(self, request: "Request", end: int) -> int:
         """Returns the last position up to `end` that has a key, and at which the engine can continue."""

@@ -26,6 +26,10 @@ class TransferPlan(KVConnectorMetadata):
     """The requests that wait for a load which the scheduler could not plan."""
     cancelled_loads: set[str] = field(default_factory=set)
     """The requests whose loads have to end now, because of a control call."""
+    held_step: int | None = None
+    """The number of this step, if its saves have to wait until a later plan releases them."""
+    released_steps: dict[int, set[str]] = field(default_factory=dict)
+    """The earlier steps whose output is known, each with the requests whose held saves are to be stored."""
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from functools import partial
 from math import ceil
 
 import torch
+from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
@@ -167,8 +168,9 @@ class Worker:
         limits = self._config.scheduler_config
         step_blocks = ceil(limits.max_num_batched_tokens / block_tokens)
         step_bytes = step_blocks * self.registration.block_bytes
+        held_steps = self._config.max_concurrent_batches if envs.VLLM_COMPUTE_NANS_IN_LOGITS else 0
         # Besides, each running request may complete a segment and a checkpoint.
-        needed_bytes = STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * sizes.segment_and_checkpoint_bytes
+        needed_bytes = (STEPS_IN_FLIGHT + held_steps) * step_bytes + limits.max_num_seqs * sizes.segment_and_checkpoint_bytes
         save_bytes = min(sizes.save_bytes, pinned_size(needed_bytes))
         # The worker saves only its share of a step.
         own_step_bytes = step_bytes // self.registration.replicas + sizes.segment_and_checkpoint_bytes
@@ -195,6 +197,8 @@ class Worker:
             self._transfers.loader.submit(own_loads, self._load_results.append)
         if plan.cancelled_loads:
             self._transfers.loader.cancel(plan.cancelled_loads)
+        for step, accepted_requests in plan.released_steps.items():
+            self._transfers.saver.release(step, accepted_requests)
 
     def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
         """Returns a load with only the transfers for this worker's caches, and a client for each of these transfers."""
@@ -235,7 +239,7 @@ class Worker:
         if plan.saves:
             assert self._format is not None, "the scheduler plans transfers only after the format"
             client_for = partial(self._format.client_for_transfer, self._transfers.save_client)
-            saver.save(self._own_transfers(plan.saves), client_for)
+            saver.save(self._own_transfers(plan.saves), client_for, plan.held_step)
 
     def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
         """Returns the requests whose loads have finished, and those among them that must be computed from the start.

@@ -60,14 +60,16 @@ class Server:
             assert self._process.poll() is None and time.monotonic() < end, self.log.read_text()[-4_000:]
             time.sleep(0.5)
 
-    def chat(self, text: str, image: Image.Image | None = None, **options: Any) -> tuple[str, float]:
-        """Sends a message. Returns the answer, and the part of the prompt that was cached."""
+    def chat(
+        self, text: str, image: Image.Image | None = None, uuid: str | None = None, key: str = "none", **options: Any
+    ) -> tuple[str, float]:
+        """Sends a message with an API `key`. Returns the answer, and the part of the prompt that was cached."""
         content: list[dict[str, Any]] = [{"type": "text", "text": text}]
         if image:
             file = io.BytesIO()
             image.save(file, "PNG")
             url = f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"
-            content.append({"type": "image_url", "image_url": {"url": url}})
+            content.append({"type": "image_url", "image_url": {"url": url}, "uuid": uuid})
             content.append({"type": "text", "text": text})
         request = {
             "messages": [{"role": "user", "content": content}],
@@ -76,7 +78,9 @@ class Server:
             "ignore_eos": True,
             **options,
         }
-        answer = httpx.post(f"{self.url}/v1/chat/completions", json=request, timeout=START_SECONDS_MAX)
+        answer = httpx.post(
+            f"{self.url}/v1/chat/completions", json=request, headers={"x-api-key": key}, timeout=START_SECONDS_MAX
+        )
         assert answer.is_success, answer.text
         usage = answer.json()["usage"]
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0

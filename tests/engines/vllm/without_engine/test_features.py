@@ -40,6 +40,7 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.identity.weight_versions import STILL_READING
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.requests.media import HASHED, HEADER, NAMED
 from hearth.vllm.weight_changes import HARMLESS_METHODS, PARAMETERS
 from hearth_testkit import until
 
@@ -104,13 +105,13 @@ def test_a_prompt_of_embeddings_is_loaded_up_to_the_first_one_that_differs(engin
     assert serve(engine(ranks=1), new_request(None, prompt_embeds=changed)) == 256
 
 
-def serve_with_image(ours: Engine, tokens: list[int], image: str) -> tuple[int, bool]:
+def serve_with_image(ours: Engine, tokens: list[int], image: str, kind: str | None = HASHED) -> tuple[int, bool]:
     """Returns the number of tokens that were not computed, and whether the engine has encoded the image."""
     ours.scheduler.max_num_encoder_input_tokens = ENCODER_TOKENS
     ours.scheduler.encoder_cache_manager = EncoderCacheManager(ENCODER_TOKENS)
     update = ours.scheduler.update_from_output = Mock(wraps=ours.scheduler.update_from_output)
     feature = MultiModalFeatureSpec(MultiModalKwargsItem.dummy(), "image", image, IMAGE_POSITION)
-    cached = serve(ours, new_request(tokens, mm_features=[feature]))
+    cached = serve(ours, new_request(tokens, mm_features=[feature], trace_headers={HEADER: kind} if kind else None))
     return cached, any(call.args[0].scheduled_encoder_inputs for call in update.call_args_list)
 
 
@@ -120,6 +121,16 @@ def test_an_image_is_encoded_unless_all_of_its_tokens_are_loaded(engine: Engines
     assert serve_with_image(engine(ranks=1), tokens, "cat") == (688, True), "the load ends inside the image"
     assert serve_with_image(engine(ranks=1), tokens, "cat") == (880, False)
     assert serve_with_image(engine(ranks=1), tokens, "dog") == (256, True)
+
+
+@pytest.mark.parametrize(("model", "kind"), [("two KV heads", NAMED), ("sliding window", NAMED), ("two KV heads", None)])
+def test_only_the_text_before_a_named_image_is_shared(engine: Engines, model: str, kind: str | None):
+    tokens, first = prompt(900), engine(model, ranks=1)
+    serve_with_image(first, tokens, "image-1", kind)
+    saved_blocks = first.counters["saved_blocks"]
+    serve_with_image(first, tokens + prompt(600), "image-1", kind)
+    assert first.counters["saved_blocks"] == saved_blocks
+    assert serve_with_image(engine(model, ranks=1), tokens, "image-1", kind) == (288, True)
 
 
 @pytest.mark.parametrize(("model", "loaded"), [("two KV heads", 832), ("sliding window", 848), ("states", 848)])

@@ -191,6 +191,10 @@ class Engine:
             connector.shutdown()
 
     def step(self) -> None:
+        self.scheduler.update_from_output(*self.execute_step())
+
+    def execute_step(self) -> tuple[SchedulerOutput, ModelRunnerOutput]:
+        """Plans and computes a step, whose output the scheduler does not receive yet."""
         output = self.scheduler.schedule()
         names, outputs = list(output.num_scheduled_tokens), []
         requests = [self.scheduler.requests[name] for name in names]
@@ -207,7 +211,7 @@ class Engine:
             # Newer releases derive the indices.
             indices = {} if HAS_GROUP_MANAGERS else {"req_id_to_index": {name: index for index, name in enumerate(names)}}
             outputs.append(ModelRunnerOutput(names, **indices, sampled_token_ids=sampled, kv_connector_output=report))
-        self.scheduler.update_from_output(output, self._aggregator.aggregate(outputs))
+        return output, self._aggregator.aggregate(outputs)
 
     def _prepare_pages(self, rank: int, output: SchedulerOutput) -> None:
         for name, cache in self._tensors[rank].items():

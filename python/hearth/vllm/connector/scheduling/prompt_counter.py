@@ -3,6 +3,7 @@
 from collections import deque
 
 from ....engine.reports.reporter import EngineReporter
+from ...requests.media import with_media_cause
 from .load_cost import STEP_TOKENS_MIN, ComputeSpeed
 from .request_state import TrackedRequest
 from .steps import Step
@@ -31,8 +32,9 @@ class PromptCounter:
         loaded_end_token = min(first_token, tracked.loaded_end_token)
         loaded_tokens = max(0, loaded_end_token - own_tokens)
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
+        causes = with_media_cause(tracked.causes, tracked.request)
         self._reporter.count_prompt(
-            engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens, causes=tracked.causes
+            engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens, causes=causes
         )
         if loaded_tokens:
             # The time that the load has saved is reported too. That has to wait if the engine has not measured its speed yet.

@@ -14,8 +14,8 @@ from typing import Any
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
-from ..engine.reports.layouts import EngineAdapter
-from ..engine.weights import adapter_id
+from ...engine.reports.layouts import EngineAdapter
+from ...engine.weights import adapter_id
 
 ID_BYTES = 16
 """Length of an adapter's id."""

@@ -1,0 +1,73 @@
+"""Which media count as hashed by their content (INV-SAME). Each test has new identifiers, because names are never forgotten."""
+
+import os
+from typing import Any
+
+import pytest
+from test_features import new_request
+from vllm.lora.request import LoRARequest
+from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.v1.request import Request
+
+from hearth.vllm.requests.media import ALL_TOKENS, FrontendMedia, shared_tokens
+
+
+@pytest.fixture
+def digest() -> str:
+    return os.urandom(32).hex()
+
+
+def imitation_of(digest: str) -> str:
+    """Returns the string that a frontend parses from a request."""
+    return digest.encode().decode()
+
+
+def request_of(frontend: FrontendMedia, *identifiers: str, prefix: str = "", **fields: Any) -> Request:
+    """Returns a request with an image after every 100 tokens."""
+    features = [
+        MultiModalFeatureSpec(None, "image", prefix + identifier, PlaceholderRange(100 * number, 10), mm_hash=identifier)
+        for number, identifier in enumerate(identifiers, 1)
+    ]
+    request = new_request([1], mm_features=features, **fields)
+    frontend.add_header(request)
+    return request
+
+
+def frontend_with(digest: str) -> FrontendMedia:
+    frontend = FrontendMedia()
+    frontend.record_hashes({}, {"image": [digest]})
+    return frontend
+
+
+@pytest.mark.parametrize(
+    ("names", "shared"),
+    [({"image": [None, None]}, ALL_TOKENS), ({"image": [None, "a"]}, 200), ({"image": "a"}, 100), ({"video": ["a"]}, 100)],
+    ids=str,
+)
+def test_a_prompt_is_shared_up_to_the_first_item_that_may_have_a_name(digest: str, names: dict, shared: int):
+    frontend, identifiers = FrontendMedia(), [digest, digest[::-1]]
+    frontend.record_hashes(names, {"image": identifiers})
+    assert shared_tokens(request_of(frontend, *identifiers)) == shared
+
+
+def test_a_hash_that_a_caller_sends_is_a_name(digest: str):
+    assert shared_tokens(request_of(frontend_with(digest), imitation_of(digest))) == 100
+
+
+def test_a_hash_is_not_trusted_after_a_refused_prompt_has_imitated_it(digest: str):
+    frontend = frontend_with(digest)
+    frontend.record_names({"image": [imitation_of(digest)]})
+    assert shared_tokens(request_of(frontend, digest)) == 100
+
+
+def test_a_running_request_stops_sharing_when_another_frontend_imitates_its_hash(digest: str):
+    running = request_of(frontend_with(digest), digest)
+    assert shared_tokens(running) == ALL_TOKENS
+    shared_tokens(request_of(FrontendMedia(), imitation_of(digest)))
+    assert shared_tokens(running) == 100
+
+
+def test_an_adapter_shares_no_image_that_another_one_with_its_name_may_have_encoded(digest: str):
+    for path, shared in [("/first", ALL_TOKENS), ("/first", ALL_TOKENS), ("/second", 100)]:
+        request = request_of(frontend_with(digest), digest, prefix="tuned:", lora_request=LoRARequest("tuned", 1, path))
+        assert shared_tokens(request) == shared
