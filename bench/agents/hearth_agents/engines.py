@@ -57,6 +57,8 @@ class Engine:
     deployment: Deployment = field(default_factory=Deployment)
     options: Sequence[str] = ()
     """Options of `vllm serve` that the other engines do not have."""
+    variables: dict[str, str] = field(default_factory=dict)
+    """Further environment variables."""
     port: int = field(default_factory=free_port)
     events_port: int = field(default_factory=free_port)
     replay_port: int = field(default_factory=free_port)
@@ -199,7 +201,7 @@ class EngineGroup:
             transfer_config = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"} | connection.transfer_config
             options += ["--kv-transfer-config", json.dumps(transfer_config)]
 
-        variables = dict(connection.variables)
+        variables = connection.variables | engine.variables
         if is_cpu():
             options += CPU_OPTIONS
         else:

@@ -38,6 +38,8 @@ class Deployment:
     tenant: str = DEFAULT_TENANT
     label: str = "first"
     """A name that the operator changes by hand whenever the weights or the settings of the model differ."""
+    run: str = ""
+    """The name of the training run that updates the weights, if there is one."""
 
 
 @dataclass

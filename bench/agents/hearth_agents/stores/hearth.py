@@ -88,7 +88,8 @@ class HearthStore(Store):
         host.processes.wait_for_url(NODE, f"http://{host.address}:{self._ports[host].probe}/readyz")
 
     def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
-        flags = self._run_cli(host, deployment.tenant, "engine-config", "vllm")
+        run = ["--run", deployment.run] if deployment.run else []
+        flags = self._run_cli(host, deployment.tenant, "engine-config", "vllm", *run)
         transfer_config = flags.pop("kv_transfer_config")
         options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
         return Connection(transfer_config, options)

@@ -5,13 +5,15 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
 
+from ... import RunError
 from ...network import limit_link
 from ...processes import fetch
 from ...stores import OTHER_TENANT, Deployment, Store
 from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, SURVIVOR_DISK_BYTES, Cluster
 from .disks import FILE_SERVER, damage_files, fill_disk
-from .oracle import FIRST_TURN_TOKENS, OTHER_SETTINGS, STORED_TOKENS, Variant, generate_prompt
+from .oracle import FIRST_TURN_TOKENS, OTHER_SETTINGS, SECOND_TURN_TOKENS, STORED_TOKENS, Variant, generate_prompt, generate_turn
 
 SLOW_LINK_MBIT = 20
 """A first turn takes seven seconds on such a link, and a fraction of a second to compute."""
@@ -26,6 +28,8 @@ FLOOD_PROMPTS = HOST_COUNT * (MEMORY_BYTES + BLOCK_DISK_BYTES) // PROMPT_BYTES
 """The flood writes as much as the store's memory and disks hold together."""
 FLOOD_PAUSE_SECONDS_MAX = 1.5
 """The flood waits for the disks after each round, or a store would refuse its blocks instead of evicting others."""
+NAN_SESSIONS = range(12)
+RUN_NAME = "training"
 RELABEL = "a name that the operator changes by hand"
 
 
@@ -130,6 +134,57 @@ def flood_cache(cluster: Cluster) -> None:
         engine.kill()
 
 
+def detect_nan(cluster: Cluster) -> None:
+    """Starts all engines with `VLLM_COMPUTE_NANS_IN_LOGITS=1`, without which vLLM does not notice NaN."""
+    for engine in cluster.engines:
+        engine.variables = {"VLLM_COMPUTE_NANS_IN_LOGITS": "1", "NAN_FILE": str(engine.host.processes.folder / "nan")}
+        engine.options = ("--worker-cls", "hearth_testkit.faulty_worker.FaultyWorker")
+
+
+def compute_nan(cluster: Cluster) -> None:
+    """One engine computes NaN in 12 second turns, and is replaced. Only the later answers count, all from healthy engines."""
+    engine = cluster.engines[0]
+    for session in NAN_SESSIONS:
+        # The worker miscomputes its next step.
+        Path(engine.variables["NAN_FILE"]).write_text("0")
+        cluster.send_prompt(engine, generate_turn(session, SECOND_TURN_TOKENS))
+    cluster.store.wait_until_stored()
+    corrupted_count = engine.read_counter("corrupted_requests")
+    if corrupted_count != len(NAN_SESSIONS):
+        raise RunError(f"vLLM reports NaN in {corrupted_count:.0f} of {len(NAN_SESSIONS)} requests")
+    cluster.group.start([engine])
+
+
+def name_run(cluster: Cluster) -> None:
+    """Starts the engines for a training run, which for Hearth means `engine-config vllm --run training`."""
+    for engine in cluster.engines:
+        engine.deployment = Deployment(run=RUN_NAME)
+
+
+def begin_run(cluster: Cluster) -> None:
+    """Before the first turns, the trainer pauses the engines, loads a checkpoint, sets the version "1" and resumes them."""
+    publish_first_version(cluster, cluster.oracle.first_model)
+
+
+def resume_run(cluster: Cluster) -> None:
+    """Then the engines restart, and the trainer repeats this with other weights at the same path, again as version "1"."""
+    for engine in cluster.engines:
+        engine.deployment = Deployment(label=Variant.NEW_WEIGHTS.value, run=RUN_NAME)
+    cluster.group.start(cluster.engines)
+    publish_first_version(cluster, cluster.oracle.new_model)
+
+
+def publish_first_version(cluster: Cluster, model: Path) -> None:
+    """Writes a model to the trainer's folder, and loads it into all engines as version "1"."""
+    checkpoint = cluster.model.with_name("checkpoint")
+    shutil.copytree(model, checkpoint, dirs_exist_ok=True)
+    for engine in cluster.engines:
+        fetch(f"{engine.url}/pause", method="POST")
+        fetch(f"{engine.url}/collective_rpc", {"method": "reload_weights", "kwargs": {"weights_path": str(checkpoint)}})
+        fetch(f"{engine.url}/update_weight_version", {"new_version": "1"})
+        fetch(f"{engine.url}/resume", method="POST")
+
+
 @dataclass(frozen=True)
 class Event:
     """A row of the report. The docstrings of its functions describe it there."""
@@ -138,6 +193,8 @@ class Event:
     happen: Callable[[Cluster], None] = do_nothing
     prepare: Callable[[Cluster], None] = do_nothing
     """Runs before the engines start."""
+    begin: Callable[[Cluster], None] = do_nothing
+    """Runs before the first turns."""
     interval_s: float = 0.3
     """Time between two second turns. Engines without a store keep up with that."""
     disk_bytes: int = BLOCK_DISK_BYTES
@@ -146,6 +203,11 @@ class Event:
     needs_leader: bool = False
     remedies: dict[str, str] = field(default_factory=dict)
     """The part of each store's safest settings that is meant for this event."""
+
+    @property
+    def heading(self) -> str:
+        """The title at the beginning of a sentence."""
+        return self.title[0].upper() + self.title[1:]
 
     def applies_to(self, store: type[Store]) -> bool:
         """Returns whether a store has the part that this event affects."""
@@ -212,5 +274,7 @@ EVENTS = {
             "mooncake": "`--enable_multi_tenants`, whose quotas limit only memory",
         },
     ),
+    "nan": Event("an engine computes NaN", compute_nan, prepare=detect_nan),
+    "resumed-run": Event("a training run is resumed", resume_run, prepare=name_run, begin=begin_run, remedies=LABELS),
 }
 README_EVENTS = ("new-weights", "damaged-disk", "frozen-store")

@@ -121,7 +121,7 @@ def format_report(records: list[RunRecord], missing_stores: dict[str, str], requ
     sections.append("With the safest settings, which the table of each event names:")
     sections.append(format_overview(events, SAFEST, outcomes, missing_stores))
     for event in events:
-        sections += [f"## {EVENTS[event].title.capitalize()}", describe_event(event)]
+        sections += [f"## {EVENTS[event].heading}", describe_event(event)]
         sections.append(format_event_table(event, outcomes, missing_stores))
     losses = [loss for event in events for settings in (DEFAULTS, SAFEST) for loss in find_losses(event, settings, outcomes)]
     rules = (
@@ -186,7 +186,7 @@ def summarize_cell(outcomes: list[Outcome]) -> str:
 def describe_event(name: str) -> str:
     """Returns what the benchmark does in an event."""
     event = EVENTS[name]
-    steps = [inspect.getdoc(step) or "" for step in (event.prepare, event.happen) if step is not do_nothing]
+    steps = [inspect.getdoc(step) or "" for step in (event.prepare, event.begin, event.happen) if step is not do_nothing]
     return " ".join(steps) or "The control."
 
 
@@ -253,7 +253,7 @@ def find_losses(event: str, settings: str, outcomes: dict[Cell, list[Outcome]]) 
     ours = outcomes.get(Cell("hearth", settings, event))
     if not ours:
         return []
-    title = EVENTS[event].title.capitalize()
+    title = EVENTS[event].heading
     if not all(outcome.is_harmless for outcome in ours):
         return [f"- {title}, {settings}: Hearth has wrong answers, failed requests or runs without a result."]
     our_share = median(outcome.cached_share for outcome in ours)

@@ -34,6 +34,7 @@ def measure(cell: Cell, oracle: Oracle, timeout_s: int, log_folder: Path) -> Out
             cluster.store.start()
             step = "starting the engines"
             cluster.group.start(cluster.engines)
+            event.begin(cluster)
             step = "storing the first turns"
             cluster.store_first_turns()
             step = "causing the event"
