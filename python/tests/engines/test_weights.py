@@ -365,4 +365,4 @@ def test_a_late_digest_names_only_weights_that_are_unchanged(monkeypatch: pytest
         ours.record_change("a trainer has sent tensors")
     may_continue.set()
     until(ours.poll_identity)
-    assert (ours.id != FIRST.weights, ours.is_unknown) == (is_replaced, is_replaced)
+    assert (ours.id != FIRST.weights, ours.problem is not None) == (is_replaced, is_replaced)

@@ -97,7 +97,10 @@ class EngineIdentity:
     @property
     def may_follow_purge(self) -> bool:
         """Whether the model may ever have been purged. Blocks that arrive without an epoch may then be revoked ones."""
-        return self.origin is None or self.origin.epoch > FIRST_EPOCH
+        if self.origin:
+            return self.origin.epoch > FIRST_EPOCH
+        epochs = self._latest_epochs()
+        return epochs is None or epochs.latest > FIRST_EPOCH
 
     def traits(self) -> dict[str, str]:
         """Returns the properties that identify the current weights."""

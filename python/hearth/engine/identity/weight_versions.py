@@ -61,8 +61,8 @@ class WeightVersions:
         # may contain a secret.
         self.other_files = digest_of(path)
         """Digest of the other files of the first checkpoint. They keep their effect when the weights are replaced."""
-        self.changes = 0
-        """Number of changes so far, without resets."""
+        # Number of changes so far, without resets.
+        self._changes = 0
         self._run = settings.run
         self._version: str | None = None
         self._tensors: frozenset[str] = frozenset()
@@ -76,7 +76,7 @@ class WeightVersions:
         )
         self._purge_explains_until = -inf
         self._has_warned = False
-        # A new version or a reset of external caches only implies a change. These are the values of `changes` after the last
+        # A new version or a reset of external caches only implies a change. These are the values of `_changes` after the last
         # of each, which show whether a recorded change explains the next one.
         self._changes_at_version = 0
         self._changes_at_reset = 0
@@ -124,9 +124,9 @@ class WeightVersions:
         return self._problem if self._reset_at is None else self._reset_problem
 
     @property
-    def is_unknown(self) -> bool:
-        """Whether `id` is random, so that no other process has it."""
-        return self.problem is not None
+    def has_changed(self) -> bool:
+        """Whether the weights may differ from those with which the engine has started."""
+        return self._changes > 0 or self._reset_at is not None
 
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Updates `id` after the running engine has successfully loaded weights from files.
@@ -142,7 +142,7 @@ class WeightVersions:
             self.record_change(f"the new checkpoint cannot be identified, because {error}")
             return
 
-        self.changes += 1
+        self._changes += 1
         replaces_all_tensors = bool(self._tensors) and checkpoint.tensors >= self._tensors
         if replaces_all_tensors:
             self._set_id(checkpoint.weights, problem=None)
@@ -159,7 +159,7 @@ class WeightVersions:
 
     def record_change(self, cause: str) -> None:
         """Gives the weights a random id, because they may have changed in an unknown way. `cause` is a clause for the log."""
-        self.changes += 1
+        self._changes += 1
         self._make_unknown(self._problem_of_change(cause))
 
     def record_version(self, version: str) -> None:
@@ -173,12 +173,12 @@ class WeightVersions:
         if version != self._version:
             self._version = version
             if self._run:
-                self.changes += 1
+                self._changes += 1
                 self._set_id(f"version {digest_of([self._run, version])}", problem=None, is_version=True)
                 self._has_versions = True
-            elif self.changes == self._changes_at_version:
+            elif self._changes == self._changes_at_version:
                 self.record_change("the weight version was changed without an update that Hearth has seen")
-        self._changes_at_version = self.changes
+        self._changes_at_version = self._changes
 
     def record_reset(self, *, includes_store: bool) -> None:
         """Records that the engine has emptied its own cache, which trainers request after they have replaced the weights.
@@ -188,7 +188,7 @@ class WeightVersions:
         interfaces, so the id becomes random. An id that is already random is renewed at every reset.
         """
         has_version = bool(self._run) and self._version is not None
-        follows_known_change = self.changes != self._changes_at_reset
+        follows_known_change = self._changes != self._changes_at_reset
         follows_purge = time.monotonic() < self._purge_explains_until
         is_sign_of_change = includes_store and not (has_version or follows_known_change or follows_purge)
         # Unknown weights may have been replaced again, and the engine would then load its own outdated blocks. A new random id
@@ -201,7 +201,7 @@ class WeightVersions:
             self._warn_once(self._reset_problem)
         # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
         if includes_store:
-            self._changes_at_reset = self.changes
+            self._changes_at_reset = self._changes
 
     def record_purge(self, purged_at: float) -> None:
         """Records a purge of the model at a `time.monotonic()`. It explains the resets with which the engine is then emptied.
@@ -226,13 +226,13 @@ class WeightVersions:
         try:
             checkpoint = identification.result()
         except UnknownWeightsError as error:
-            if self.changes == 0:
+            if self._changes == 0:
                 self._name_unidentified(error)
         else:
             self.other_files = checkpoint.other_files or self.other_files
             self._tensors = checkpoint.tensors
             self._files = checkpoint.weights
-            if self.changes == 0:
+            if self._changes == 0:
                 self._id = checkpoint.weights
         self._identification = None
 
