@@ -7,7 +7,7 @@ import pytest
 from engine import PROMPT_TOKENS, Engine, of_rank, prompt
 from models import PAGE_TOKENS
 from renaming import renamed
-from scheduler import finish_request
+from scheduler import finish_request, sample_logits
 
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
 from hearth_testkit import Node, until
@@ -83,6 +83,18 @@ def test_saves_that_do_not_arrive_are_a_finding_until_one_does(named_engine, nod
     ours.set_timeouts(save_timeout_ms=10_000)
     until(lambda: ours.save(prompt())[1] == PROMPT_TOKENS)
     until(lambda: SAVES_FAIL.cause not in node.findings().get("engine_limited", ""))
+
+
+def test_nan_is_a_finding_and_ends_all_saves(named_engine, node, monkeypatch):
+    ours, before, after = named_engine(), prompt(), prompt()
+    sample_logits(monkeypatch, 1.0)
+    ours.save(before)
+    sample_logits(monkeypatch, float("nan"))
+    with of_rank(0, 1):
+        ours.save(after)
+    until(lambda: "has computed NaN" in node.findings().get("engine_limited", ""))
+    other = named_engine()
+    assert (other.load(before)[1], other.load(after)[1]) == (PROMPT_TOKENS, 0)
 
 
 def test_a_release_without_a_hook_is_a_finding(named_engine, node):

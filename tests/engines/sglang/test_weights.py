@@ -8,7 +8,7 @@ import pytest
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import write_checkpoint
 from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs
-from scheduler import UPDATES, ModellessScheduler, sample_logits
+from scheduler import UPDATES, ModellessScheduler
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
@@ -36,17 +36,6 @@ CHANGES = {
     "release": lambda scheduler, _: scheduler.send("ReleaseMemoryOccupationReqInput", tags=["weights"]),
     "call": lambda scheduler, _: scheduler.send("RpcReqInput", method="load_my_weights"),
 }
-
-
-def test_an_engine_stores_nothing_after_nan(engine, cluster, monkeypatch):
-    ours, before, after = engine(), prompt(), prompt()
-    sample_logits(monkeypatch, 1.0)
-    ours.save(before)
-    sample_logits(monkeypatch, float("nan"))
-    ours.save(after)
-    until(lambda: "has computed NaN" in str([node.findings() for node in cluster]))
-    other = engine()
-    assert (other.load(before)[1], other.load(after)) == (PROMPT_TOKENS, MISS)
 
 
 def test_every_request_of_the_scheduler_is_classified(engine):

@@ -204,7 +204,7 @@ class Scheduler:
         self._counter = PromptCounter(self._reporter, self._cost.compute)
         self._control_calls = ControlCalls(self._forget_load)
         self._held_saves = HeldSaves()
-        self._nan_reports = NanReports(self._weights, self._reporter, self._reject_requests, self._held_saves.finish)
+        self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests, self._held_saves.finish)
 
     @property
     def has_loads(self) -> bool:

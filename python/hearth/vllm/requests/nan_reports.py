@@ -13,11 +13,12 @@ from vllm import envs
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
+from ...engine.identity.identity import EngineIdentity
+from ...engine.identity.own_cache import CachedPrompts
 from ...engine.interface import require_parameters
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.reporter import EngineReporter
 from ..internals import observable_scheduler
-from ..weight_changes import EngineWeights
 
 log = logging.getLogger("hearth")
 
@@ -36,13 +37,13 @@ class NanReports:
 
     def __init__(
         self,
-        weights: EngineWeights,
+        identity: EngineIdentity,
         reporter: EngineReporter,
         on_nan: Callable[[IsAffected], None],
         on_checked: Callable[[SchedulerOutput], None] = lambda _: None,
     ) -> None:
         """`on_nan` is called for a step with NaN, and then `on_checked` for every step, before vLLM processes its output."""
-        self._weights = weights
+        self._identity = identity
         self._reporter = reporter
         self._on_nan = on_nan
         self._on_checked = on_checked
@@ -72,7 +73,7 @@ class NanReports:
         counts = model_runner_output.num_nans_in_logits or {}
         if any(counts.values()):
             self._record_nan({name for name, count in counts.items() if count})
-        elif self._has_problem and self._weights.identity.cache.stale.is_empty:
+        elif self._has_problem and self._identity.cache.stale.is_empty:
             self._has_problem = False
             self._reporter.set_problem("NaN", None)
         self._on_checked(scheduler_output)
@@ -90,9 +91,16 @@ class NanReports:
         self._last_names = names
         if unknown_names:
             # A request was aborted during the step. Its prompt is unknown now, but its blocks are in vLLM's cache.
-            self._weights.identity.make_cache_stale()
+            self._identity.make_cache_stale()
             self._on_nan(lambda _: True)
             return
+        prompts = CachedPrompts()
         for name in names & requests.keys():
-            self._weights.record_prompt(requests[name], is_stale=True)
-        self._on_nan(lambda request: request.request_id in names or self._weights.is_stale(request, is_cached=True))
+            prompts.add(requests[name].block_hashes[:1], has_media=bool(requests[name].mm_features))
+        self._identity.cache.stale.add(prompts.first_blocks, has_media=prompts.has_media)
+
+        def is_affected(request: Request) -> bool:
+            may_reuse = prompts.may_supply(request.block_hashes[:1], is_cached=True, has_media=bool(request.mm_features))
+            return may_reuse or request.request_id in names
+
+        self._on_nan(is_affected)

@@ -164,7 +164,7 @@ class ChunkStore:
         self._lost_saves = LostSaves(self._reporter.set_problem)
         self._control_calls = ControlCalls()
         # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
-        self._nan_reports = NanReports(self._weights, self._reporter, self._reject_requests)
+        self._nan_reports = NanReports(self._weights.identity, self._reporter, self._reject_requests)
         self._identity = self._weights.identity
         self._identity.attach(EpochWatcher(self._client), self._use_origin)
         self._identity.report_to(self._reporter, self._describe_layout)
