@@ -10,6 +10,7 @@ import pytest
 import torch
 from engine import Engine
 from models import write_checkpoint
+from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
 
 from hearth.sglang import weight_changes
 from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
@@ -43,6 +44,15 @@ def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
     node = start_node(hearthd, tmp_path / "node", flags=["--prefault-arena=false"])
     yield node
     node.kill()
+
+
+@pytest.fixture
+def own_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets a copy of the adapter install its own hooks in the scheduler, and removes them after the test."""
+    monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
+    monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
+    for name in ("_process_input_request", "process_input_requests"):
+        monkeypatch.setattr(Scheduler, name, getattr(Scheduler, name).__wrapped__)
 
 
 @pytest.fixture

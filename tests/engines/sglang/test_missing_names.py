@@ -12,7 +12,6 @@ from engine import PROMPT_TOKENS, Engine, prompt
 from models import write_checkpoint
 from renaming import PACKAGE, attribute_names, imported_names, probed_names, renamed
 from scheduler import ModellessScheduler
-from sglang.srt.managers.scheduler import TypeBasedDispatcher
 
 from hearth.sglang.hicache.storage import HearthHiCache
 from hearth.sglang.weight_changes import MESSAGE_FIELDS
@@ -37,15 +36,8 @@ def stored(cluster, tmp_path_factory) -> tuple[str, list[list[int]]]:
     return model, prompts
 
 
-@pytest.fixture
-def original_dispatcher(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets each copy of the adapter install its own hook."""
-    monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
-    monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
-
-
 @pytest.mark.parametrize("name", sorted(NEEDED | attribute_names("sglang", FILES, [torch.Tensor])))
-def test_an_engine_serves_without_a_name(engine, stored, original_dispatcher, monkeypatch, caplog, name: str):
+def test_an_engine_serves_without_a_name(engine, stored, own_hooks, monkeypatch, caplog, name: str):
     model, prompts = stored
     monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())
     with renamed("sglang", name):

@@ -41,7 +41,7 @@ def write_checkpoints(folder: Path) -> list[Path]:
     """Writes a tiny model with three different weights."""
     checkpoints = [folder / str(seed) for seed in range(3)]
     for seed, checkpoint in enumerate(checkpoints):
-        write_model(checkpoint, seed)
+        write_model(checkpoint, seed, layer_count=2)
     return checkpoints
 
 
@@ -66,10 +66,12 @@ class Scenarios:
         server.use_checkpoint(checkpoints[0])
 
     def check_call(self, call: Call, node_state: str) -> None:
-        """Checks one call under traffic, while the node is in one of `NODE_STATES`."""
+        """Checks that one call succeeds under traffic, while the node is in one of `NODE_STATES`."""
         failures = self._run(self._server, call, self._stored_questions(), partial(self._node_in_state, node_state))
-        if failures:
-            assert failures <= self._run(self._control, call, self._new_questions(), nullcontext), failures
+        if call is Call.FLUSH:
+            # After a reset of its external caches, vLLM shares nothing until files identify its weights.
+            self._server.use_checkpoint(self._server.checkpoint)
+        assert not failures, f"{failures}; without Hearth: {self._run(self._control, call, self._new_questions(), nullcontext)}"
 
     def check_updates(self) -> None:
         """Checks `UPDATE_COUNT` updates of the weights under traffic, during which the node freezes at random."""
@@ -134,7 +136,7 @@ class Scenarios:
             self._server.empty_caches()
             return any(answer.cached_tokens for answer in answers)
 
-        until(is_loaded, 120)
+        until(is_loaded, 60)
         return questions
 
     @contextmanager

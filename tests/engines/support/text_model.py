@@ -11,7 +11,7 @@ SPECIAL = ["<s>", "</s>"]
 TEMPLATE = "{% for message in messages %}<s>{{ message.role }}\n{{ message.content }}\n{% endfor %}<s>assistant\n"
 
 
-def write_model(folder: Path, seed: int = 7, words: Sequence[str] = ()) -> None:
+def write_model(folder: Path, seed: int = 7, words: Sequence[str] = (), layer_count: int = 4) -> None:
     """Writes the model. Each byte of text is a token. Models with different seeds differ only in their weights.
 
     `words` are further tokens of the vocabulary, such as those that an engine's parsers look for.
@@ -28,7 +28,7 @@ def write_model(folder: Path, seed: int = 7, words: Sequence[str] = ()) -> None:
         vocab_size=len(vocabulary),
         hidden_size=256,
         intermediate_size=512,
-        num_hidden_layers=4,
+        num_hidden_layers=layer_count,
         num_attention_heads=4,
         max_position_embeddings=8_192,
         bos_token_id=0,

@@ -20,6 +20,7 @@ VARIABLES = {
     "OMP_NUM_THREADS": "1",
     "PYTHONPATH": f"{Path(__file__).parents[1] / 'support'}:{os.environ['PYTHONPATH']}",
 }
+EXTENSION_FLAG = "--worker-extension-cls=offloading_on_cpu.Extension"
 PARALLEL_FLAGS = os.environ.get("PARALLEL_FLAGS", "").split()
 """Further flags of the server with Hearth, such as `--tensor-parallel-size 2`."""
 
@@ -32,7 +33,7 @@ def checkpoints(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 @pytest.fixture(scope="module")
 def control(checkpoints: list[Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A server without Hearth, which may still be starting."""
-    server = Server(checkpoints[0], tmp_path_factory.mktemp("control") / "server.log", "", **VARIABLES)
+    server = Server(checkpoints[0], tmp_path_factory.mktemp("control") / "server.log", EXTENSION_FLAG, **VARIABLES)
     yield server
     server.end()
 
@@ -46,7 +47,6 @@ def flags_of(adapter: str, nodes: list[Node]) -> str:
     settings = transfer["kv_connector_extra_config"]
     if adapter == "tier":
         settings = settings["secondary_tiers"][0]
-        flags += ["--worker-extension-cls", "offloading_on_cpu.Extension"]
     settings.update(SETTINGS)
     flags[index] = json.dumps(transfer)
     return shlex.join(flags)
@@ -59,7 +59,7 @@ def scenarios(
     folder = tmp_path_factory.mktemp(request.param)
     with running_cluster(1, Path(os.environ["HEARTHD"]), folder, nvme_capacity="0") as nodes:
         flags = flags_of(request.param, nodes)
-        server = Server(checkpoints[0], folder / "server.log", flags, *PARALLEL_FLAGS, **VARIABLES)
+        server = Server(checkpoints[0], folder / "server.log", flags, EXTENSION_FLAG, *PARALLEL_FLAGS, **VARIABLES)
         try:
             server.wait()
             control.wait()

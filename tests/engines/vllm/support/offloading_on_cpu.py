@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 import torch
+from vllm.v1.worker.cpu_worker import CPUWorker
 
 
 class Extension:
@@ -29,6 +30,9 @@ def completed_event(**_: Any) -> Mock:
 
 DEVICE = SimpleNamespace(Stream=Mock, current_stream=Mock, stream=nullcontext, is_xpu=lambda: False)
 TORCH = SimpleNamespace(**vars(torch) | {"Event": completed_event, "accelerator": DEVICE})
+
+# The worker for CPUs ignores sleep, but would refuse to release its cache.
+CPUWorker.discard = lambda self, tags: None
 
 if find_spec("vllm.v1.kv_offload.cpu.gpu_worker"):
     from vllm.v1.kv_offload.cpu import gpu_worker, spec
