@@ -33,7 +33,7 @@ fn one_seed_is_one_history() {
 #[test]
 fn crashes_lose_nothing_that_was_acknowledged() {
     let mut coverage = CrashCoverage::default();
-    for seed in seeds(10, 72) {
+    for seed in seeds(14, 72) {
         coverage.add(&explore_crashes(seed).unwrap_or_else(|violation| panic!("{violation}")));
     }
     println!("{coverage:?}");

@@ -281,7 +281,7 @@ async fn a_maximum_age_erases_blocks_that_were_pinned_and_moved_before_it_was_se
         .await
         .expect("the blocks fit the quota");
     let drained = cluster.node_id(1).await.expect("the node answers").to_string();
-    hearth_ok(&address, &["node", "drain", &drained]);
+    hearth_ok(&address, &["node", "drain", &drained, "--wait"]);
     assert_eq!(get_until_found(&client, &old, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
     assert!(has_traces(&cluster.nodes[0], &old));
 
