@@ -11,6 +11,7 @@ use rayon::{ThreadPool, ThreadPoolBuilder};
 use super::ring::{Ring, RingSlot};
 use crate::drivers::counters::count_cpu_bytes;
 use crate::drivers::cuda::{GpuError, PinnedAllocation};
+use crate::shm::confine_pages;
 
 /// Limit for the threads that copy the blocks of one GPU. A thread copies about 8 GB/s, so the threads of eight GPUs
 /// together already exceed the bandwidth of a host's memory (ADR 54).
@@ -36,6 +37,8 @@ impl UploadBuffer {
     /// the number of the GPU, for the names of the threads.
     pub(super) fn new(ring: &Arc<Ring>, ordinal: u32) -> Result<Self, GpuError> {
         let memory = PinnedAllocation::new(&ring.region.context, ring.pool.len())?;
+        // SAFETY: `confine_pages` needs memory that no child uses. A child can neither load nor free through the driver.
+        unsafe { confine_pages(memory.start(), ring.pool.len()) };
         let threads = ThreadPoolBuilder::new()
             .num_threads(copy_thread_count())
             .thread_name(move |index| format!("gpu{ordinal}-copy{index}"))

@@ -61,7 +61,7 @@ pub(crate) async fn receive(stream: &UnixStream) -> io::Result<PeerMemory> {
 
 /// Receives the handshake of the other end without waiting: the magic bytes, an optional NUMA node, and the descriptor of
 /// its memory. Fails with `WouldBlock` if the handshake has not arrived.
-fn try_receive(stream: &UnixStream) -> io::Result<PeerMemory> {
+pub(crate) fn try_receive(stream: &UnixStream) -> io::Result<PeerMemory> {
     let mut magic = [0; MAGIC.len()];
     let mut numa_node = [0; size_of::<u32>()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

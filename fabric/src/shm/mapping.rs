@@ -12,6 +12,8 @@ use rustix::fs::{
 };
 use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
+use super::confinement::confine_pages;
+
 /// Size of a huge page. The kernel can map one only if the address and the offset in the file are multiples of it.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Bytes that one system call unmaps. The engine's calls of `mmap` wait for it, and it removes up to 8,192 entries of the
@@ -20,10 +22,12 @@ const UNMAP_PIECE_BYTES: usize = 16 * HUGE_PAGE_BYTES;
 /// File system type of plain shared memory, which no full disk can affect. *Source*: `TMPFS_MAGIC` of linux/magic.h.
 const TMPFS: i64 = 0x0102_1994;
 
-/// A shared mapping of a memfd, unmapped on drop.
+/// A shared mapping of a memfd, unmapped on drop. It is in no core file and no child process.
 pub(crate) struct Mapping {
     base: NonNull<u8>,
     len: usize,
+    /// The process that has the mapping.
+    process_id: u32,
 }
 
 // SAFETY: a mapping is an address and a length, which belong to no thread.
@@ -110,7 +114,11 @@ impl Mapping {
 
         let base = mapped?;
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))?;
-        Ok(Self { base, len })
+        let mapping = Self { base, len, process_id: std::process::id() };
+        // SAFETY: `confine_pages` needs memory that no child uses. The range was mapped or reserved above. A child has no
+        // task that serves a connection, gets no staging memory from an inherited client, and unmaps nothing in `drop`.
+        unsafe { confine_pages(mapping.base.as_ptr(), aligned_len) };
+        Ok(mapping)
     }
 
     /// Returns the whole mapping, for a registration with a device.
@@ -164,6 +172,10 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
+        // In a forked child, other memory may have these addresses by now.
+        if self.process_id != std::process::id() {
+            return;
+        }
         let start = self.base.as_ptr().expose_provenance();
         let end = start + self.len.next_multiple_of(HUGE_PAGE_BYTES);
         // SAFETY: `unmap_in_pieces` needs a mapped range without references. `map` has mapped or reserved it, all

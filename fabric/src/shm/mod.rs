@@ -11,6 +11,7 @@
 //! The permissions of the socket file decide which processes can connect, and therefore which can read the whole arena.
 
 mod client;
+mod confinement;
 pub(crate) mod handshake;
 mod lease;
 mod mapping;
@@ -19,6 +20,7 @@ mod socket;
 mod staging;
 
 pub(crate) use client::{ArenaMappings, ShmClient};
+pub(crate) use confinement::{ForkLock, confine_pages};
 pub(crate) use lease::{LeaseReturns, LeasedBytes};
 pub(crate) use mapping::{Mapping, check_sealed};
 pub use server::Arena;

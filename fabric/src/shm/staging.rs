@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 
+use super::confinement::{CloseOnFork, ForkLock};
 use super::mapping::Mapping;
 use crate::drivers::cuda::{Context, GpuError, PinnedPages};
 use crate::drivers::range_pool::{PoolRange, RangePool};
@@ -14,6 +15,8 @@ pub(crate) struct StagingMemory {
     /// Empty until a GPU is attached. It precedes the mapping, so that the memory is unpinned before it is unmapped.
     pinned: OnceLock<Result<PinnedPages, GpuError>>,
     mapping: Mapping,
+    /// It precedes the descriptor, so that it is dropped first.
+    _close_on_fork: CloseOnFork,
     memfd: OwnedFd,
     pool: Arc<RangePool>,
 }
@@ -27,8 +30,15 @@ pub struct StagingBuf {
 
 impl StagingMemory {
     pub(crate) fn new(len: usize) -> io::Result<Arc<Self>> {
+        let fork_lock = ForkLock::acquire();
         let (mapping, memfd) = Mapping::create("hearth-staging", len)?;
-        Ok(Arc::new(Self { pinned: OnceLock::new(), mapping, memfd, pool: RangePool::new(len) }))
+        Ok(Arc::new(Self {
+            pinned: OnceLock::new(),
+            mapping,
+            _close_on_fork: fork_lock.close_on_fork(memfd.as_fd()),
+            memfd,
+            pool: RangePool::new(len),
+        }))
     }
 
     /// Pins the staging memory, so that all GPUs can access it directly. Only the first call tries. A failure is logged

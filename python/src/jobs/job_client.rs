@@ -360,7 +360,7 @@ impl JobClient {
     ) -> Result<&'a mut ProcessState, ClientError> {
         let current_state = state.as_mut().ok_or(ClientError::Closed)?;
         if current_state.process_id != std::process::id() {
-            // The staging memory is shared with the parent process, which still allocates from it.
+            // The staging memory exists only in the parent process.
             let config = ClientConfig { memory: TransferMemory::default(), ..self.config.clone() };
             *current_state = ProcessState::new(&config)?;
 

@@ -39,6 +39,7 @@ impl Mapping {
     /// descriptor can neither truncate it nor write to it.
     pub(super) fn new(len_bytes: usize) -> io::Result<Self> {
         let mapping = Self::map_preferring_huge_pages(len_bytes)?;
+        mapping.confine();
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::FUTURE_WRITE;
         if let Err(error) = fcntl_add_seals(&mapping.memfd, seals) {
             tracing::debug!(%error, "the kernel does not seal the arena");
@@ -166,6 +167,16 @@ impl Mapping {
             self.advise(offset, len_bytes, libc::MADV_POPULATE_WRITE)?;
         }
         Ok(())
+    }
+
+    /// Excludes the mapping from core files and child processes, because it has the blocks of all tenants (INV-TENANT).
+    /// A forked child must therefore neither use nor drop the store.
+    fn confine(&self) {
+        for advice in [libc::MADV_DONTDUMP, libc::MADV_DONTFORK] {
+            if let Err(error) = self.advise(0, self.mapped_bytes, advice) {
+                tracing::warn!(%error, advice, "core files and children of this process may contain the arena");
+            }
+        }
     }
 
     /// Requests transparent huge pages for the whole mapping.

@@ -22,7 +22,7 @@ use crate::topology::Locality;
 /// [attached](TransferMemory::attach) GPUs are registered with each device once, and never for a single block. The arenas of
 /// nodes on this host are mapped, and registered with no device (ADR 54).
 ///
-/// A forked process must not use the memory of its parent.
+/// A forked process has none of this memory. It may drop the buffers that it has inherited, but must not access them.
 #[derive(Clone)]
 pub struct TransferMemory {
     shared: Arc<SharedMemory>,
@@ -192,6 +192,9 @@ impl TransferMemory {
 
     /// Returns the staging memory, and creates it at the first call.
     pub(crate) fn staging(&self) -> io::Result<Arc<StagingMemory>> {
+        if self.shared.process_id != std::process::id() {
+            return Err(io::Error::other("a forked process needs a client of its own"));
+        }
         let mut staging = self.shared.staging.lock();
         if let Some(existing) = &*staging {
             return Ok(Arc::clone(existing));

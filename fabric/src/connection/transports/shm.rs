@@ -1,23 +1,26 @@
 //! Connections within a host: frames over a Unix socket, and blocks in [shared memory](crate::shm).
 
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use tokio::io::Interest;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::TransferMemory;
 use crate::connection::client::RawConnection;
 use crate::connection::server::{AcceptedStream, Acceptor, serve};
 use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionOptions, ConnectionOwner, ConnectionTimeouts,
 };
 use crate::service::{BlockService, Caller};
-use crate::shm::{ByteQuota, ShmClient, ShmServer, check_sealed, handshake};
+use crate::shm::{ByteQuota, ForkLock, Mapping, ShmClient, ShmServer, check_sealed, handshake};
 use crate::topology::{Locality, NumaNode};
 
 /// Serves blocks to processes on this host until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
@@ -114,6 +117,8 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let connecting = async {
             let stream = UnixStream::connect(socket).await?;
+            // If the node answers after the deadline, its arena would wait for ever in a child's copy of the socket.
+            let close_on_fork = ForkLock::acquire().close_on_fork(stream.as_fd());
 
             // The handshake names the NUMA node on which the node is to serve this connection: that of the client's GPU,
             // or else that of this thread.
@@ -122,8 +127,9 @@ impl Connection {
             let numa_node = gpu_numa_node.or_else(NumaNode::current_number);
             handshake::send(&stream, staging.memfd(), numa_node).await?;
 
-            let node = handshake::receive(&stream).await?;
-            let arena = options.memory.map_arena(&node.memory)?;
+            let arena =
+                stream.async_io(Interest::READABLE, || try_map_arena(&stream, &options.memory)).await?;
+            drop(close_on_fork);
 
             let (input, output) = stream.into_split();
             Ok(RawConnection {
@@ -137,4 +143,12 @@ impl Connection {
         };
         Self::open(connecting, &options, deadline).await
     }
+}
+
+/// Receives the descriptor of a node's arena, maps the arena and closes the descriptor, while no thread can fork. Fails
+/// with `WouldBlock` if the node's handshake has not arrived.
+fn try_map_arena(stream: &UnixStream, memory: &TransferMemory) -> io::Result<Arc<Mapping>> {
+    let _fork_lock = ForkLock::acquire();
+    let node = handshake::try_receive(stream)?;
+    memory.map_arena(&node.memory)
 }

@@ -1,6 +1,9 @@
 """Staging memory in the host, and copies between it and a worker's cache: with PyTorch, or by the GPU transport."""
 
+import ctypes
 import logging
+import mmap
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby
@@ -15,6 +18,8 @@ log = logging.getLogger("hearth")
 
 UNIT_BYTES = 64 << 10
 """Staging memory is reserved in multiples of this size."""
+MADV_WIPEONFORK = 18
+"""The advice of madvise(2) with which a forked child gets zeros. The module `mmap` lacks it."""
 
 
 @dataclass
@@ -57,10 +62,7 @@ class StagingBuffer:
         self._is_taken = bytearray(count_units(size_bytes))
         self.size_bytes = len(self._is_taken) * UNIT_BYTES
         self.free_bytes = self.size_bytes
-
-        memory_device = "meta" if device.type == "meta" else "cpu"
-        is_pinned = device.type not in ("cpu", "meta")
-        self._memory = torch.empty(self.size_bytes, dtype=torch.uint8, device=memory_device, pin_memory=is_pinned)
+        self._memory = _allocate(self.size_bytes, device)
 
     def take(self, count: int, item_bytes: int) -> torch.Tensor | None:
         """Reserves contiguous memory for `count` items, or for fewer if there is not enough space. The caller releases it.
@@ -242,6 +244,31 @@ class DirectStream(CopyStream):
 def count_units(size_bytes: int) -> int:
     """Returns the number of units of staging memory that some bytes take."""
     return (size_bytes + UNIT_BYTES - 1) // UNIT_BYTES
+
+
+def _allocate(size_bytes: int, device: torch.device) -> torch.Tensor:
+    """Allocates host memory for the blocks of a device. Its contents are in no core file and no child process."""
+    if device.type == "meta" or size_bytes == 0:
+        return torch.empty(size_bytes, dtype=torch.uint8, device="meta")
+    if device.type == "cpu":
+        # In the heap, the advice would outlive the tensor. A child keeps the addresses, because it may unmap them.
+        memory = torch.frombuffer(mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE), dtype=torch.uint8)
+        _advise(memory, MADV_WIPEONFORK)
+    else:
+        # The kernel cannot wipe a driver's memory. PyTorch keeps pinned memory for reuse, so no child unmaps it.
+        memory = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+        _advise(memory, mmap.MADV_DONTFORK)
+    _advise(memory, mmap.MADV_DONTDUMP)
+    return memory
+
+
+def _advise(memory: torch.Tensor, advice: int) -> None:
+    """Calls madvise(2) for the whole pages of a tensor of bytes. A refusal is logged."""
+    head_bytes = -memory.data_ptr() % mmap.PAGESIZE
+    size_bytes = (memory.numel() - head_bytes) // mmap.PAGESIZE * mmap.PAGESIZE
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.madvise(ctypes.c_void_p(memory.data_ptr() + head_bytes), ctypes.c_size_t(size_bytes), advice) != 0:
+        log.warning("core files and children of this process may contain blocks: %s", os.strerror(ctypes.get_errno()))
 
 
 def _joined_pages(members: list[StagedBlocks]) -> list[list[int]]:

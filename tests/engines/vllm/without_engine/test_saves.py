@@ -25,6 +25,7 @@ from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.connector.worker import Worker
 from hearth.vllm.layout import WorkerRegistration
 from hearth_testkit import Node, until
+from hearth_testkit.memory import check_in_fork, read_mappings
 
 BLOCKS, STAGED_BLOCKS = 12, 5
 CPU = torch.device("cpu")
@@ -151,6 +152,18 @@ def test_nothing_is_saved_after_a_step_that_failed():
     with step_context(connector):
         pass
     saver.save.assert_called_once()
+
+
+def test_staged_blocks_are_in_no_core_file_and_no_child():
+    staged = StagingBuffer(UNIT_BYTES, CPU).take(1, UNIT_BYTES).fill_(7).numpy()
+    (mapping,) = [mapping for mapping in read_mappings(os.getpid()) if staged.ctypes.data in mapping.addresses]
+    assert "dd" in mapping.flags
+
+    def has_zeros() -> None:
+        assert not staged.any()
+
+    check_in_fork(has_zeros)
+    assert staged.all()
 
 
 def test_scattered_free_rows_are_used():
