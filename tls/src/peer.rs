@@ -7,6 +7,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::refusal::CLIENT_CERTIFICATE;
+use crate::role::uris;
 use crate::{CertificateRefusal, CertificateRole, RoleError, ServerStream, Tls};
 
 /// Longest time until a certificate is verified again. It is verified earlier when it expires or the files change.
@@ -41,6 +42,15 @@ impl PeerCertificate {
     /// [`RoleError`]: the peer has no permissions.
     pub fn role(&self) -> Result<&CertificateRole, RoleError> {
         self.role.as_ref().map_err(Clone::clone)
+    }
+
+    /// Identifies the peer for a log, by the URIs, the subject and the serial number of its certificate.
+    pub fn identity(&self) -> String {
+        let Ok((_, certificate)) = X509Certificate::from_der(&self.chain[0]) else {
+            return "an unreadable certificate".to_owned();
+        };
+        let uris = uris(&certificate).unwrap_or_default().join(" ");
+        format!("{uris}, {}, serial {}", certificate.subject(), certificate.raw_serial_as_string())
     }
 }
 

@@ -109,7 +109,7 @@ fn has_hearth_scheme(uri: &str) -> bool {
 }
 
 /// Returns all URIs among the names of a certificate.
-fn uris(certificate: &X509Certificate<'_>) -> Result<Vec<String>, RoleError> {
+pub(crate) fn uris(certificate: &X509Certificate<'_>) -> Result<Vec<String>, RoleError> {
     let mut uris = Vec::new();
     for extension in certificate.extensions() {
         // Object identifier of the subject's alternative names.

@@ -6,9 +6,11 @@ use std::time::Instant;
 
 use hearth_proto::limits::{LOG_BURST, LOG_INTERVAL};
 use parking_lot::Mutex;
-use tracing::Metadata;
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
+use tracing::{Level, Metadata};
+
+use super::COMMAND_TARGET;
 
 /// The gateway's access log has one line for every request.
 const ACCESS_TARGET: &str = "hearth_gateway::access";
@@ -26,9 +28,11 @@ struct StatementLimit {
 
 /// Decides whether a log event is written, so that one statement in the code cannot flood the log. Returns `None` if the
 /// event is suppressed, and otherwise the number of that statement's events that were suppressed since its last written
-/// one. Nothing is suppressed at the level `debug`, or in the gateway's access log.
+/// one. Nothing is suppressed at the level `debug` or in the gateway's access log, and neither is a permitted command.
 pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
-    if event.target() == ACCESS_TARGET || LevelFilter::current() >= LevelFilter::DEBUG {
+    let is_permitted_command = event.target() == COMMAND_TARGET && *event.level() == Level::INFO;
+    if is_permitted_command || event.target() == ACCESS_TARGET || LevelFilter::current() >= LevelFilter::DEBUG
+    {
         return Some(0);
     }
     let mut statements = STATEMENTS.lock();

@@ -12,6 +12,9 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use super::log_limit;
 
+/// The target of the events about commands that change a cluster. No level hides these events.
+pub const COMMAND_TARGET: &str = "hearth::commands";
+
 /// Longest event in the log. It may contain text of a caller.
 const EVENT_BYTES_MAX: usize = 16 << 10;
 /// Characters that remain of each field of a JSON event that is too long.
@@ -104,7 +107,8 @@ impl FromStr for LogLevel {
         let targets = Targets::new()
             .with_default(default_level)
             .with_target("openraft", openraft_level)
-            .with_targets(module_levels);
+            .with_targets(module_levels)
+            .with_target(COMMAND_TARGET, LevelFilter::INFO);
         Ok(Self { text: text.to_owned(), targets })
     }
 }

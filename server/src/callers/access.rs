@@ -23,7 +23,7 @@ pub(crate) enum CallGroup {
     Routing,
     /// Status and settings of the cluster.
     Status,
-    /// Changes of the cluster.
+    /// Changes of the cluster. Each of these calls is logged with its caller.
     Operation,
     /// Messages between nodes.
     Membership,
@@ -141,6 +141,11 @@ fn group_of(path: &str) -> Option<CallGroup> {
 /// Returns whether only nodes may use a call.
 pub(crate) fn is_node_call(path: &str) -> bool {
     CALLS.contains(&(path, Membership))
+}
+
+/// Returns whether a call can change the cluster.
+pub(super) fn is_operation(path: &str) -> bool {
+    CALLS.contains(&(path, Operation))
 }
 
 /// Returns whether a role has access to a group of calls. `None` is a caller without a certificate, or with one that names

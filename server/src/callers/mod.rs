@@ -1,9 +1,12 @@
-//! The permissions of callers, and the admission of their calls. [`hearth_daemon::http`] limits their connections.
+//! The permissions of callers, the admission of their calls, and the log of their commands.
+//! [`hearth_daemon::http`] limits their connections.
 
 mod access;
 mod call_turns;
+mod command_log;
 
 pub(crate) use access::{AccessControl, client_call, is_node_call};
 #[cfg(test)]
 pub(crate) use access::{CALLS, has_access};
 pub(crate) use call_turns::{CallTurns, take_turns};
+pub(crate) use command_log::log_commands;

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::console::{ClusterView, Console};
 pub(crate) use self::health::NodeHealth;
-use crate::callers::AccessControl;
+use crate::callers::{AccessControl, log_commands};
 
 /// Shortest time between two renderings of the metrics. Each takes milliseconds, and `/metrics` needs no certificate.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);
@@ -101,6 +101,7 @@ pub(crate) fn routes(state: HttpState) -> Router {
         .layer(middleware::from_fn_with_state(state.hosts.clone(), refuse_web_pages));
 
     let authorize = middleware::from_fn_with_state(state.access.clone(), authorize);
+    let log = middleware::from_fn_with_state(state.access.clone(), log_commands);
     let explain_port = middleware::from_fn_with_state(Arc::clone(&state.health), wrong_port::explain);
     Router::new()
         .route("/metrics", get(metrics).layer(offload))
@@ -111,6 +112,7 @@ pub(crate) fn routes(state: HttpState) -> Router {
         .merge(api_routes)
         // This layer follows all routes, so that a route without a rule is refused.
         .layer(authorize)
+        .layer(log)
         .layer(explain_port)
 }
 

@@ -25,7 +25,7 @@ use super::block_service::{StoreService, durable_budget};
 use super::listeners::BlockListeners;
 use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
-use crate::callers::{AccessControl, CallTurns, is_node_call, take_turns};
+use crate::callers::{AccessControl, CallTurns, is_node_call, log_commands, take_turns};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::pool::PoolService;
@@ -279,8 +279,9 @@ pub(super) fn serve_grpc(
     let explain = middleware::from_fn(unknown_method::explain);
     let admit = middleware::from_fn_with_state(Arc::new(CallTurns::new()), take_turns);
     let trace = middleware::from_fn(trace_calls);
+    let log = middleware::from_fn_with_state(access.clone(), log_commands);
     // A request passes these layers from left to right.
-    server.serve(listener, routes.into_axum_router().layer((trace, admit, authorize, explain)), stop)
+    server.serve(listener, routes.into_axum_router().layer((trace, admit, log, authorize, explain)), stop)
 }
 
 /// Returns the future that serves the HTTP routes until `stop` is cancelled and all requests are answered.

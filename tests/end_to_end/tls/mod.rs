@@ -1,6 +1,7 @@
 //! Tests of clusters in which nodes and clients authenticate with certificates.
 
 mod certificates;
+mod command_log;
 mod erasure;
 mod permissions;
 mod settings;
