@@ -13,6 +13,7 @@ use futures::{StreamExt, stream};
 use hearth_daemon::http::HttpPeer;
 use hearth_daemon::telemetry::COMMAND_TARGET;
 use hearth_proto::v1;
+use hearth_tls::CertificateRole;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -20,9 +21,11 @@ use super::access::{AccessControl, is_operation};
 
 /// The beginning of the paths of gRPC calls.
 const GRPC_PREFIX: &str = "/hearth.";
+/// Calls that are commands only if an operator makes them. For engines they are routine work.
+const PIN_CALLS: [&str; 2] = ["/hearth.v1.Retention/PinBlocks", "/hearth.v1.Retention/UnpinBlocks"];
 /// Bytes of a body after which the log reads no more of it. The message of a gRPC command is always shorter.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// Longest outcome or arguments in the log. Both may contain text of the caller.
+/// Longest outcome, query or body in the log. All may contain text of the caller.
 const TEXT_CHARS_MAX: usize = 4_096;
 
 /// Middleware that logs commands. It precedes the check of permissions, so that it logs refusals too.
@@ -37,7 +40,7 @@ pub(crate) async fn log_commands(
     // The node spends no memory on the bodies of strangers (INV-BOUND).
     if !command.peer.is_anonymous() {
         let body = peek(request.body_mut()).await;
-        command.arguments = shorten(&arguments_of(&request, &body));
+        command.arguments = arguments_of(&request, &body);
     }
     let response = next.run(request).await;
     command.outcome = shorten(&outcome_of(&response));
@@ -59,12 +62,14 @@ impl LoggedCommand {
         let path = request.uri().path();
         // tonic executes a call whatever its method is.
         let is_read = request.method().is_safe() && !path.starts_with(GRPC_PREFIX);
-        if is_read || !is_operation(path) {
+        let peer = request.extensions().get::<HttpPeer>()?;
+        let is_command = is_operation(path) || (PIN_CALLS.contains(&path) && is_operator(peer));
+        if is_read || !is_command {
             return None;
         }
         Some(Self {
             call: path.to_owned(),
-            peer: request.extensions().get::<HttpPeer>()?.clone(),
+            peer: peer.clone(),
             is_permitted: access.check(request).is_ok(),
             arguments: String::new(),
             outcome: "unknown: the call was cancelled".to_owned(),
@@ -99,6 +104,12 @@ impl Drop for LoggedCommand {
     }
 }
 
+fn is_operator(peer: &HttpPeer) -> bool {
+    peer.certificate
+        .as_ref()
+        .is_some_and(|certificate| matches!(certificate.role(), Ok(CertificateRole::Operator)))
+}
+
 /// Returns the beginning of a body. The body still yields all its bytes afterwards, and its error.
 async fn peek(body: &mut Body) -> Vec<u8> {
     let mut rest = std::mem::take(body).into_data_stream().fuse();
@@ -120,10 +131,11 @@ async fn peek(body: &mut Body) -> Vec<u8> {
 /// Returns the arguments of a command as text: the message of a gRPC call, or else the query and the body.
 fn arguments_of(request: &Request, body: &[u8]) -> String {
     if let Some(describe) = describer_of(request.uri().path()) {
-        return describe(body).unwrap_or_else(|| "an invalid message".to_owned());
+        return shorten(describe(body).as_deref().unwrap_or("an invalid message"));
     }
     let query = request.uri().query().unwrap_or_default();
-    format!("{query} {}", String::from_utf8_lossy(body)).trim().to_owned()
+    // Each part has its own limit, so that a long query cannot hide the body.
+    format!("{} {}", shorten(query), shorten(&String::from_utf8_lossy(body))).trim().to_owned()
 }
 
 /// Converts the body of a gRPC call to text. Returns `None` if the body is invalid.
@@ -131,16 +143,19 @@ type Describer = fn(&[u8]) -> Option<String>;
 
 /// Returns the describer for the message of a gRPC command; `None` for other paths.
 fn describer_of(path: &str) -> Option<Describer> {
-    let describer: Describer = match path.strip_prefix("/hearth.v1.Operate/")? {
+    let (_, method) = path.strip_prefix(GRPC_PREFIX)?.split_once('/')?;
+    let describer: Describer = match method {
         "DeleteNamespace" => describe::<v1::DeleteNamespaceRequest>,
         "DrainNode" => describe::<v1::DrainNodeRequest>,
         "FinalizeVersion" => describe::<v1::FinalizeVersionRequest>,
+        "PinBlocks" => describe::<v1::PinBlocksRequest>,
         "PutNamespace" => describe::<v1::PutNamespaceRequest>,
         "PutPolicy" => describe::<v1::PutPolicyRequest>,
         "RemoveNode" => describe::<v1::RemoveNodeRequest>,
         "ResizeDirectory" => describe::<v1::ResizeDirectoryRequest>,
         "StartPurge" => describe::<v1::StartPurgeRequest>,
         "UndrainNode" => describe::<v1::UndrainNodeRequest>,
+        "UnpinBlocks" => describe::<v1::UnpinBlocksRequest>,
         _ => return None,
     };
     Some(describer)

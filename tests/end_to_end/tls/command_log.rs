@@ -75,6 +75,17 @@ async fn no_level_flood_or_disconnect_hides_a_command() {
     let address = send(&node, operator.path(), "PUT /log-level?level=off,hearth::commands=off", "").await;
     assert_logged(&node, &address, &["level=off", "outcome=\"ok\""]);
 
+    let call = format!("POST /unregister?{}", "x".repeat(5_000));
+    let address = send(&node, operator.path(), &call, "engine-7").await;
+    assert_logged(&node, &address, &["[truncated] engine-7"]);
+
+    let of_engine = authority.issue_to_tenant("default").expect("a certificate is issued");
+    let engine = Client::new(config(&node, Some(of_engine.path()))).expect("an address");
+    for caller in [&engine, &client] {
+        caller.unpin([1; 16], Some(TIMEOUT)).await.expect("the node answers");
+    }
+    assert_logged(&node, "UnpinBlocksRequest", &["hearth://operator"]);
+
     let flood = 3 * LOG_BURST as usize;
     for index in 0..flood {
         send(&node, stranger.path(), "POST /unregister", "").await;
