@@ -66,7 +66,7 @@ def write_metadata(build: Build, directory: Node) -> None:
         "policy set --transfer-rate=1GiB --ramp=7",
         "namespace put team-a --quota=3GiB --pin-quota=1GiB --priority=60 --ttl=90 --replicas=2",
         "namespace put deleted",
-        "namespace delete deleted",
+        "namespace delete deleted --wait-for-zeros",
         "node drain storage",
         "node undrain storage",
     ]
@@ -78,8 +78,9 @@ def write_metadata(build: Build, directory: Node) -> None:
         urllib.request.Request(f"http://{directory.http}/register", json.dumps(ENGINE).encode(), headers)
     ).close()
     with connect(directory) as client:
-        layout = {"models": ["golden"], "kind": "test", "model_tag": LAYOUT.id[:4].hex(), "block_tokens": 16}
+        layout = {"models": ["golden"], "kind": "test", "model_tag": LAYOUT.id[:4].hex(), "epoch": 1, "block_tokens": 16}
         assert client.report_engine({"process": "1", "models": ["golden"], "layout": layout, "traits": "{}"})
+        build.cli(directory.addr_flag, "purge", "--wait-for-zeros", "--model=golden")
         assert all(client.pin([COMPRESSED.key], ttl_ms=3_600_000))
         assert client.claim([b"claimed block"], b"an engine", ttl_ms=60_000).statuses == ["claimed"]
 

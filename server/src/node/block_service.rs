@@ -112,8 +112,7 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<GetHit<GetLease>, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
-        // The store removes revoked and expired blocks a little later (INV-REVOKE).
-        if self.cluster.is_revoked(&id) || self.purger.expiry.has_expired(&id) {
+        if self.is_withheld(&id) {
             GET_MISSES.record(BlockStatus::Miss);
             return Err(BlockStatus::Miss);
         }
@@ -243,7 +242,11 @@ impl BlockService for StoreService {
     }
 
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits {
-        let tiers = self.store.contains(&BlockId { namespace, key });
+        let id = BlockId { namespace, key };
+        if self.is_withheld(&id) {
+            return TierBits::NONE;
+        }
+        let tiers = self.store.contains(&id);
         let mut bits = TierBits::NONE;
         if tiers.host {
             bits = bits.with(Tier::Host);
@@ -255,7 +258,11 @@ impl BlockService for StoreService {
     }
 
     fn payload_len(&self, namespace: NamespaceId, key: BlockKey) -> Option<usize> {
-        self.store.payload_len(&BlockId { namespace, key }).map(|len| len as usize)
+        let id = BlockId { namespace, key };
+        if self.is_withheld(&id) {
+            return None;
+        }
+        self.store.payload_len(&id).map(|len| len as usize)
     }
 
     fn demote(&self, namespace: NamespaceId, key: BlockKey) -> BlockStatus {
@@ -274,6 +281,11 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
+    /// Whether a block counts as missing because it is revoked or too old. The store removes it a little later (INV-REVOKE).
+    fn is_withheld(&self, id: &BlockId) -> bool {
+        self.cluster.is_revoked(id) || self.purger.expiry.has_expired(id)
+    }
+
     /// Records a successful get, and returns its answer. The get's duration is measured until the returned lease is
     /// dropped. Reads over the network also count towards the block's popularity.
     fn record_hit(&self, id: &BlockId, lease: Lease, started_at: Instant) -> GetHit<GetLease> {

@@ -17,6 +17,11 @@ const SWEEPS_PER_AGE: u32 = 100;
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Longest interval between sweeps. A restart with a clock that was set back loses at most this much of the uptime.
 const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// A sweep or its erasure rests for this multiple of its duration, so that one tenant's short maximum age cannot keep a
+/// large node busy.
+const REST_FACTOR: u32 = 9;
+/// Longest rest. Work can take any time if the process is stopped or a drive hangs.
+const REST_MAX: Duration = Duration::from_secs(60);
 
 /// Removes the blocks that reach the maximum age of their namespace.
 pub(crate) struct Expiry {
@@ -31,7 +36,7 @@ impl Expiry {
     }
 
     /// Whether a stored block has reached the maximum age. That happens only if the sweep is late: after a start, a
-    /// pause of the process, or a change of the setting.
+    /// pause of the process, a change of the setting, or a rest that is longer than the interval.
     pub(crate) fn has_expired(&self, id: &BlockId) -> bool {
         let Some(max_age_ms) = self.cluster.max_age_ms(id.namespace) else { return false };
         self.store.ranked(id).is_some_and(|block| block.rank.age_ms >= max_age_ms)
@@ -48,20 +53,22 @@ impl Expiry {
         self.sweep_count.load(Ordering::Acquire)
     }
 
-    /// Sweeps while any namespace has a maximum age, and at once after a change of these settings. Never returns.
+    /// Sweeps while any namespace has a maximum age, and after a change of these settings. Never returns.
     pub(super) async fn run(&self) {
         let mut swept_ages = BTreeMap::new();
         let mut swept_at = Instant::now();
         loop {
+            let mut pause = SWEEP_INTERVAL_MIN;
             let max_ages = self.max_ages();
             if let Some(shortest) = max_ages.values().min()
                 && (max_ages != swept_ages || swept_at.elapsed() >= sweep_interval(*shortest))
             {
                 swept_at = Instant::now();
                 self.sweep(&max_ages).await;
+                pause = pause.max(rest_after(swept_at.elapsed()));
             }
             swept_ages = max_ages;
-            tokio::time::sleep(SWEEP_INTERVAL_MIN).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -82,11 +89,29 @@ impl Expiry {
     }
 }
 
+/// The rest after a sweep or an erasure that was `busy` for this long.
+pub(super) fn rest_after(busy: Duration) -> Duration {
+    (busy * REST_FACTOR).min(REST_MAX)
+}
+
 fn sweep_interval(max_age: Duration) -> Duration {
     (max_age / SWEEPS_PER_AGE).clamp(SWEEP_INTERVAL_MIN, SWEEP_INTERVAL_MAX)
 }
 
-/// The age from which a sweep removes a block. It leaves one interval until the next sweep, and one for that sweep.
+/// The age from which a sweep removes a block. It leaves one interval until the next sweep, and one for that sweep,
+/// unless that is most of the maximum age.
 fn removal_age(max_age: Duration) -> Duration {
-    max_age.saturating_sub(2 * sweep_interval(max_age))
+    max_age.saturating_sub(2 * sweep_interval(max_age)).max(max_age / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_stay_for_at_least_half_of_any_maximum_age() {
+        for (max_age_ms, expected_ms) in [(2, 1), (1_000, 500), (8_000, 7_000), (1_000_000, 980_000)] {
+            assert_eq!(removal_age(Duration::from_millis(max_age_ms)), Duration::from_millis(expected_ms));
+        }
+    }
 }

@@ -4,6 +4,7 @@
 //! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,13 +14,13 @@ use futures::StreamExt;
 use hearth_cluster::{Cluster, Member, PurgePlan};
 use hearth_fabric::BlockStatus;
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
-use hearth_proto::{BlockId, NamespaceId, v1};
+use hearth_proto::{BlockId, NamespaceId, Tier, v1};
 use hearth_store::{EraseError, Scrub, Store};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::expiry::Expiry;
+use super::expiry::{Expiry, rest_after};
 
 /// The folder of the disk tier within the data folder.
 pub(crate) const DISK_TIER_FOLDER: &str = "blocks";
@@ -34,8 +35,6 @@ const COPIES_REFUSED_MS: u64 = 30_000;
 const REPORT_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Pause after a failure that may last for days, such as a missing drive or a cluster without a leader.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Records of a previous run that are verified at a time: one for each drive of a large host.
-const VERIFYING_READS: usize = 8;
 
 const _: () = assert!(
     POLL_INTERVAL.as_millis() < SETTLE_TIME.as_millis(),
@@ -88,15 +87,26 @@ pub(crate) struct Purger {
     /// The purges whose removed blocks are not reported yet.
     unreported: Mutex<Vec<v1::Purge>>,
     pub(crate) expiry: Expiry,
-    /// What the latest attempt of a step has failed for; `None` if it has succeeded.
-    obstacle: Mutex<Option<String>>,
+    /// The errors of the tasks whose latest attempt has failed.
+    obstacles: Mutex<BTreeMap<PurgeTask, String>>,
+    /// The last purge whose bytes this process has erased in memory.
+    memory_erased_id: AtomicU64,
     /// The blocks of the latest removal.
     removed_blocks: AtomicU64,
-    /// The last purge that the running erasure covers, and the most zeros that it still writes.
+    /// The last purge that the running erasure of the drives covers, and the most zeros that it still writes.
     erasing_id: AtomicU64,
     left_bytes: AtomicU64,
     /// The number of the store's shards in which all records of a previous run are verified.
     verified_shards: AtomicUsize,
+}
+
+/// The concurrent parts of a purge. The status shows the error of the first one that has any.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PurgeTask {
+    Remove,
+    EraseDrives,
+    Verify,
+    EraseMemory,
 }
 
 /// The events that have freed space, up to one moment.
@@ -109,13 +119,16 @@ struct Removals {
     is_verified: bool,
 }
 
-/// The erasure of the store's free space.
+/// The erasure of the free space of one tier.
 struct Erasure {
+    task: PurgeTask,
     scrub: Scrub,
     /// The removals whose space the scrub includes.
     covered: Removals,
     /// Whether the previous attempt has left only space that was in use.
     awaits_transfers: bool,
+    /// The time before which sweeps do not extend the scrub. Purges do.
+    rests_until: Instant,
 }
 
 impl Purger {
@@ -145,7 +158,8 @@ impl Purger {
             mark: watch::Sender::new(own_mark.unwrap_or(empty_mark)),
             all_purges: RwLock::default(),
             unreported: Mutex::default(),
-            obstacle: Mutex::default(),
+            obstacles: Mutex::default(),
+            memory_erased_id: AtomicU64::new(0),
             removed_blocks: AtomicU64::new(0),
             erasing_id: AtomicU64::new(0),
             left_bytes: AtomicU64::new(0),
@@ -211,7 +225,7 @@ impl Purger {
             if is_measured { self.left_bytes.load(Ordering::Relaxed) } else { self.drive_bytes() };
 
         let verified_percent = 100 * self.verified_shards.load(Ordering::Relaxed) / Store::SHARDS;
-        let step = match self.obstacle.lock().clone() {
+        let step = match self.obstacles.lock().values().next() {
             Some(obstacle) => format!("waiting: {obstacle}"),
             None if !unremoved.is_empty() => "removing blocks".into(),
             None if mark.erased_id == mark.removed_id => "waiting for the cluster".into(),
@@ -235,7 +249,8 @@ impl Purger {
             self.remove_blocks(),
             self.expiry.run(),
             self.verify_records(),
-            self.erase_space(),
+            self.erase_memory(),
+            self.erase_drives(),
             self.report_purges()
         );
     }
@@ -257,7 +272,7 @@ impl Purger {
     }
 
     /// Removes the blocks of the purges in `plan` that this node has not carried out yet, and records them as removed in
-    /// the mark. [`Self::erase_space`] then erases their bytes.
+    /// the mark. [`Self::erase_memory`] and [`Self::erase_drives`] then erase their bytes.
     async fn remove_unfinished(self: &Arc<Self>, mut plan: PurgePlan) {
         let removed_id = self.mark.borrow().removed_id;
         plan.purges.retain(|purge| purge.id > removed_id);
@@ -285,7 +300,7 @@ impl Purger {
     /// Removes the blocks of a plan from the store durably, and retries until that succeeds. Returns the plan with the
     /// number of removed blocks added to each purge.
     async fn remove(self: &Arc<Self>, plan: PurgePlan) -> PurgePlan {
-        self.repeat(plan, Self::try_remove).await
+        self.repeat(PurgeTask::Remove, plan, Self::try_remove).await
     }
 
     /// Makes one attempt of [`Self::remove`]. Blocks the thread.
@@ -305,42 +320,67 @@ impl Purger {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let shards = futures::stream::iter(0..Store::SHARDS);
-        shards.for_each_concurrent(VERIFYING_READS, |shard| self.verify_shard(shard)).await;
+        shards.for_each_concurrent(self.store.drive_count().max(1), |shard| self.verify_shard(shard)).await;
     }
 
     async fn verify_shard(&self, shard: usize) {
-        while self.store.verify_recovered_blocks(shard).await.is_err() {
+        while let Err(error) = self.store.verify_recovered_blocks(shard).await {
+            tracing::warn!(%error, "a record from before the start cannot be verified yet");
+            let obstacle = format!("a record from before its start cannot be verified: {error}");
+            self.obstacles.lock().insert(PurgeTask::Verify, obstacle);
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        self.obstacles.lock().remove(&PurgeTask::Verify);
         self.verified_shards.fetch_add(1, Ordering::Release);
         // A shard without such records never waits, and would keep the thread.
         tokio::task::yield_now().await;
     }
 
-    /// Erases the free space after each removal, and records the finished purges in the mark. Never returns.
-    async fn erase_space(self: &Arc<Self>) {
-        let covered = Removals { purge_id: self.mark.borrow().erased_id, sweep_count: 0, is_verified: false };
-        let scrub = self.blocking(|this| this.store.begin_scrub()).await;
-        let mut erasure = Erasure { scrub, covered, awaits_transfers: false };
+    /// Erases the free memory after each removal, without waiting for the drives, which can take hours. Never returns.
+    async fn erase_memory(self: &Arc<Self>) {
+        let mut erasure = self.begin_erasure(PurgeTask::EraseMemory, Tier::Host).await;
+        loop {
+            erasure = self.erase_or_pause(erasure).await;
+            if erasure.covered.is_verified {
+                self.memory_erased_id.store(erasure.covered.purge_id, Ordering::Release);
+            }
+        }
+    }
+
+    /// Erases the free space of the drives after each removal, and records the purges that are finished in both tiers in
+    /// the mark. Never returns.
+    async fn erase_drives(self: &Arc<Self>) {
+        let mut erasure = self.begin_erasure(PurgeTask::EraseDrives, Tier::Nvme).await;
         let mut counted_bytes = 0;
         loop {
             if !self.has_unerased_purge() {
                 // The zeros until now are not the cost of a purge.
                 counted_bytes = self.store.zeroed_bytes();
             }
-            if self.removals() == erasure.covered {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            erasure = self.repeat(erasure, Self::try_erase).await;
+            erasure = self.erase_or_pause(erasure).await;
 
-            let Removals { purge_id, is_verified, .. } = erasure.covered;
-            if is_verified && purge_id > self.mark.borrow().erased_id {
+            let purge_id = erasure.covered.purge_id.min(self.memory_erased_id.load(Ordering::Acquire));
+            if erasure.covered.is_verified && purge_id > self.mark.borrow().erased_id {
                 let total_bytes = self.store.zeroed_bytes();
                 self.record_erased(purge_id, total_bytes - counted_bytes).await;
                 counted_bytes = total_bytes;
             }
         }
+    }
+
+    async fn begin_erasure(self: &Arc<Self>, task: PurgeTask, tier: Tier) -> Erasure {
+        let covered = Removals { purge_id: self.mark.borrow().erased_id, sweep_count: 0, is_verified: false };
+        let scrub = self.blocking(move |this| this.store.begin_scrub(tier)).await;
+        Erasure { task, scrub, covered, awaits_transfers: false, rests_until: Instant::now() }
+    }
+
+    /// Erases the space of all removals that are due, or pauses if there is none.
+    async fn erase_or_pause(self: &Arc<Self>, erasure: Erasure) -> Erasure {
+        if self.due_removals(&erasure) == erasure.covered {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            return erasure;
+        }
+        self.repeat(erasure.task, erasure, Self::try_erase).await
     }
 
     /// Records that all purges up to `purge_id` are finished here, and the zeros that they have cost.
@@ -360,23 +400,28 @@ impl Purger {
     /// Makes one attempt to finish erasing the free space, from where the previous attempt has stopped. Blocks the thread.
     fn try_erase(&self, erasure: &mut Erasure) -> Result<(), EraseError> {
         // The bytes of later removals must not remain on the working drives while the erasure waits for a failed one.
-        let mut removals = self.removals();
-        if erasure.awaits_transfers && self.has_unerased_purge() {
-            // Each extension finds new transfers, so frequent sweeps would keep the purge from ending.
-            removals.sweep_count = erasure.covered.sweep_count;
-        }
+        let removals = self.due_removals(erasure);
         if removals != erasure.covered {
             erasure.scrub.extend();
             erasure.covered = removals;
-            self.left_bytes.store(self.drive_bytes(), Ordering::Relaxed);
-            self.erasing_id.store(removals.purge_id, Ordering::Relaxed);
+            if erasure.task == PurgeTask::EraseDrives {
+                self.left_bytes.store(self.drive_bytes(), Ordering::Relaxed);
+                self.erasing_id.store(removals.purge_id, Ordering::Relaxed);
+            }
         }
+        let started_at = Instant::now();
         let result = erasure.scrub.run(&self.left_bytes);
+        // Attempts during a rest do not prolong it, or a drive that keeps failing would exclude all later sweeps.
+        if started_at >= erasure.rests_until {
+            erasure.rests_until = Instant::now() + rest_after(started_at.elapsed());
+        }
         erasure.awaits_transfers = matches!(result, Err(EraseError::InUse(_)));
         result?;
 
         // A disk tier that is not open may still have the purged bytes.
-        if let Some(folder) = self.unopened_tier() {
+        if erasure.task == PurgeTask::EraseDrives
+            && let Some(folder) = self.unopened_tier()
+        {
             return Err(EraseError::TierOff(folder));
         }
         Ok(())
@@ -413,6 +458,7 @@ impl Purger {
     /// failure, the error appears in [`Self::progress`] and the next attempt follows after a pause.
     async fn repeat<S: Send + 'static>(
         self: &Arc<Self>,
+        task: PurgeTask,
         mut state: S,
         step: fn(&Self, &mut S) -> Result<(), EraseError>,
     ) -> S {
@@ -425,8 +471,11 @@ impl Purger {
             let (result, returned_state) = attempt.await;
             state = returned_state;
 
-            *self.obstacle.lock() = result.as_ref().err().map(ToString::to_string);
-            let Err(error) = result else { return state };
+            let Err(error) = result else {
+                self.obstacles.lock().remove(&task);
+                return state;
+            };
+            self.obstacles.lock().insert(task, error.to_string());
             let pause = match error {
                 EraseError::InUse(_) => POLL_INTERVAL,
                 _ => {
@@ -493,10 +542,14 @@ impl Purger {
         mark.erased_id < mark.removed_id
     }
 
-    fn removals(&self) -> Removals {
+    /// The removals that the next attempt of an erasure has to cover.
+    fn due_removals(&self, erasure: &Erasure) -> Removals {
+        // Each extension finds new transfers, so frequent sweeps would keep a purge from ending.
+        let is_ending_purge = erasure.awaits_transfers && self.has_unerased_purge();
+        let defers_sweeps = is_ending_purge || Instant::now() < erasure.rests_until;
         Removals {
             purge_id: self.mark.borrow().removed_id,
-            sweep_count: self.expiry.sweep_count(),
+            sweep_count: if defers_sweeps { erasure.covered.sweep_count } else { self.expiry.sweep_count() },
             is_verified: self.verified_shards.load(Ordering::Acquire) == Store::SHARDS,
         }
     }

@@ -169,7 +169,33 @@ impl Volume {
     /// Records whether the drive of a slab is in service. An offline slab does not grow and does not count towards the
     /// capacity.
     pub(crate) fn set_online(&self, slab: usize, is_online: bool) {
-        self.slabs[slab].is_online.store(is_online, Ordering::Relaxed);
+        self.slabs[slab].is_online.store(is_online, Ordering::Release);
+    }
+
+    pub(crate) fn is_online(&self, slab: usize) -> bool {
+        self.slabs[slab].is_online.load(Ordering::Acquire)
+    }
+
+    /// Adds the extents that exist on a slab and are unknown to the volume, and returns their numbers. A drive has such
+    /// extents if it was absent when the store opened.
+    pub(crate) fn adopt_extents(&self, slab: usize) -> Vec<u32> {
+        let state = &self.slabs[slab];
+        let found_count =
+            count_extents(&*state.device, state.data_offset, self.extent_bytes, state.extents_max);
+        let mut growth = state.growth();
+        let known_count = growth.extents;
+        growth.extents = known_count.max(found_count);
+        drop(growth);
+
+        let mut adopted = Vec::new();
+        for local in known_count..found_count {
+            adopted.push(self.assign_number(SlabExtent { slab, local }));
+        }
+        adopted
+    }
+
+    pub(crate) fn extents_max(&self, slab: usize) -> u32 {
+        self.slabs[slab].extents_max
     }
 
     /// The extents of a slab.
@@ -305,14 +331,7 @@ impl SlabState {
         let listed = known_extents.iter().filter(|(_, location)| location.slab == number);
         let listed_count = listed.map(|(_, location)| location.local + 1).max().unwrap_or(0);
 
-        let data_bytes = device.len_bytes().saturating_sub(data_offset);
-        let mut extents = u32::try_from(data_bytes / extent_bytes).unwrap_or(u32::MAX);
-        // A block device has a fixed size, so only the configured part is used, or the larger part that the index lists.
-        let is_block_device = matches!(device.space(), Ok(None));
-        if is_block_device {
-            extents = extents.min(extents_max.max(listed_count));
-        }
-
+        let extents = count_extents(&**device, data_offset, extent_bytes, extents_max.max(listed_count));
         let growth = Mutex::new(SlabGrowth { extents, backoff: GrowthBackoff::default() });
         Self {
             device: Arc::clone(device),
@@ -357,4 +376,12 @@ impl SlabState {
         }
         Ok(local)
     }
+}
+
+/// The number of extents that exist on a slab. A block device has a fixed size, so at most `used_count` of its extents count.
+fn count_extents(device: &dyn Device, data_offset: u64, extent_bytes: u64, used_count: u32) -> u32 {
+    let data_bytes = device.len_bytes().saturating_sub(data_offset);
+    let extents = u32::try_from(data_bytes / extent_bytes).unwrap_or(u32::MAX);
+    let is_block_device = matches!(device.space(), Ok(None));
+    if is_block_device { extents.min(used_count) } else { extents }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, Classified, ErrorKind, NamespaceId};
+use hearth_proto::{BlockId, Classified, ErrorKind, NamespaceId, Tier};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -24,10 +24,13 @@ use crate::nvme::drive::{Drive, DriveFault};
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
-/// Free sectors of the arena that are erased at a time: 1 MiB. Puts cannot use them meanwhile, and evict blocks instead.
-const ARENA_STEP_SECTORS: u32 = 256;
-/// Free sectors of a drive that are erased at a time: 32 MiB.
-const DRIVE_STEP_SECTORS: u32 = 8_192;
+/// Free sectors that are erased at a time: 1 MiB. Puts cannot use them meanwhile, and a get waits for at most one such
+/// transfer.
+const STEP_SECTORS: u32 = 256;
+/// Longest pause between two steps on a drive. A step can take any time if the process is stopped or the drive hangs.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Time for which records are verified between two pauses. Timers are too coarse for a pause after each small record.
+const VERIFY_STEP: Duration = Duration::from_millis(5);
 /// Timeout of the read that verifies a record. The read has the lowest urgency, and the caller repeats it.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,6 +43,9 @@ pub enum EraseError {
     /// A drive is out of service.
     #[error("{0}; repair or replace it, or remove it from --nvme-slab and destroy it")]
     Drive(#[from] DriveFault),
+    /// A drive was out of service when the scrub listed the space.
+    #[error("a drive is leaving service or returning to it")]
+    DriveChanging,
     /// A drive has refused to erase.
     #[error("{0} cannot be erased: {1}; replace it, and destroy it")]
     Io(PathBuf, #[source] io::Error),
@@ -65,15 +71,16 @@ impl Classified for EraseError {
     }
 }
 
-/// The space of a store that may still hold the bytes of blocks that were removed or evicted.
+/// The space of one tier that may still hold the bytes of blocks that were removed or evicted.
 pub struct Scrub {
     store: Store,
-    arena: UnerasedSectors,
-    /// One entry for each drive.
-    drives: Vec<UnerasedSectors>,
-    /// The rounds up to which the changed extents of the arena and of the drives were listed.
-    arena_round: u64,
-    drives_round: u64,
+    tier: Tier,
+    /// One entry for the arena, or one for each drive.
+    unerased: Vec<UnerasedSectors>,
+    /// The round up to which the changed extents were listed.
+    listed_round: u64,
+    /// The drives that were out of service at that time. They may return with extents that the store did not know.
+    offline_slabs: Vec<usize>,
 }
 
 /// The sectors that are left to erase, by extent.
@@ -125,7 +132,7 @@ impl Store {
     }
 
     /// Reads the records of a previous run that were not verified yet, and frees those that are not intact. `shard` must
-    /// be below [`Store::SHARDS`].
+    /// be below [`Store::SHARDS`]. The call pauses for half of its time, so [`Store::drive_count`] calls may run at once.
     ///
     /// After a crash, the index may name a record that another block has overwritten in part or in full. A scrub skips
     /// the records of stored blocks, so it is complete only if it was extended after this call for all shards.
@@ -140,7 +147,12 @@ impl Store {
             .filter(|entry| !entry.is_verified())
             .map(IndexEntry::version)
             .collect();
+        let mut step_started_at = Instant::now();
         for version in versions {
+            if step_started_at.elapsed() >= VERIFY_STEP {
+                tokio::time::sleep(pause_after(step_started_at.elapsed())).await;
+                step_started_at = Instant::now();
+            }
             let is_intact = self.read_copy(&version.id, Instant::now() + VERIFY_TIMEOUT).await?.is_some();
             if is_intact && let Some(entry) = index.shard(&version.id).entry_of_version(&version) {
                 entry.set_verified();
@@ -149,16 +161,17 @@ impl Store {
         Ok(())
     }
 
-    /// Prepares the erasure of all blocks that were removed or evicted until now. Nothing is erased until [`Scrub::run`].
-    pub fn begin_scrub(&self) -> Scrub {
-        let drives = vec![UnerasedSectors::new(); self.inner.drives.len()];
-        let mut scrub = Scrub {
-            store: self.clone(),
-            arena: UnerasedSectors::new(),
-            drives,
-            arena_round: 0,
-            drives_round: 0,
-        };
+    /// The number of configured drives.
+    pub fn drive_count(&self) -> usize {
+        self.inner.drives.len()
+    }
+
+    /// Prepares the erasure of all blocks that have left a tier until now. Nothing is erased until [`Scrub::run`].
+    pub fn begin_scrub(&self, tier: Tier) -> Scrub {
+        let part_count = if tier == Tier::Host { 1 } else { self.drive_count() };
+        let unerased = vec![UnerasedSectors::new(); part_count];
+        let mut scrub =
+            Scrub { store: self.clone(), tier, unerased, listed_round: 0, offline_slabs: Vec::new() };
         scrub.extend();
         scrub
     }
@@ -193,32 +206,42 @@ impl Scrub {
     /// Adds the blocks that were removed or evicted since the scrub began or was last extended.
     pub fn extend(&mut self) {
         let core = self.store.core();
-        self.arena.extend(changed_sectors(core.arena.space(), &mut self.arena_round));
+        if self.tier == Tier::Host {
+            self.unerased[0].extend(changed_sectors(core.arena.space(), &mut self.listed_round));
+            return;
+        }
 
         let Some(nvme) = &core.nvme else { return };
-        let changed = changed_sectors(&nvme.space, &mut self.drives_round);
+        self.offline_slabs = (0..self.unerased.len()).filter(|slab| !nvme.volume.is_online(*slab)).collect();
+        let changed = changed_sectors(&nvme.space, &mut self.listed_round);
         let stripes = nvme.volume.stripes();
         for (extent, ranges) in changed {
             // A missing extent has no stripe.
             if let Some(stripe) = stripes[extent as usize] {
-                self.drives[usize::from(stripe)].insert(extent, ranges);
+                self.unerased[usize::from(stripe)].insert(extent, ranges);
             }
         }
     }
 
     /// Erases the space that earlier calls have not erased yet, on all drives at once, while the store keeps serving.
     /// Blocks the caller. `left_bytes` follows the space on the drives that is left, which is the most that the scrub
-    /// still writes.
+    /// still writes. A scrub of the arena does not change it.
     ///
     /// # Errors
     /// [`EraseError`] for the part that is still left. Everything else is erased, and the next call continues.
     pub fn run(&mut self, left_bytes: &AtomicU64) -> Result<(), EraseError> {
-        let core = &**self.store.core();
-        let Some(nvme) = &core.nvme else { return scrub_arena(core, &mut self.arena) };
-        nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
+        let store = self.store.clone();
+        let core = &**store.core();
+        if self.tier == Tier::Host {
+            return scrub_memory(core, &mut self.unerased[0]);
+        }
+        let Some(nvme) = &core.nvme else { return Ok(()) };
+        if self.offline_slabs.iter().any(|slab| nvme.volume.is_online(*slab)) {
+            self.extend();
+        }
 
         let mut sizes = BTreeMap::new();
-        for (extent, ranges) in self.drives.iter().flatten() {
+        for (extent, ranges) in self.unerased.iter().flatten() {
             let sectors: u64 = ranges.iter().map(|range| nvme.space.lock().unowned_sectors(range)).sum();
             sizes.insert(*extent, sectors * SECTOR_BYTES as u64);
         }
@@ -229,18 +252,19 @@ impl Scrub {
 
         std::thread::scope(|scope| {
             let mut threads = Vec::new();
-            for (drive, unerased) in self.store.inner.drives.iter().zip(&mut self.drives) {
+            for (drive, unerased) in self.store.inner.drives.iter().zip(&mut self.unerased) {
                 let eraser = DriveEraser { core, nvme, drive };
                 let builder = std::thread::Builder::new().name("hearth-erase".into());
                 let thread = builder.spawn_scoped(scope, move || eraser.scrub(unerased, on_erased));
                 threads.push(thread.map_err(EraseError::Thread)?);
             }
-            let mut result = scrub_arena(core, &mut self.arena);
+            let mut result = Ok(());
             for thread in threads {
                 result = worse_of(result, thread.join().expect("erasing does not panic"));
             }
             result
-        })
+        })?;
+        if self.offline_slabs.is_empty() { Ok(()) } else { Err(EraseError::DriveChanging) }
     }
 }
 
@@ -291,23 +315,32 @@ impl DriveEraser<'_> {
     }
 
     fn erase(&self, ranges: &mut Vec<Range<u64>>) -> Result<(), EraseError> {
-        scrub_extent(self.core, &self.nvme.space, ranges, DRIVE_STEP_SECTORS, |sectors| {
-            let offset = self.nvme.volume.locate(sectors.start).offset;
-            let range = offset..offset + bytes_of(&sectors);
-            let erased =
-                with_file(self.drive, |file| file.erase(range, |bytes| self.core.record_zeros(bytes)));
-            self.nvme.space.lock().release(sectors.start);
-            erased
+        scrub_extent(self.core, ranges, |range| {
+            let mut busy = Duration::ZERO;
+            let step_guard = self.nvme.scrub_steps.read();
+            let result = scrub_step(&self.nvme.space, range, |sectors| {
+                let started_at = Instant::now();
+                let offset = self.nvme.volume.locate(sectors.start).offset;
+                let erased =
+                    with_file(self.drive, |file| self.core.write_zeros(file, offset, bytes_of(&sectors)));
+                self.nvme.space.lock().release(sectors.start);
+                busy = started_at.elapsed();
+                erased
+            });
+            drop(step_guard);
+            std::thread::sleep(pause_after(busy));
+            result
         })
     }
 }
 
 impl Core {
-    /// Counts zeros that were written to a drive. Fails if the store is closed, so that no erasure delays a shutdown.
-    pub(super) fn record_zeros(&self, bytes: u64) -> io::Result<()> {
-        self.counters.zeroed_bytes.add(bytes);
-        self.counters.nvme_written_bytes.add(bytes);
-        if self.is_closed() { Err(io::Error::other(EraseError::Closed)) } else { Ok(()) }
+    /// Erases `len` bytes of a file, and counts the zeros that this has needed.
+    fn write_zeros(&self, file: &SlabFile, offset: u64, len: u64) -> io::Result<()> {
+        let written_bytes = file.erase(offset, len)?;
+        self.counters.zeroed_bytes.add(written_bytes);
+        self.counters.nvme_written_bytes.add(written_bytes);
+        Ok(())
     }
 
     /// Removes a block if `may_remove` accepts it, and queues its deletion from the index on disk.
@@ -336,30 +369,31 @@ impl Core {
     }
 }
 
-/// Erases the free sectors in `unerased` of the arena. Afterwards `unerased` has the sectors that were in use.
-fn scrub_arena(core: &Core, unerased: &mut UnerasedSectors) -> Result<(), EraseError> {
+/// Erases the buffers of the encoder, and the free sectors in `unerased` of the arena. Afterwards `unerased` has the sectors
+/// that were in use.
+fn scrub_memory(core: &Core, unerased: &mut UnerasedSectors) -> Result<(), EraseError> {
+    if let Some(nvme) = &core.nvme {
+        nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
+    }
+    let erase = |sectors| {
+        core.arena.erase(sectors);
+        Ok(())
+    };
     let mut result = Ok(());
     for ranges in unerased.values_mut() {
-        let erased = scrub_extent(core, core.arena.space(), ranges, ARENA_STEP_SECTORS, |sectors| {
-            core.arena.erase(sectors);
-            Ok(())
-        });
+        let erased = scrub_extent(core, ranges, |range| scrub_step(core.arena.space(), range, erase));
         result = worse_of(result, erased);
     }
     unerased.retain(|_, ranges| !ranges.is_empty());
     result
 }
 
-/// Erases the free sectors in `ranges` of one extent, at most `step_sectors` at a time, and skips the sectors of stored
-/// blocks. Afterwards `ranges` has the sectors that were in use or could not be erased, and the call fails if there are any.
-///
-/// `erase` receives sectors that are allocated as a record, and must release that record.
+/// Erases the free sectors in `ranges` of one extent with `step`, which calls [`scrub_step`]. Afterwards `ranges` has the
+/// sectors that were in use or could not be erased, and the call fails if there are any.
 fn scrub_extent(
     core: &Core,
-    space: &Mutex<SpaceMap>,
     ranges: &mut Vec<Range<u64>>,
-    step_sectors: u32,
-    erase: impl Fn(Range<u64>) -> Result<(), EraseError>,
+    step: impl Fn(&mut Range<u64>) -> Result<(), EraseError>,
 ) -> Result<(), EraseError> {
     let mut result = Ok(());
     for mut range in std::mem::take(ranges) {
@@ -368,21 +402,37 @@ fn scrub_extent(
                 ranges.push(range);
                 return Err(EraseError::Closed);
             }
-            let (step, step_end) = space.lock().begin_scrub(range.clone(), step_sectors);
-            let sectors = range.start..step_end;
-            range.start = step_end;
-            let erased = match step {
-                ScrubStep::Skip => Ok(()),
-                ScrubStep::Defer => Err(EraseError::InUse(bytes_of(&sectors))),
-                ScrubStep::Erase => erase(sectors.clone()),
-            };
+            let step_start = range.start;
+            let erased = step(&mut range);
             if erased.is_err() {
-                ranges.push(sectors);
+                ranges.push(step_start..range.start);
             }
             result = worse_of(result, erased);
         }
     }
     result
+}
+
+/// Removes the first sectors from `range`, and erases them unless they belong to a stored block. `erase` receives sectors
+/// that are allocated as a record, and must release that record.
+fn scrub_step(
+    space: &Mutex<SpaceMap>,
+    range: &mut Range<u64>,
+    erase: impl FnOnce(Range<u64>) -> Result<(), EraseError>,
+) -> Result<(), EraseError> {
+    let (step, step_end) = space.lock().begin_scrub(range.clone(), STEP_SECTORS);
+    let sectors = range.start..step_end;
+    range.start = step_end;
+    match step {
+        ScrubStep::Skip => Ok(()),
+        ScrubStep::Defer => Err(EraseError::InUse(bytes_of(&sectors))),
+        ScrubStep::Erase => erase(sectors),
+    }
+}
+
+/// The pause after a step that has kept a drive `busy`. It leaves half of the drive's time to gets and puts.
+fn pause_after(busy: Duration) -> Duration {
+    busy.min(PAUSE_MAX)
 }
 
 /// Combines the results for two parts of the space. A fault takes precedence over sectors in use, which add up.
@@ -409,12 +459,25 @@ fn erase_damaged_copies(core: &Core, path: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(folder)?.flatten() {
         if entry.file_name().to_string_lossy().starts_with(&prefix) {
             let file = SlabFile::open(&entry.path()).map_err(io::Error::other)?;
-            file.erase(0..file.len_bytes(), |bytes| core.record_zeros(bytes))?;
-            file.sync()?;
+            erase_file(core, &file)?;
             std::fs::remove_file(entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Overwrites a whole file durably. Fails if the store closes, so that it does not delay a shutdown.
+fn erase_file(core: &Core, file: &SlabFile) -> io::Result<()> {
+    let step_bytes = STEP_SECTORS as usize * SECTOR_BYTES;
+    for offset in (0..file.len_bytes()).step_by(step_bytes) {
+        if core.is_closed() {
+            return Err(io::Error::other(EraseError::Closed));
+        }
+        let started_at = Instant::now();
+        core.write_zeros(file, offset, (file.len_bytes() - offset).min(step_bytes as u64))?;
+        std::thread::sleep(pause_after(started_at.elapsed()));
+    }
+    file.sync()
 }
 
 /// Runs an operation on the file of a drive. Fails if the drive is out of service.

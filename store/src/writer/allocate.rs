@@ -1,8 +1,13 @@
 //! Allocates slots on NVMe for blocks.
 
+use std::time::Duration;
+
 use super::Writer;
 use crate::tiers::NvmeTier;
 use crate::tiers::victims::NvmeCandidates;
+
+/// Longest wait for the sectors that a scrub holds. Its steps take milliseconds, unless the drive hangs.
+const SCRUB_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Writer {
     /// Allocates a slot of `sectors` in free space, in a new extent, or in the space of evicted blocks. Returns its first
@@ -21,6 +26,16 @@ impl Writer {
                 return None;
             }
         }
+    }
+
+    /// Repeats a failed [`Self::allocate`] while no scrub holds sectors, because those may be the only free ones.
+    pub(super) fn allocate_between_scrub_steps(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u64> {
+        // Every write fails if no drive is in service, and none must wait for a scrub that hangs on such a drive.
+        if nvme.volume.capacity_bytes() == 0 {
+            return None;
+        }
+        let _no_steps = nvme.scrub_steps.try_write_for(SCRUB_STEP_TIMEOUT)?;
+        self.allocate(nvme, sectors)
     }
 
     /// Allocates `sectors` in free space, and grows the slabs if necessary. Returns the first sector, or `None` if

@@ -242,6 +242,9 @@ impl Writer {
 
     /// Returns the extents of a drive to service. Extents that had failed return only if the drive `is_new`.
     fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
+        if !is_new {
+            self.adopt_extents(nvme, slab);
+        }
         for extent in nvme.volume.extents_of(slab) {
             let mut space = nvme.space.lock();
             space.mark_changed(extent..extent + 1);
@@ -256,6 +259,17 @@ impl Writer {
             }
         }
         nvme.volume.set_online(slab, true);
+    }
+
+    /// Adds the unknown extents of a drive that has returned to the tier, empty, so that scrubs reach their old blocks.
+    fn adopt_extents(&mut self, nvme: &NvmeTier, slab: usize) {
+        for extent in nvme.volume.adopt_extents(slab) {
+            let Some(entry) = nvme.add_extent(extent) else { continue };
+            if !entry.failed && entry.location.local >= nvme.volume.extents_max(slab) {
+                nvme.space.lock().withdraw(extent);
+            }
+            self.next_batch.set_extent(entry);
+        }
     }
 
     /// Allocates sectors for the blocks of the backlog in order, and starts their writes. If a block finds no space, it
@@ -275,7 +289,10 @@ impl Writer {
                     self.backlog.push_front(job);
                     return;
                 }
-                None => job.give_up(&self.core, nvme, PutError::NotDurable),
+                None => match self.allocate_between_scrub_steps(nvme, sectors) {
+                    Some(sector) => RecordWrite { job, sector }.submit(&self.core, nvme, record),
+                    None => job.give_up(&self.core, nvme, PutError::NotDurable),
+                },
             }
         }
     }

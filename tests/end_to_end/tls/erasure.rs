@@ -8,23 +8,27 @@ use std::time::Duration;
 
 use hearth_client::{CallError, Chain, Client, RouteError};
 use hearth_harness::blocks::{chain, chain_in, get_all, get_until_found, put_all};
-use hearth_harness::{CertificateAuthority, NodeProcess, TIMEOUT};
+use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT};
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
-use hearth_proto::{AckLevel, LayoutId, router};
+use hearth_proto::{AckLevel, BlockKey, LayoutId, router};
 use hearth_workload::content;
 
-use super::{BLOCK, config, start_alone};
+use super::{BLOCK, config, start_alone, wait_nodes};
 use crate::router::stored::{engine_layout, report_of, segments_of};
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
 
-/// Whether the node's slab has the first bytes of any of these blocks.
 fn has_traces(node: &NodeProcess, blocks: &Chain) -> bool {
-    let first_bytes = |key| {
-        let mut payload = vec![0; BLOCK];
+    has_any_sector(node, blocks.keys())
+}
+
+/// Whether the node's slab has any sector of these blocks.
+fn has_any_sector(node: &NodeProcess, keys: &[BlockKey]) -> bool {
+    let mut wanted: HashSet<Vec<u8>> = HashSet::new();
+    let mut payload = vec![0; BLOCK];
+    for key in keys {
         content::fill(key, &mut payload);
-        payload[..32].to_vec()
-    };
-    let wanted: HashSet<Vec<u8>> = blocks.keys().iter().map(first_bytes).collect();
+        wanted.extend(payload.chunks(4_096).map(|sector| sector[..32].to_vec()));
+    }
     let mut slab = File::open(node.data_dir().join("blocks/blocks.slab")).expect("the node has a slab");
     let mut sector = [0; 4_096];
     std::iter::from_fn(|| slab.read_exact(&mut sector).ok().map(|()| wanted.contains(&sector[..32])))
@@ -60,6 +64,54 @@ async fn a_deleted_namespace_leaves_no_bytes_and_other_tenants_keep_theirs() {
     assert!(!has_traces(&node, &chain(0, 20)) && has_traces(&node, &chain(1, 20)));
     assert_eq!(get_all(&tenants[1], &chain(1, 20), BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len(), 20);
     delete().assert_refused("there is no namespace");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_leaves_no_sector_on_a_node_that_was_killed_during_its_puts_into_a_full_tier() {
+    let authority = CertificateAuthority::new().expect("keys");
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let tls = format!("--tls-dir={}", certificate.path().display());
+    let options =
+        NodeOptions { nvme_capacity: "128MiB".into(), extra: vec![tls.clone()], ..NodeOptions::default() };
+    let mut node = NodeProcess::start(folder.path().to_owned(), None, options).expect("it starts");
+    let admin = Client::new(config(&node, Some(certificate.path()))).expect("an address");
+    wait_nodes(&admin, 1).await;
+    // With this priority, Alice's blocks evict those of the other tenant instead of each other.
+    hearth_ok(&node.control_address(), &[&tls, "namespace", "put", "alice", "--priority=80"]);
+    let connect = async |name: &str| {
+        let certificate = authority.issue_to_tenant(name).expect("a certificate is issued");
+        Client::connect(config(&node, Some(certificate.path()))).await.expect("the node answers")
+    };
+    let (other, alice) = (connect("default").await, connect("alice").await);
+    let filling = chain(0, (128 << 20) / BLOCK);
+    put_all(&other, &filling, BLOCK, AckLevel::Durable).await.expect("stored");
+
+    let acknowledged = chain(1, 8);
+    let mut keys = acknowledged.keys().to_vec();
+    let kill = async {
+        put_all(&alice, &acknowledged, BLOCK, AckLevel::Durable).await.expect("stored");
+        node.kill().expect("the node runs");
+    };
+    let keep_putting = async {
+        for seed in 2..100 {
+            let blocks = chain(seed, 32);
+            keys.extend_from_slice(blocks.keys());
+            put_all(&alice, &blocks, BLOCK, AckLevel::Host).await.expect("stored");
+        }
+    };
+    tokio::select! {
+        () = kill => {}
+        () = keep_putting => panic!("the puts have ended before the kill"),
+    }
+    drop(alice);
+    assert!(has_any_sector(&node, &keys));
+
+    node.launch().expect("the node starts");
+    wait_nodes(&admin, 1).await;
+    hearth(&node.control_address(), &[&tls, "namespace", "delete", "alice", "--wait-for-zeros"])
+        .assert_printed(0, "no node is pending");
+    assert!(!has_any_sector(&node, &keys) && has_traces(&node, &filling));
 }
 
 /// If `purged.json` is damaged, a node cannot know which cluster's tenants its blocks belong to (INV-TENANT).

@@ -2,11 +2,10 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Seek, SeekFrom};
-use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs, ioctl_blksszget, major, minor};
@@ -23,8 +22,6 @@ const DEVICE_BUSY_MS_MAX: u64 = 1_000;
 const DEVICE_BUSY_RETRIES_MAX: u64 = 100;
 /// Pause between those attempts, so that they are spread evenly over the longest wait.
 const DEVICE_BUSY_RETRY_MS: u64 = DEVICE_BUSY_MS_MAX / DEVICE_BUSY_RETRIES_MAX;
-/// Bytes that an erasure reads and overwrites at a time. A get waits for at most one such transfer.
-const ERASE_STEP_BYTES: usize = 1 << 20;
 /// Unit in which stat counts the blocks of a file, on every file system.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -104,44 +101,20 @@ impl SlabFile {
         Ok(None)
     }
 
-    /// Overwrites the sectors in a range of bytes with zeros, except those that are zero already. The change is durable
-    /// only after [`Self::sync`]. After each step, `on_step` receives the bytes written, and ends the call if it fails.
+    /// Overwrites the sectors in `len` bytes from `offset` on with zeros, except those that are zero already. Returns the
+    /// bytes written, which are durable only after [`Self::sync`]. The call needs `len` bytes of memory.
     ///
     /// Only a write replaces the bytes on the device. The modes of fallocate(2) change the file system's metadata.
-    pub(crate) fn erase(&self, range: Range<u64>, on_step: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn erase(&self, offset: u64, len: u64) -> io::Result<u64> {
+        if self.is_hole(offset, len) {
+            return Ok(0);
+        }
         // Direct transfers need aligned memory.
-        let mut memory = vec![0_u8; ERASE_STEP_BYTES + SECTOR_BYTES];
+        let buffer_bytes = (len as usize).next_multiple_of(SECTOR_BYTES);
+        let mut memory = vec![0_u8; buffer_bytes + SECTOR_BYTES];
         let aligned_start = memory.as_ptr().align_offset(SECTOR_BYTES);
-        let buffer = &mut memory[aligned_start..];
+        let buffer = &mut memory[aligned_start..][..buffer_bytes];
 
-        let mut offset = self.skip_hole(range.start);
-        while offset < range.end {
-            let started_at = Instant::now();
-            let step_bytes =
-                ERASE_STEP_BYTES.min((range.end - offset) as usize).next_multiple_of(SECTOR_BYTES);
-            on_step(self.erase_step(offset, &mut buffer[..step_bytes])?)?;
-            // The pause leaves at least half of the drive's time to gets and puts, whatever its speed.
-            std::thread::sleep(started_at.elapsed());
-            offset = self.skip_hole(offset + step_bytes as u64);
-        }
-        Ok(())
-    }
-
-    /// Returns the offset of the first sector from `offset` on that may ever have been written.
-    fn skip_hole(&self, offset: u64) -> u64 {
-        if self.is_block_device() {
-            return offset;
-        }
-        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
-            Ok(data_offset) => data_offset - data_offset % SECTOR_BYTES as u64,
-            // Only a hole follows.
-            Err(Errno::NXIO) => u64::MAX,
-            Err(_) => offset,
-        }
-    }
-
-    /// Reads the sectors at `offset` into `buffer`, and overwrites those that are not zero. Returns the bytes written.
-    fn erase_step(&self, offset: u64, buffer: &mut [u8]) -> io::Result<u64> {
         // A sector that cannot be read may hold anything.
         let is_unreadable = self.file.read_exact_at(buffer, offset).is_err();
         let are_used: Vec<bool> =
@@ -159,6 +132,18 @@ impl SlabFile {
             run_offset += zeros.len() as u64;
         }
         Ok(written_bytes)
+    }
+
+    /// True if the file system reports that a range was never written.
+    fn is_hole(&self, offset: u64, len: u64) -> bool {
+        if self.is_block_device() {
+            return false;
+        }
+        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
+            Ok(data_offset) => data_offset >= offset + len,
+            // This error means that only a hole follows.
+            Err(error) => error == Errno::NXIO,
+        }
     }
 
     /// Returns a range to the file system or the device, where that is supported. The caller has erased and synced the

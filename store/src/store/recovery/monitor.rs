@@ -159,37 +159,12 @@ impl DriveMonitor {
         let reopened = reopen(slab_config, &self.nvme_config.dir, &self.superblock, accepted)?;
         let Some(ReopenedSlab { file, is_new }) = reopened else { return Ok(()) };
 
-        if !is_new {
-            self.erase_unknown_extents(&file)
-                .map_err(|error| format!("its old blocks cannot be erased: {error}"))?;
-        }
         let slab = self.start_with_former_size(file)?;
         self.drive().replace(Ok(slab));
         // Fails only if the store is closed.
         let _ = self.nvme().mailbox.send(WriterMessage::DriveReturned { slab: self.slab, is_new });
         tracing::info!(path = %self.drive().path.display(), is_new, "a drive is in service again");
         Ok(())
-    }
-
-    /// Erases the extents of a reopened slab that the volume does not have, because a later purge would miss them. A drive
-    /// has such extents if it was absent when the store opened.
-    fn erase_unknown_extents(&self, file: &SlabFile) -> io::Result<()> {
-        let Superblock { data_offset, extent_bytes, .. } = self.superblock;
-        let known_bytes = self.nvme().volume.extents_of(self.slab).len() as u64 * extent_bytes;
-        let mut data_bytes = file.len_bytes().saturating_sub(data_offset);
-        if file.is_block_device() {
-            data_bytes = data_bytes.min(self.nvme_config.slabs[self.slab].capacity_bytes);
-            data_bytes -= data_bytes % extent_bytes;
-        }
-        if known_bytes >= data_bytes {
-            return Ok(());
-        }
-
-        self.drive().replace(Err("it has returned, and its old blocks are being overwritten".into()));
-        file.erase(data_offset + known_bytes..data_offset + data_bytes, |bytes| {
-            self.core.record_zeros(bytes)
-        })?;
-        file.sync()
     }
 
     /// Starts the driver of a reopened slab, and makes the slab long enough for all extents that the volume has there.

@@ -6,6 +6,7 @@ mod faulty_device;
 mod queued_device;
 mod record_sizes;
 mod recovered;
+mod scrubs;
 mod segments;
 mod slow_disk;
 mod striping;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use hearth_proto::Generation;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, oneshot};
 
 pub(crate) use self::budget::WriteBudget;
@@ -29,6 +29,8 @@ const DISK_QUEUE_MAX: usize = 8_192;
 pub(crate) struct NvmeTier {
     pub(crate) volume: Volume,
     pub(crate) space: Mutex<SpaceMap>,
+    /// Locked for reading while a scrub holds free sectors, so that the writer can wait for them. Precedes all other locks.
+    pub(crate) scrub_steps: RwLock<()>,
     /// Blocks that may be evicted from NVMe: all that are durable there.
     pub(crate) evictor: Mutex<Evictor>,
     pub(crate) mailbox: Arc<Mailbox<WriterMessage>>,
@@ -57,6 +59,7 @@ impl NvmeTier {
         Self {
             volume,
             space: Mutex::new(space),
+            scrub_steps: RwLock::default(),
             evictor: Mutex::default(),
             mailbox: Arc::new(Mailbox::new()),
             pending_writes: Mutex::default(),
@@ -104,7 +107,7 @@ impl NvmeTier {
 
     /// Puts an extent that the volume has just gained into service in the space map, unless it has failed before. Returns
     /// its entry for the index on disk.
-    fn add_extent(&self, extent: u32) -> Option<ExtentEntry> {
+    pub(crate) fn add_extent(&self, extent: u32) -> Option<ExtentEntry> {
         let stripe = self.volume.stripe_of(extent);
         let mut space = self.space.lock();
         if extent < space.count() {

@@ -11,8 +11,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
-use hearth_proto::{AckLevel, Retention};
-use hearth_store::{EraseError, Store};
+use hearth_proto::{AckLevel, Retention, Tier};
+use hearth_store::{EraseError, Scrub, Store};
 use tempfile::{TempDir, tempdir};
 
 use crate::common::{BLOCK_BYTES, assert_bytes, hit, id, open, payload, put, put_with, soon};
@@ -102,7 +102,11 @@ async fn filled(dir: &Path) -> Store {
 }
 
 fn scrub(store: &Store) {
-    let mut scrub = store.begin_scrub();
+    finish(store.begin_scrub(Tier::Host));
+    finish(store.begin_scrub(Tier::Nvme));
+}
+
+fn finish(mut scrub: Scrub) {
     let deadline = soon();
     while let Err(error) = scrub.run(&AtomicU64::new(0)) {
         assert!(Instant::now() < deadline, "{error}");
@@ -195,14 +199,13 @@ async fn only_the_bytes_of_stored_blocks_remain_while_puts_continue() {
     let lease = hit(&store, 3).await;
     assert_eq!(traces(&store, dir.path()).len(), 200);
     tokio::task::block_in_place(|| store.remove_all(|id| id.key.0[0] % 2 == 1)).unwrap();
-    let (mut scrub, deadline) = (store.begin_scrub(), soon());
+    let (mut of_arena, of_drives) = (store.begin_scrub(Tier::Host), store.begin_scrub(Tier::Nvme));
     let scrubbing = tokio::task::spawn_blocking(move || {
-        assert!(matches!(scrub.run(&AtomicU64::new(0)), Err(EraseError::InUse(_))));
+        assert!(matches!(of_arena.run(&AtomicU64::new(0)), Err(EraseError::InUse(_))));
         assert_bytes(&lease, 3);
         drop(lease);
-        while let Err(error) = scrub.run(&AtomicU64::new(0)) {
-            assert!(Instant::now() < deadline, "{error}");
-        }
+        finish(of_arena);
+        finish(of_drives);
     });
     for n in 200..240 {
         put(&store, n, AckLevel::Durable).await;

@@ -265,7 +265,7 @@ def test_purge_erases_only_with_the_served_name(deployment: Deployment, prompt_o
     assert f'the served names are ["{MODEL}"]' in run_hearth(node, "purge", "--model", "wrong", status=BAD_REQUEST)
     assert node.stored_tokens(MODEL, tokens) == STORED_TEXT_TOKENS
 
-    run_hearth(node, "purge", "--model", MODEL)
+    run_hearth(node, "purge", "--model", MODEL, "--wait-for-zeros")
     until(lambda: node.stored_tokens(MODEL, tokens) == 0)
     (status,) = json.loads(run_hearth(node, "status", "-o", "json"))["nodes"]
     assert status["store"]["host_blocks"] == 0
