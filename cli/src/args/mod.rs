@@ -127,7 +127,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: NamespaceCommand,
     },
-    /// Erases the blocks of a model or a layout, in all namespaces, in memory and on all drives.
+    /// Revokes the blocks of a model or a layout, and erases them in memory and on all drives.
     Purge(PurgeArgs),
     /// Shows or changes the cluster policy.
     #[command(after_help = "Example:\n  hearth policy set --replicas 2")]

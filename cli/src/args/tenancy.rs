@@ -40,7 +40,7 @@ pub(crate) struct PurgeArgs {
     /// Clients can store the blocks again.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) layout_model: Option<String>,
-    /// Erases one layout (`Layout.id` of the Python package).
+    /// Erases one layout (`Layout.id` of the Python package). With that of an engine, it erases all layouts of its weights.
     #[arg(long, value_name = "HEX", group = "blocks")]
     pub(crate) layout: Option<LayoutId>,
     /// Erases nothing, and shows the earlier purges and the engines that must be emptied. The exit status is 1 while a

@@ -38,6 +38,8 @@ async fn put_namespace(
     let namespaces = client.admin().namespaces().await?;
     let existing =
         namespaces.into_iter().filter_map(|namespace| namespace.spec).find(|spec| spec.name == args.name);
+    // A misspelt name creates a namespace, and leaves the intended one unchanged.
+    let change = if existing.is_some() { "the namespace was updated" } else { "the namespace was created" };
     let mut spec = match existing {
         Some(spec) => spec,
         None => v1::NamespaceSpec {
@@ -49,12 +51,7 @@ async fn put_namespace(
     apply_namespace_flags(&mut spec, &args);
 
     let changed = client.admin().put_namespace(spec).await?;
-    print_change(
-        format,
-        changed,
-        "the namespace was created or updated",
-        "the namespace has these settings already",
-    )
+    print_change(format, changed, change, "the namespace has these settings already")
 }
 
 /// Overwrites those settings in `spec` for which the user has given a flag.

@@ -10,8 +10,8 @@ use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
 
-use super::COMMAND_TARGET;
-
+/// The target of the events about commands that change a cluster. No level hides these events.
+pub const COMMAND_TARGET: &str = "hearth::commands";
 /// The gateway's access log has one line for every request.
 const ACCESS_TARGET: &str = "hearth_gateway::access";
 

@@ -10,10 +10,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use super::log_limit;
-
-/// The target of the events about commands that change a cluster. No level hides these events.
-pub const COMMAND_TARGET: &str = "hearth::commands";
+use super::log_limit::{self, COMMAND_TARGET};
 
 /// Longest event in the log. It may contain text of a caller.
 const EVENT_BYTES_MAX: usize = 16 << 10;

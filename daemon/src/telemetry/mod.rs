@@ -21,7 +21,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, filter};
 
 pub use self::export::{is_exporting, parent_context, server_span, trace_of};
-pub use self::logs::{COMMAND_TARGET, LogFormat, LogLevel, LogLevelError};
+pub use self::log_limit::COMMAND_TARGET;
+pub use self::logs::{LogFormat, LogLevel, LogLevelError};
 pub use self::metrics::{GAUGE_IDLE_TIMEOUT, metrics_builder, without_names};
 
 /// Longest wait at exit for a collector whose last export has not failed. It is short, because it delays the exit.

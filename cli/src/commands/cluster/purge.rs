@@ -157,13 +157,10 @@ async fn wait_for_running_nodes(
             return Ok((state, nodes));
         }
 
-        let line = format!(
-            "{}; {}: {}, at most {} left",
-            describe_revocation(&nodes),
-            node.name,
-            node.progress,
-            output::format_bytes(node.left_bytes)
-        );
+        let mut line = format!("{}; {}: {}", describe_revocation(&nodes), node.name, node.progress);
+        if node.left_bytes > 0 {
+            line = format!("{line}, at most {} left", output::format_bytes(node.left_bytes));
+        }
         if line != last_line {
             eprintln!("{line}");
             last_line = line;
@@ -279,7 +276,9 @@ async fn print_state(
     } else {
         print_pending_nodes(pending_nodes);
     }
-    print_engines(engines);
+    if state.purges.iter().any(|purge| purge.model.is_some()) {
+        print_engines(engines);
+    }
     Ok(())
 }
 
@@ -311,7 +310,9 @@ fn print_engines(engines: Option<Vec<EngineToEmpty>>) {
         );
         return;
     };
-    if !engines.is_empty() {
+    if engines.is_empty() {
+        output::print_line("no engine that has reported to the current router has to be emptied");
+    } else {
         let rows = engines.into_iter().map(|engine| vec![engine.name, engine.model, engine.namespace]);
         output::print_table(&["ENGINE TO EMPTY", "MODEL", "NAMESPACE"], rows);
         output::print_line(

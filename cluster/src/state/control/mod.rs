@@ -177,8 +177,11 @@ impl Control {
             Body::PutEngine(put) => self.engines.put(put, &mut cluster.engine_revision),
             Body::RemoveEngine(remove) => self.engines.remove(remove, &mut cluster.engine_revision),
             Body::PutLayout(record) => {
-                self.epochs.record_uses(record);
-                self.layouts.put(record, cluster.time_ms)
+                let result = self.layouts.put(record, cluster.time_ms);
+                if result == outcome::done(true) {
+                    self.epochs.record_uses(record);
+                }
+                result
             }
             Body::DeleteNamespace(delete) => {
                 let result = self.tenancy.apply(cluster, body);

@@ -44,7 +44,7 @@ class EngineLayout:
     kind: str
     model_tag: str = ""
     weights: str = ""
-    epoch: int = 0
+    epoch: int = 1
     block_tokens: int = 0
     token_bytes: int = 0
     hashing: PrefixHashing | None = None

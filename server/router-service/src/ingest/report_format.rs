@@ -82,6 +82,10 @@ fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
     if layout.model_tag.len() != size_of::<ModelTag>() {
         return Err(LayoutError::Invalid("model tag").into());
     }
+    // A purge of the model would succeed without revoking the keys of such a layout.
+    if layout.epoch == 0 {
+        return Err(LayoutError::Invalid("purge epoch").into());
+    }
     match StoredLayout::parse(layout) {
         Ok(_) | Err(LayoutError::UnknownHashes) => Ok(()),
         Err(error) => Err(error.into()),
