@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -234,6 +234,7 @@ fn deltas(message: &Value) -> Vec<Value> {
 
 async fn complete(
     State(engine): State<ScriptedEngine>,
+    uri: Uri,
     headers: HeaderMap,
     Json(body): Json<Value>,
 ) -> Response {
@@ -250,7 +251,8 @@ async fn complete(
         );
     }
     let (prompt_tokens, is_streamed) = (tokens.len(), body["stream"] == true);
-    let (is_structured, is_chat) = (body["response_format"].is_object(), body.get("messages").is_some());
+    let (is_structured, is_chat) =
+        (body["response_format"].is_object(), uri.path() == "/v1/chat/completions");
     let cached = {
         let mut requests = engine.prompts.lock();
         let common =
