@@ -3,6 +3,7 @@
 import logging
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -162,7 +163,7 @@ class ChunkClient:
             for job, batch in self._in_flight.copy().items():
                 if not batch.call.is_removal:
                     cutoff.wait_or_cancel(job, is_save=batch.call.is_save)
-            self._models.record_clear()
+            self._models.record_clear(is_from_operator=_is_http_clear())
             yield
         finally:
             self._is_clearing = False
@@ -355,6 +356,11 @@ def _observe_clears(client: ChunkClient) -> None:
         StorageManager.hearth_clear = StorageManager.clear
         StorageManager.clear = record_and_clear
     _observers.add(client)
+
+
+def _is_http_clear() -> bool:
+    """Returns whether this thread handles `POST /cache/clear`. The clear of an engine does not pass through that method."""
+    return any(frame.f_code.co_qualname == "MPCacheServer.clear" for frame, _ in traceback.walk_stack(None))
 
 
 def _wait_until_unlocked(storage: Any) -> None:

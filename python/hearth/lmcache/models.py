@@ -1,7 +1,7 @@
 """The models of one LMCache server. Each has an identity of its own, so that a purge of one leaves the others alone.
 
 A server sees neither the weights nor the caches of its engines. The setting `revision` names the weights of all models, and a
-clear of the server stands for a reset of all engines.
+clear through the server's HTTP API stands for a reset of all engines.
 """
 
 from functools import partial
@@ -72,14 +72,21 @@ class ServedModels:
                 reporter.set_problem(topic, problem)
             self._identity_of(chunk.model).report_to(reporter, partial(self._describe_layout, chunk))
 
-    def record_clear(self) -> None:
-        """Records that the server has dropped its chunks. Unless a purge explains that, the server stops sharing."""
+    def record_clear(self, *, is_from_operator: bool) -> None:
+        """Records that the server has dropped its chunks. Unless a purge explains that, the server stops sharing.
+
+        An engine clears the server when it pauses, while the other engines may still have revoked blocks. So only the operator's
+        clear ends a revocation.
+        """
         with self._lock:
             for identity in self._identities.values():
                 identity.refresh()
             self._weights.record_reset(includes_store=True)
             for identity in self._identities.values():
-                identity.record_emptied()
+                if is_from_operator:
+                    identity.record_emptied()
+                else:
+                    identity.refresh()
 
     def set_problem(self, topic: str, problem: EngineProblem | None) -> None:
         """Reports a problem for all models, also for those whose chunks arrive later."""

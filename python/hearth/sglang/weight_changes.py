@@ -85,14 +85,6 @@ FILE_ARGUMENTS = (
 OLD_PAGES = EngineProblem(
     "sharing", "SGLang's cache may have pages of earlier weights or from before a purge, so none is stored", "call /flush_cache"
 )
-RECEIVED_PAGES = EngineProblem(
-    "sharing",
-    "this decode engine stores no pages, because those that it receives may be from before a purge",
-    "let the prefill engines store the pages",
-)
-COMPUTED_NAN = EngineProblem(
-    "sharing", "it has computed NaN, and stores no pages because SGLang reports that only once", "check its GPUs, and restart it"
-)
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -186,12 +178,8 @@ class WeightChanges:
             self._problems.set_problem("own cache", problem)
             if not is_save:
                 return True
-            if self._only_decodes and self.identity.may_follow_purge:
-                problem = RECEIVED_PAGES
-                self._problems.set_problem("received pages", problem)
-            if has_computed_nan():
-                problem = COMPUTED_NAN
-                self._problems.set_problem("NaN", problem)
+            if self._only_decodes and (not self.identity.check_foreign_blocks() or self._cache.foreign.has_blocks):
+                return False
             if problem and not self._has_warned:
                 self._has_warned = True
                 log.warning("%s; %s", problem.cause, problem.fix)
@@ -330,7 +318,7 @@ class WeightChanges:
         """
         # An update that repeats the recorded version may have loaded other weights, so it counts as an unknown change.
         if self._settings.run and self._pending_version and self._pending_version != self._recorded_version:
-            self._versions.record_version(self._pending_version)
+            self._versions.record_version(self._pending_version, has_new_tensors=bool(self._pending_change))
             self._recorded_version = self._pending_version
         elif self._pending_change:
             self._versions.record_change(self._pending_change)

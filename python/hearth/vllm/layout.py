@@ -31,8 +31,8 @@ from ..engine.reports.reporter import EngineReporter
 from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
-from .identity import engine_id_of
 from .internals import attention_backends, has_draft_model, hash_lookahead_tokens, model_runner, ranks_of_worker, root_hash
+from .names import engine_id_of
 from .requests.adapters import list_adapters
 from .settings import Settings
 

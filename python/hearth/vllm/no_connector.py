@@ -8,7 +8,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiCo
 from ..engine.device.reserve import discard_reserved
 from ..engine.reports.causes import EngineProblem
 from ..engine.reports.problem_reporter import ProblemReporter
-from .identity import identity_of
+from .names import names_of
 
 
 class NoConnector(MultiConnector):
@@ -32,7 +32,7 @@ class NoConnector(MultiConnector):
         super().__init__(config, *args, **kwargs)
         # HMA is vLLM's hybrid memory allocator, which manages several groups of layers. An idle connector supports it.
         self._all_support_hma = True
-        self._problems = ProblemReporter(lambda: identity_of(vllm_config))
+        self._problems = ProblemReporter(lambda: names_of(vllm_config))
         self._problems.set_problem("adapter", self.problem)
         discard_reserved()
 

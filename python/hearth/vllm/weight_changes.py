@@ -103,7 +103,6 @@ class EngineWeights:
         self._has_warned = False
         self._is_reloading = False
         self._is_pausing = False
-        self._is_in_named_run = bool(settings.run)
         self.resets = 0
         """Number of times that all caches of the engine were emptied."""
 
@@ -113,18 +112,6 @@ class EngineWeights:
             log.warning("Hearth cannot watch this engine: after a change of its weights, reset its external caches")
         else:
             self._watch(self._core)
-
-    @property
-    def is_trained(self) -> bool:
-        """Whether the weights have changed or are expected to. Blocks from other connectors may then belong to other weights."""
-        return self._is_in_named_run or self._versions.has_changed
-
-    @property
-    def trusts_other_connectors(self) -> bool:
-        """Whether blocks from other connectors can only have the current origin. After a purge, a prefill engine that was not
-        emptied would otherwise get its blocks saved by a decode engine (INV-REVOKE).
-        """
-        return not self.is_trained and not self.identity.may_follow_purge
 
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
         """Records that vLLM's own cache may now have blocks of a request, so that `is_stale` recognizes its prompt later.
@@ -219,7 +206,7 @@ class EngineWeights:
             return self._call_with_arguments(run, method, args or (), kwargs or {})
         elif method == "reset_encoder_cache":
             # The embeddings of all weights are removed, so requests with media can no longer reuse stale ones.
-            self._cache.remove_media()
+            self.identity.record_emptied_encoder()
         elif method not in self._harmless:
             self._record_change(f"the workers have run {method}, which may change the weights")
         return run()

@@ -1,9 +1,12 @@
 """Purges of a model whose engines use LMCache servers (INV-REVOKE)."""
 
+from unittest.mock import Mock
 
 import pytest
 from adapters import clear_servers, new_chunks
 from lmcache.v1.distributed.api import ObjectKey
+from lmcache.v1.multiprocess.modules.management import ManagementModule
+from lmcache.v1.multiprocess.server import MPCacheServer
 from purge_scenarios import TURN_TOKENS, PurgedEngine, PurgeScenarios, hashes_of_turns, new_turn, wait_for_epochs
 
 from hearth_testkit import until
@@ -24,7 +27,7 @@ class TestPurges(PurgeScenarios):
                 compute=lambda tokens: ours.store(keys_of(tokens), new_chunks(len(tokens) // TURN_TOKENS)),
                 load=lambda tokens: sum(ours.lookup(keys_of(tokens))) * TURN_TOKENS,
                 # `StorageManager.clear` would concern all servers in this process.
-                empty=models.record_clear,
+                empty=lambda: models.record_clear(is_from_operator=True),
             )
 
         return start_server
@@ -41,3 +44,9 @@ def test_a_purge_and_its_clear_leave_the_other_models_of_a_server_alone(adapter,
     assert ours.store(keys_of(new_turn(), "kept"), new_chunks(1))
     clear_servers()
     assert ours.lookup(keys) == [False, True]
+
+    assert not ours.store(keys[:1], new_chunks(1)), "other engines than the one that has cleared may have revoked blocks"
+    management = Mock(ManagementModule, clear=lambda force: clear_servers())
+    MPCacheServer.clear(Mock(_modules=[management]))
+    assert ours.store(keys[:1], new_chunks(1))
+    assert adapter([node.addr], lookup_timeout_ms=10_000).lookup(keys) == [True, True]

@@ -128,6 +128,7 @@ def test_engines_share_an_equal_version_only_within_a_named_run(engine, train):
     stored = trained("12", run="a").save(tokens)
     assert trained("2", run="a").load(tokens) == stored
     assert trained("1", run="a").load(tokens) == trained("12", run="b").load(tokens) == MISS
+    assert trained("212", run="a").load(tokens) == MISS, "the trainer has rolled back"
     assert trained("22", run="a").load(tokens) == MISS, "the weights have changed, but their version has not"
 
 

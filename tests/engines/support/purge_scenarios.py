@@ -133,7 +133,7 @@ class VersionScenarios(PurgeScenarios):
 
     def test_a_purge_covers_twenty_versions(self, node: Node, start: StartEngine):
         ours = start()
-        turns = {str(version): new_turn() for version in range(20)}
+        turns = {str(version): new_turn() for version in range(21)}
 
         def switch_to(version: str) -> None:
             ours.set_version(version)
@@ -142,8 +142,10 @@ class VersionScenarios(PurgeScenarios):
         for version, turn in turns.items():
             switch_to(version)
             ours.compute(turn)
+        # An engine does not return to a version that it has had.
+        ours = start()
         switch_to("0")
-        assert ours.load(turns["0"]) == TURN_TOKENS
+        assert ours.load(turns.pop("0")) == TURN_TOKENS
         # The engine still asks for the former keys, so the misses are due to the node.
         with without_epochs(ours.identity):
             node.purge(served_name(node))

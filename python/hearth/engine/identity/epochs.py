@@ -3,6 +3,7 @@
 import time
 import weakref
 from collections.abc import Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass
 from threading import Event, Thread
 
@@ -14,8 +15,6 @@ POLL_SECONDS = 0.5
 """Pause between two questions to the node. `hearth purge` takes longer, so a connected engine knows of it when it returns."""
 DEADLINE_MS = 2_000
 """Deadline of one question, and therefore the longest time for which a silent node delays the start of an engine."""
-FIRST_EPOCH = 1
-"""The epoch before any purge."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +44,7 @@ class EpochWatcher:
         """Waits until the first question is answered or has failed, so that an engine usually shares from its first request."""
         self.current: Epochs | None = None
         """`None` until a node has answered. Each purge replaces the object."""
+        self.first_answer: Future[None] = Future()
         self._client = client
         self._has_asked = Event()
         Thread(target=_run, args=(weakref.ref(self),), name="hearth-epochs", daemon=True).start()
@@ -60,6 +60,8 @@ class EpochWatcher:
                 spared={bytes.fromhex(spared["model_tag"]): spared["epoch"] for spared in answer["spared"]},
                 clock_offset_seconds=answer["now_ms"] / 1_000 - time.monotonic(),
             )
+            if not self.first_answer.done():
+                self.first_answer.set_result(None)
         elif self.current is None:
             # The client logs why the store is unavailable only after a call for blocks, and the engine makes none yet.
             self._client.submit_lookup([bytes(32)], is_use=False)

@@ -6,7 +6,7 @@ This module decides when the adapter needs new layouts, registers them, and demo
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from threading import RLock
@@ -16,13 +16,22 @@ from ..reports.causes import EngineProblem
 from ..reports.layouts import EngineLayout, model_tag_of
 from ..reports.reporter import EngineReporter
 from ..weights import digest_of
-from .epochs import FIRST_EPOCH, Epochs, EpochWatcher
+from .epochs import Epochs, EpochWatcher
 from .origin import BlockOrigin
-from .own_cache import OwnCache
+from .own_cache import CachedPrompts, OwnCache
 from .used_blocks import UsedBlocks
 from .weight_versions import WeightVersions
 
 log = logging.getLogger("hearth")
+
+DISTRUST_SECONDS = 24 * 60 * 60
+"""Time after a purge in which the operator has to empty all engines. Until then, other connectors may deliver revoked blocks."""
+NO_EPOCHS = EngineProblem("off", "no node has sent it the epochs of purges", "look for warnings of Hearth in the engine's log")
+FOREIGN_BLOCKS = EngineProblem(
+    "sharing",
+    "it saves no prompt that it has received from another engine or connector, because of a recent purge or changing weights",
+    "let only prefill engines save; after a purge, empty this engine again a day later",
+)
 
 UseOrigin = Callable[[BlockOrigin], list[AdapterClient]]
 """Makes an adapter transfer the blocks of an origin from now on. Returns a client for each kind of these blocks."""
@@ -85,6 +94,9 @@ class EngineIdentity:
         with self.lock:
             self._reporters[reporter] = describe
             reporter.read_cache_epoch = self._cache_epoch
+            if self._watcher:
+                reporter.set_problem("epochs", NO_EPOCHS)
+                self._watcher.first_answer.add_done_callback(lambda _: reporter.set_problem("epochs", None))
             for weights in self._all_weights:
                 weights.report_identification(reporter)
             self._register()
@@ -94,13 +106,20 @@ class EngineIdentity:
         """Why no other engine shares blocks of the current weights; `None` if others can."""
         return next((weights.problem for weights in self._all_weights if weights.problem), None)
 
-    @property
-    def may_follow_purge(self) -> bool:
-        """Whether the model may ever have been purged. Blocks that arrive without an epoch may then be revoked ones."""
-        if self.origin:
-            return self.origin.epoch > FIRST_EPOCH
-        epochs = self._latest_epochs()
-        return epochs is None or epochs.latest > FIRST_EPOCH
+    def check_foreign_blocks(self, first_blocks: Collection[bytes] = ()) -> bool:
+        """Returns whether a prompt may be saved although another connector has delivered blocks of it. Otherwise records it.
+
+        Such blocks have no origin. A prefill engine that was not emptied could get revoked ones saved by a decode engine.
+        """
+        if self._trusts_other_connectors():
+            return True
+        self.cache.foreign.add(first_blocks, has_media=False)
+        self._report_foreign_blocks()
+        return False
+
+    def has_foreign_blocks(self, first_blocks: Collection[bytes]) -> bool:
+        """Returns whether a prompt begins like one that `check_foreign_blocks` has refused, so that it must not be saved."""
+        return self.cache.foreign.may_supply(first_blocks, is_cached=True, has_media=False)
 
     def traits(self) -> dict[str, str]:
         """Returns the properties that identify the current weights."""
@@ -154,8 +173,15 @@ class EngineIdentity:
             # A purge that was applied later would make the blocks of the next requests stale.
             self.refresh()
             self.cache.remove_blocks()
+            self._report_foreign_blocks()
             if not self.cache.is_revoked:
                 self.weights.record_emptied()
+
+    def record_emptied_encoder(self) -> None:
+        """Records that the engine has dropped the embeddings of all media."""
+        self.cache.remove_media()
+        if not self.cache.is_revoked:
+            self.weights.record_emptied()
 
     def rebuild(self) -> None:
         """Builds and registers the layouts of the current origin. An adapter calls this when it has learnt more of its format."""
@@ -163,6 +189,16 @@ class EngineIdentity:
             if self.origin:
                 self._clients = self._use_origin(self.origin)
             self._register()
+
+    def _trusts_other_connectors(self) -> bool:
+        epochs = self._latest_epochs()
+        if epochs is None or self.weights.is_trained:
+            return False
+        return time.monotonic() > epochs.purged_at(self._model()) + DISTRUST_SECONDS
+
+    def _report_foreign_blocks(self) -> None:
+        for reporter in self._reporters:
+            reporter.set_problem("other connectors", FOREIGN_BLOCKS if self.cache.foreign.has_blocks else None)
 
     def _model(self) -> str:
         return digest_of([self._model_name, self.weights.family])
@@ -184,19 +220,21 @@ class EngineIdentity:
         return purged_at if is_new else None
 
     def _apply_epochs(self, epochs: Epochs) -> None:
-        purged_at = self._find_purge(epochs, self._started_at)
-        if purged_at is not None:
-            self.weights.record_purge(purged_at)
-            # The blocks are being erased, and need no demotion.
-            self.used_blocks = UsedBlocks()
         # Even a cache that was emptied after the purge is stale, because a node that lagged may have served revoked blocks.
         if self._find_purge(epochs, self.cache.emptied_at) is not None:
             self.make_cache_stale()
             if not self.cache.is_empty:
                 self.cache.is_revoked = True
                 log.warning("the model was purged, but this engine keeps using its own caches until they are emptied")
-        if purged_at is not None and purged_at < self.cache.emptied_at and not self.cache.is_revoked:
-            self.weights.record_emptied()
+        purged_at = self._find_purge(epochs, self._started_at)
+        if purged_at is not None:
+            self.weights.record_purge(purged_at, needs_reset=self.cache.is_revoked)
+            # The blocks are being erased, and need no demotion.
+            self.used_blocks = UsedBlocks()
+        elif self._epochs is None and self._trusts_other_connectors():
+            # These blocks were refused only because no node had answered yet.
+            self.cache.foreign = CachedPrompts()
+            self._report_foreign_blocks()
         self._epochs = epochs
 
     def _cache_epoch(self) -> int:

@@ -55,6 +55,8 @@ class OwnCache:
     def __init__(self) -> None:
         self.current = CachedPrompts()
         self.stale = CachedPrompts()
+        self.foreign = CachedPrompts()
+        """The prompts with blocks of unknown origin from another connector. Their requests may load, but not save."""
         self.is_revoked = False
         """Whether some of the stale content is from before a purge, so that it may be wrong."""
         self.emptied_at = time.monotonic()
@@ -77,6 +79,7 @@ class OwnCache:
         """Records that the engine has dropped all blocks. The cache of the encoder has a reset of its own."""
         self.current = CachedPrompts(has_media=self.current.has_media)
         self.stale = CachedPrompts(has_media=self.stale.has_media)
+        self.foreign = CachedPrompts()
         self._record_removal()
 
     def remove_media(self) -> None:

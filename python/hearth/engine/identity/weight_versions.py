@@ -26,6 +26,8 @@ STILL_READING = EngineProblem(
 )
 PURGE_TIME_ERROR_SECONDS = 2
 """By how much the time of a purge may be too late. It is rounded up to a second, and comes from the clock of another host."""
+NEEDLESS_RESET_SECONDS = 600
+"""Time for which a purge explains resets of an engine that was empty already. An operator may empty all engines in turn."""
 REPEATED_RESET_SECONDS = 60
 """Time for which a purge still explains resets after the engine was emptied, because operators and scripts repeat them."""
 
@@ -65,6 +67,8 @@ class WeightVersions:
         self._changes = 0
         self._run = settings.run
         self._version: str | None = None
+        # The versions of the run so far, by `_files` at their time.
+        self._used_versions: dict[str, set[str]] = {}
         self._tensors: frozenset[str] = frozenset()
         # Why `_id` is random.
         self._problem: EngineProblem | None = None
@@ -124,9 +128,9 @@ class WeightVersions:
         return self._problem if self._reset_at is None else self._reset_problem
 
     @property
-    def has_changed(self) -> bool:
-        """Whether the weights may differ from those with which the engine has started."""
-        return self._changes > 0 or self._reset_at is not None
+    def is_trained(self) -> bool:
+        """Whether the weights may have changed since the start of the engine, or are expected to."""
+        return bool(self._run) or self._changes > 0 or self._reset_at is not None
 
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Updates `id` after the running engine has successfully loaded weights from files.
@@ -162,20 +166,20 @@ class WeightVersions:
         self._changes += 1
         self._make_unknown(self._problem_of_change(cause))
 
-    def record_version(self, version: str) -> None:
+    def record_version(self, version: str, *, has_new_tensors: bool = False) -> None:
         """Records the weight version, a name that a trainer gives to the weights after it has loaded them into the engine.
 
         With the setting `run`, a new version and the files last loaded determine `id`, so that the engines of that run share
         blocks again. Without it, a new version matters only if no change was recorded since the last version. Hearth has then
         missed an update, and the id becomes random.
+
+        `has_new_tensors` is whether the version comes with a change that the caller has not recorded.
         """
         # A repeated version must not restore the run's id, because the weights may have changed since it was first set.
         if version != self._version:
             self._version = version
             if self._run:
-                self._changes += 1
-                self._set_id(f"version {digest_of([self._run, version])}", problem=None, is_version=True)
-                self._has_versions = True
+                self._use_run_version(version, equals_files=not has_new_tensors and bool(self._files) and self.id == self._files)
             elif self._changes == self._changes_at_version:
                 self.record_change("the weight version was changed without an update that Hearth has seen")
         self._changes_at_version = self._changes
@@ -203,12 +207,13 @@ class WeightVersions:
         if includes_store:
             self._changes_at_reset = self._changes
 
-    def record_purge(self, purged_at: float) -> None:
+    def record_purge(self, purged_at: float, *, needs_reset: bool) -> None:
         """Records a purge of the model at a `time.monotonic()`. It explains the resets with which the engine is then emptied.
 
         Such a reset may have come before the engine has learnt of the purge. The weights then get their former id back.
         """
-        self._purge_explains_until = inf
+        explains_until = inf if needs_reset else purged_at + NEEDLESS_RESET_SECONDS
+        self._purge_explains_until = max(self._purge_explains_until, explains_until)
         if self._reset_at is not None and self._reset_at >= purged_at - PURGE_TIME_ERROR_SECONDS:
             self._reset_at = None
             self._has_warned = False
@@ -217,6 +222,18 @@ class WeightVersions:
     def record_emptied(self) -> None:
         """Records that the engine has nothing from before the last purge, which therefore soon explains no more resets."""
         self._purge_explains_until = min(self._purge_explains_until, time.monotonic() + REPEATED_RESET_SECONDS)
+
+    def _use_run_version(self, version: str, *, equals_files: bool) -> None:
+        """Names the weights by a version. `equals_files` is whether they are unchanged since they were loaded from files."""
+        used_versions = self._used_versions.setdefault(self._files, set())
+        if version not in used_versions:
+            used_versions.add(version)
+            self._changes += 1
+            self._set_id(f"version {digest_of([self._run, version])}", problem=None, is_version=True)
+            self._has_versions = True
+        elif not equals_files:
+            # A trainer that has rolled back computes other weights under the same versions.
+            self.record_change("the run has repeated an earlier weight version")
 
     def _finish_identification(self) -> None:
         """Waits for the identity of the first checkpoint, and applies it. Weights that were replaced meanwhile keep their id."""
@@ -232,6 +249,7 @@ class WeightVersions:
             self.other_files = checkpoint.other_files or self.other_files
             self._tensors = checkpoint.tensors
             self._files = checkpoint.weights
+            self._used_versions[self._files] = self._used_versions.pop("", set())
             if self._changes == 0:
                 self._id = checkpoint.weights
         self._identification = None

@@ -25,7 +25,6 @@ from ...engine.interface import Guard, UnsupportedError, require_members, requir
 from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
-from ..identity import identity_of
 from ..internals import (
     check_release,
     has_remote_prefill,
@@ -35,6 +34,7 @@ from ..internals import (
     stores_states,
 )
 from ..layout import export_engine_id
+from ..names import names_of
 from ..settings import Settings
 from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
 from .plan import TransferPlan, WorkerReport
@@ -76,7 +76,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        self._problems = ProblemReporter(lambda: identity_of(vllm_config))
+        self._problems = ProblemReporter(lambda: names_of(vllm_config))
         self._lost_saves = LostSaves(self._problems.set_problem)
         self._guard = Guard("vLLM", self._turn_off)
         self._guard.report_to(self._problems)

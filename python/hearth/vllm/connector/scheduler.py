@@ -81,11 +81,6 @@ RETRIED_BYTES_MIN = 128 << 20
 """The bytes of skipped segments that any step may save again, however short it is."""
 CHECKPOINTS_MAX = 8
 """Number of a prompt's last checkpoints of which all parts are looked up."""
-FOREIGN_BLOCKS = EngineProblem(
-    "sharing",
-    "it saves no prompt that another connector delivers, because those blocks may be from before a purge or of other weights",
-    'on a decode engine, give HearthConnector the "kv_role" "kv_consumer"; otherwise remove the other connector',
-)
 UNREGISTERED_WORKERS = EngineProblem("off", "not all workers have started Hearth's connector", "see the log of the workers")
 
 
@@ -412,7 +407,7 @@ class Scheduler:
             tracked.branch = stored_end - self._dropped_tokens
 
         # Only an engine that saves may claim blocks, because other engines then wait for it to store them.
-        if self._is_producer:
+        if self._may_save(tracked):
             may_start = self._advance_turn(tracked, stored_end // self._geometry.segment_tokens, loadable_end, last)
             if not may_start:
                 return None
@@ -753,9 +748,12 @@ class Scheduler:
 
     def _record_foreign_blocks(self, tracked: TrackedRequest) -> None:
         """Records that another connector delivers blocks of a request, which have neither an id of weights nor an epoch."""
-        if self._is_producer and not self._weights.trusts_other_connectors:
+        first_blocks = tracked.request.block_hashes[:1]
+        if not self._is_producer or self._identity.check_foreign_blocks(first_blocks):
+            return
+        # `_may_save` cannot recognize a prompt that is shorter than a block.
+        if not first_blocks:
             tracked.is_stale = True
-            self._reporter.set_problem("other connectors", FOREIGN_BLOCKS)
 
     def _claim_next_step(self, tracked: TrackedRequest, end_token: int) -> bool:
         """Moves the claim of a request to the first segment after a step that ends at `end_token`, if the request holds a claim.
@@ -1029,8 +1027,7 @@ class Scheduler:
         if tracked.save_queue is None or not self._may_save(tracked):
             return []
         request = tracked.request
-        # The pages are found by their hashes, so they may be stale ones even if this request has not used those.
-        if self._identity.cache.stale.may_supply(request.block_hashes[:1], is_cached=True, has_media=False):
+        if self._may_find_stale_pages(request):
             return []
         # The last token is never computed.
         computed_tokens = min(request.num_computed_tokens, request.num_tokens - 1)
@@ -1104,6 +1101,8 @@ class Scheduler:
         """Returns whether the blocks of a request may be saved: this engine saves blocks at all, its workers have registered, and
         the request's blocks belong to the current weights and LoRA adapter.
         """
+        if self._identity.has_foreign_blocks(tracked.request.block_hashes[:1]):
+            return False
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
         return self._is_producer and self._format is not None and is_current
 
@@ -1203,6 +1202,8 @@ class Scheduler:
 
         States come from vLLM's own cache. A checkpoint that another request has just begun to save is left out.
         """
+        if ends and self._groups.states and self._may_find_stale_pages(tracked.request):
+            return []
         transfers = []
         for end in ends:
             states = cached_pages(self.cache_manager, self._groups.states, self._geometry.hash_before(tracked.request, end))
@@ -1225,6 +1226,8 @@ class Scheduler:
         has_whole_pages = end % self._block_tokens == 0
         if self._groups.windows and has_whole_pages and not all(transfer.has_all_pages() for transfer in checkpoint):
             # If the hash was late, a short window has moved on. vLLM's cache may still have its pages.
+            if self._may_find_stale_pages(tracked.request):
+                return []
             checkpoint = self._transfers.saved_checkpoint(tracked, self._cached_pages_of(tracked.request), states, end)
         if not all(transfer.has_all_pages() for transfer in checkpoint):
             self._report_released_pages()
@@ -1306,6 +1309,10 @@ class Scheduler:
             # Other requests may have taken its pages, so only those that vLLM still has in its cache are safe (INV-SAME).
             return self._cached_pages_of(request)
         return [LazyPageNumbers(group_blocks) for group_blocks in self.cache_manager.get_blocks(request.request_id).blocks]
+
+    def _may_find_stale_pages(self, request: "Request") -> bool:
+        """Returns whether pages that are found by a request's hashes may be stale, even if the request has not used those."""
+        return self._identity.cache.stale.may_supply(request.block_hashes[:1], is_cached=True, has_media=False)
 
     def _cached_pages_of(self, request: "Request") -> PagesByGroup:
         """Returns the pages that vLLM's own cache has for the tokens of a request, by group of layers."""

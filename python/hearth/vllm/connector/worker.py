@@ -19,9 +19,9 @@ from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pin
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
 from ...engine.weights import digest_of
-from ..identity import engine_id_of
 from ..internals import has_all_pages, window_of
 from ..layout import WorkerRegistration, worker_registration
+from ..names import engine_id_of
 from ..settings import Settings
 from .caches import LayerGroups, divide_layers
 from .metrics import HearthStats

@@ -36,9 +36,9 @@ from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
 from ...errors import ConfigError
 from ..control_calls import ControlCalls
-from ..identity import engine_id_of
 from ..internals import claim_chunks, has_remote_prefill, hints_of, must_skip_store
 from ..layout import start_reports, tier_registration, with_hashing
+from ..names import engine_id_of
 from ..requests.adapters import adapter_of, has_adapter
 from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
 from ..requests.nan_reports import IsAffected, NanReports
@@ -49,7 +49,7 @@ from .offloading import current_request
 
 
 @dataclass
-class RequestOrigin:
+class TierRequest:
     """A request in progress, of which vLLM's `ReqContext` has only the name."""
 
     request: Request
@@ -132,7 +132,7 @@ class ChunkStore:
         self._config = config
         self._layout = registration.layout
         self._traits = registration.traits
-        self._origins: dict[str, RequestOrigin] = {}
+        self._requests: dict[str, TierRequest] = {}
         # The number of the engine's resets when the requests in progress last ran.
         self._resets = 0
         self._finished_hints = FinishedHints(self._settings.save_timeout_ms)
@@ -181,10 +181,10 @@ class ChunkStore:
         self._identity.refresh()
         # An earlier reset is processed first, or a later call would take this request for one that the reset has restarted.
         self._restart_after_reset()
-        is_stale = self._is_stale(request)
+        is_stale = self._check_start(request)
         hints = Hints(hints_of(req_context))
         record_media(request, self._reporter)
-        self._origins[req_context.req_id] = RequestOrigin(request, hints, adapter_of(request), is_stale, request.prefill_stats)
+        self._requests[req_context.req_id] = TierRequest(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
         """Returns whether a chunk is stored, or `RETRY` until that is known, upon which vLLM asks again in a later step.
@@ -192,8 +192,8 @@ class ChunkStore:
         The first call for a key only notes it. `end_step` then looks up all new keys of the request together.
         """
         if not self._is_current(req_context):
-            if origin := self._origins.get(req_context.req_id):
-                origin.was_refused = True
+            if tracked := self._requests.get(req_context.req_id):
+                tracked.was_refused = True
             return LookupResult.MISS
         if not self._is_shared(key, req_context):
             return LookupResult.MISS
@@ -226,7 +226,7 @@ class ChunkStore:
     def submit_load(self, job_metadata: TransferJob) -> None:
         """Starts to load the chunks of vLLM's job into its host memory. `take_finished_jobs` returns the result later."""
         context = job_metadata.req_context
-        if context.req_id not in self._origins:
+        if context.req_id not in self._requests:
             # The request has ended, and the keys of its chunks depend on its adapter.
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
@@ -239,8 +239,8 @@ class ChunkStore:
 
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
         client = self._client_of(context)
-        origin = self._origins[context.req_id]
-        urgency = origin.hints.urgency(origin.request.priority)
+        tracked = self._requests[context.req_id]
+        urgency = tracked.hints.urgency(tracked.request.priority)
         for run in chunk_runs(job_metadata, self._chunk_tokens):
             salted_keys = self._salted_keys(run.keys, context)
             # The keys are remembered so that their chunks can be demoted after a change of the weights.
@@ -258,11 +258,11 @@ class ChunkStore:
         """
         context = job_metadata.req_context
         keys = [key for key in job_metadata.keys if self._is_shared(key, context)] if self._is_current(context) else []
-        if not keys:
+        if not keys or self._has_foreign_blocks(context):
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
 
-        hints = self._origins[context.req_id].hints
+        hints = self._requests[context.req_id].hints
         transfer = TierTransfer(job_metadata, keys)
         for run in chunk_runs(job_metadata, self._chunk_tokens, omitted=set(job_metadata.keys).difference(keys)):
             salted_keys = self._salted_keys(run.keys, context)
@@ -299,15 +299,15 @@ class ChunkStore:
 
     def forget_request(self, req_context: ReqContext) -> None:
         """Removes the state of a finished request, counts its prompt in the hit rate, and starts to execute its hints."""
-        origin = self._origins.get(req_context.req_id)
-        if origin and origin.hits:
-            self._count_prompt(origin)
+        tracked = self._requests.get(req_context.req_id)
+        if tracked and tracked.hits:
+            self._count_prompt(tracked)
         # This is called for requests without hints too, because it records that vLLM's caches may keep the prompt.
         is_current = self._is_current(req_context)
-        if is_current and origin and origin.hints:
-            self._execute_hints(origin, req_context)
+        if is_current and tracked and tracked.hints:
+            self._execute_hints(tracked, req_context)
 
-        self._origins.pop(req_context.req_id, None)
+        self._requests.pop(req_context.req_id, None)
         self._lookup_results.pop(req_context.req_id, None)
         self._requested_keys.pop(req_context.req_id, None)
 
@@ -334,25 +334,25 @@ class ChunkStore:
         # vLLM frees the memory after this call.
         del self._chunks
 
-    def _count_prompt(self, origin: RequestOrigin) -> None:
+    def _count_prompt(self, tracked: TierRequest) -> None:
         """Reports where the tokens of a finished request's prompt came from."""
         # All groups of layers cover the same tokens, so their counts must not be added.
-        loaded_tokens = max(origin.loaded_tokens.values(), default=0)
+        loaded_tokens = max(tracked.loaded_tokens.values(), default=0)
         # Only the loaded tokens that the request has used count.
-        hearth_tokens = min(loaded_tokens, origin.hits.num_external_cached_tokens)
-        engine_tokens = origin.hits.num_cached_tokens - hearth_tokens
-        computed_tokens = origin.hits.num_computed_tokens
+        hearth_tokens = min(loaded_tokens, tracked.hits.num_external_cached_tokens)
+        engine_tokens = tracked.hits.num_cached_tokens - hearth_tokens
+        computed_tokens = tracked.hits.num_computed_tokens
 
         causes: CauseEnds
-        if origin.was_refused or must_skip_store(origin.request):
-            causes = [("not_allowed", origin.request.num_tokens)]
+        if tracked.was_refused or must_skip_store(tracked.request):
+            causes = [("not_allowed", tracked.request.num_tokens)]
         else:
             # vLLM looks up only the chunks after those in its own caches.
-            results = self._lookup_results.get(origin.request.request_id, {})
-            offered_keys = [key for key, is_stored in results.items() if is_stored or key in origin.failed_keys]
+            results = self._lookup_results.get(tracked.request.request_id, {})
+            offered_keys = [key for key, is_stored in results.items() if is_stored or key in tracked.failed_keys]
             offered_end = engine_tokens + self._count_tokens(offered_keys)
-            causes = [("late_or_failed" if origin.failed_keys else "unusable", offered_end)]
-        causes = with_media_cause(causes, origin.request)
+            causes = [("late_or_failed" if tracked.failed_keys else "unusable", offered_end)]
+        causes = with_media_cause(causes, tracked.request)
         self._reporter.count_prompt(engine=engine_tokens, hearth=hearth_tokens, computed=computed_tokens, causes=causes)
 
     def _count_tokens(self, keys: list[OffloadKey]) -> int:
@@ -360,16 +360,16 @@ class ChunkStore:
         chunks_by_group = Counter(map(get_offload_group_idx, keys))
         return max((chunks * self._chunk_tokens[group] for group, chunks in chunks_by_group.items()), default=0)
 
-    def _execute_hints(self, origin: RequestOrigin, context: ReqContext) -> None:
+    def _execute_hints(self, tracked: TierRequest, context: ReqContext) -> None:
         """Starts to execute the hints of a finished request for the chunks of each group."""
         for group, chunk_tokens in self._chunk_tokens.items():
             # A chunk is identified by the last of its hashes.
             hashes_per_chunk = chunk_tokens // self._tokens_per_hash
-            chunk_hashes = origin.request.block_hashes[hashes_per_chunk - 1 :: hashes_per_chunk]
+            chunk_hashes = tracked.request.block_hashes[hashes_per_chunk - 1 :: hashes_per_chunk]
             # The last token is never computed.
-            computed_chunks = min(origin.request.num_tokens - 1, shared_tokens(origin.request)) // chunk_tokens
+            computed_chunks = min(tracked.request.num_tokens - 1, shared_tokens(tracked.request)) // chunk_tokens
             keys = [make_offload_key(chunk_hash, group) for chunk_hash in chunk_hashes[:computed_chunks]]
-            self._finished_hints.execute(origin.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
+            self._finished_hints.execute(tracked.hints, self._client, self._salted_keys(keys, context), chunk_tokens, group)
 
     def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
         """Makes later lookups and transfers concern the chunks of `origin`, and returns their client."""
@@ -399,27 +399,33 @@ class ChunkStore:
         if self._resets != self._weights.resets:
             # The requests have not run since the engine has emptied its caches, so they have no chunks.
             return
-        for origin in self._origins.values():
-            origin.is_stale = True
-            self._weights.record_prompt(origin.request, is_stale=True)
+        for tracked in self._requests.values():
+            tracked.is_stale = True
+            self._weights.record_prompt(tracked.request, is_stale=True)
 
     def _reject_requests(self, is_affected: IsAffected) -> None:
         """Keeps the requests that a step with NaN affects from loading and storing."""
-        for origin in self._origins.values():
-            if is_affected(origin.request):
-                origin.is_stale = True
+        for tracked in self._requests.values():
+            if is_affected(tracked.request):
+                tracked.is_stale = True
 
     def _is_shared(self, key: OffloadKey, context: ReqContext) -> bool:
         """Returns whether a chunk is known to end before the first named image or other item of its request."""
         end_token = context.get_offload_key_position(key) or ALL_TOKENS
-        return end_token <= shared_tokens(self._origins[context.req_id].request)
+        return end_token <= shared_tokens(self._requests[context.req_id].request)
 
-    def _is_stale(self, request: Request) -> bool:
-        """Returns whether a request that starts now may use blocks that do not have the current origin."""
-        if has_remote_prefill(request) and not self._weights.trusts_other_connectors:
+    def _check_start(self, request: Request) -> bool:
+        """Records whether another connector delivers a request that starts now. Returns whether the request is stale."""
+        first_blocks = request.block_hashes[:1]
+        is_refused = has_remote_prefill(request) and not self._identity.check_foreign_blocks(first_blocks)
+        # `submit_store` cannot recognize a prompt that is shorter than a block.
+        if is_refused and not first_blocks:
             return True
         # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
         return self._weights.is_stale(request, is_cached=True)
+
+    def _has_foreign_blocks(self, context: ReqContext) -> bool:
+        return self._identity.has_foreign_blocks(self._requests[context.req_id].request.block_hashes[:1])
 
     def _restart_after_reset(self) -> None:
         """Lets all requests in progress load and store again, if vLLM has emptied its caches since the last call.
@@ -428,9 +434,9 @@ class ChunkStore:
         """
         if self._resets != self._weights.resets:
             self._resets = self._weights.resets
-            for origin in self._origins.values():
-                origin.is_stale = self._is_stale(origin.request)
-                origin.adapter = adapter_of(origin.request)
+            for tracked in self._requests.values():
+                tracked.is_stale = self._check_start(tracked.request)
+                tracked.adapter = adapter_of(tracked.request)
 
     def _is_current(self, context: ReqContext) -> bool:
         """Returns whether a request may load and store chunks, because it uses only the current weights and LoRA adapter.
@@ -439,12 +445,12 @@ class ChunkStore:
         the weights.
         """
         self._restart_after_reset()
-        origin = self._origins.get(context.req_id)
-        if origin is None:
+        tracked = self._requests.get(context.req_id)
+        if tracked is None:
             # The adapter of this request and the weights of its cached blocks are unknown.
             return False
-        self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
-        return self._identity.origin is not None and not origin.is_stale and has_adapter(origin.request, origin.adapter)
+        self._weights.record_prompt(tracked.request, is_stale=tracked.is_stale)
+        return self._identity.origin is not None and not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
 
     def _cancel_transfers(self) -> None:
         """Cancels all loads, and the saves that have had `SAVE_GRACE_SECONDS`.
@@ -468,12 +474,12 @@ class ChunkStore:
 
     def _client_of(self, context: ReqContext) -> AdapterClient:
         """Returns the client with the trace of a request."""
-        headers = self._origins[context.req_id].request.trace_headers
+        headers = self._requests[context.req_id].request.trace_headers
         return self._client.with_trace(traceparent_of(context.req_id, headers))
 
     def _salted_keys(self, keys: list[OffloadKey], context: ReqContext) -> list[bytes]:
         """Converts vLLM's keys of chunks to keys in Hearth, by prefixing the id of the request's LoRA adapter, if it has one."""
-        salt = self._origins[context.req_id].adapter
+        salt = self._requests[context.req_id].adapter
         return [salt + key for key in keys]
 
     def _process_completions(self) -> None:
@@ -505,7 +511,7 @@ class ChunkStore:
                 self._lookup_results[running.request].update(zip(running.keys, results, strict=True))
                 for key, is_stored, status in zip(running.keys, results, results.statuses, strict=True):
                     if not is_stored and status != "not_stored":
-                        self._origins[running.request].failed_keys.add(key)
+                        self._requests[running.request].failed_keys.add(key)
             if self._published_chunks:
                 statuses = zip(running.keys, results.statuses, strict=True)
                 self._published_chunks.record_removed(key for key, status in statuses if status == "not_stored")
@@ -546,13 +552,13 @@ class ChunkStore:
             for key in transfer.keys:
                 if not transfer.results[key]:
                     self._lookup_results[request][key] = False
-                    self._origins[request].failed_keys.add(key)
+                    self._requests[request].failed_keys.add(key)
 
-        origin = self._origins.get(request)
-        if origin:
+        tracked = self._requests.get(request)
+        if tracked:
             for key in loaded_keys:
                 group = get_offload_group_idx(key)
-                origin.loaded_tokens[group] += self._chunk_tokens[group]
+                tracked.loaded_tokens[group] += self._chunk_tokens[group]
 
 
 @dataclass(frozen=True)

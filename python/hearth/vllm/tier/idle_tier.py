@@ -9,7 +9,7 @@ from vllm.v1.kv_offload.tiering import base as tiering
 
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.problem_reporter import EngineNames, ProblemReporter
-from ..identity import report_settings
+from ..names import report_settings
 
 
 class IdleTier(tiering.SecondaryTierManager):

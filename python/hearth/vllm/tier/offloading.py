@@ -17,9 +17,9 @@ from vllm.v1.request import Request
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
-from ..identity import identity_of
 from ..internals import begins_with_full_attention
 from ..layout import export_engine_id
+from ..names import names_of
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -36,7 +36,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         transfer = vllm_config.kv_transfer_config
         # `choose_chunk_length` changes the options, and may fail after it has added one that vLLM does not know.
         given_options = dict(transfer.kv_connector_extra_config)
-        self._problems = ProblemReporter(lambda: identity_of(vllm_config, given_options))
+        self._problems = ProblemReporter(lambda: names_of(vllm_config, given_options))
         guard = Guard("vLLM")
         guard.report_to(self._problems)
         with guard:

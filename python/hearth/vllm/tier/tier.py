@@ -20,8 +20,8 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
-from ..identity import identity_of
 from ..internals import check_release
+from ..names import names_of
 from ..settings import TierSettings
 from .chunk_store import ChunkStore
 from .idle_tier import IdleTier
@@ -40,7 +40,7 @@ class HearthTier(IdleTier):
         """
         super().__init__(**arguments)
         config = get_current_vllm_config_or_none()
-        self._problems = ProblemReporter(lambda: identity_of(config, arguments))
+        self._problems = ProblemReporter(lambda: names_of(config, arguments))
         self._guard = Guard("vLLM", self._close_store)
         self._guard.report_to(self._problems)
         self._store: ChunkStore | None = None

@@ -132,6 +132,13 @@ class Memory:
             assert time.monotonic() < end, found
             time.sleep(0.001)
 
+    def reset(self) -> None:
+        """Resets the memory tier, as the connector does for a reset of external caches."""
+        self.manager.reset_cache()
+        if HAS_PLANS:
+            # Until then, every chunk is a miss.
+            self.manager.on_reset_flushed()
+
     def close(self) -> None:
         del self.rows
         self.manager.shutdown()
@@ -333,7 +340,7 @@ def test_nothing_is_in_flight_after_a_reset(memory, monkeypatch):
         return look()
 
     monkeypatch.setattr(tier, "_process_completions", process_completions_late)
-    ours.manager.reset_cache()
+    ours.reset()
 
 
 @pytest.mark.parametrize("call", ["pause", "reset"])
@@ -353,7 +360,7 @@ def test_a_control_call_ends_a_save_to_a_frozen_store(memory, cluster, monkeypat
         if call == "pause":
             monkeypatch.setattr(ControlCalls, "is_paused", True)
         else:
-            ours.manager.reset_cache()
+            ours.reset()
         until(lambda: ours.step() or not ours.manager.has_pending_work())
         assert SAVE_GRACE_SECONDS <= time.monotonic() - began < 30
     finally:
@@ -365,7 +372,7 @@ def test_after_a_reset_nothing_older_is_loaded(memory):
     """The weights may have changed. Chunks of the old weights remain for engines that still use them."""
     ours, other, stored = memory(), memory(), chunks(2)
     ours.store(ReqContext("first"), stored)
-    ours.manager.reset_cache()
+    ours.reset()
     request = ReqContext("second")
     ours.add(request)
     assert ours.lookup(request, list(stored)) == [LookupResult.MISS] * 2
@@ -395,7 +402,7 @@ def test_a_request_that_is_kept_during_an_update_stores_again_after_the_reset(me
     ours.add(kept)
     tier._weights._set_version(lambda _: None, "1")
     assert not tier._is_current(kept)
-    ours.manager.reset_cache()
+    ours.reset()
     assert tier._is_current(kept)
 
 
@@ -458,7 +465,7 @@ def test_hints_set_the_retention_of_chunks(memory):
     request = ReqContext("first", kv_hints=KvHintsEnvelope("1.0", "1", [action]))
     ours = memory()
     ours.add(request)
-    hints = ours.manager.secondary_tiers[0]._store._origins["first"].hints
+    hints = ours.manager.secondary_tiers[0]._store._requests["first"].hints
     assert list(hints.retentions(0, 1, BLOCK_TOKENS)) == [(0, 1, Retention(90, 60_000))]
     stored = chunks(1)
     ours.store(ReqContext("second", kv_hints=request.kv_hints), stored)

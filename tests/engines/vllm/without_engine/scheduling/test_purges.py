@@ -1,5 +1,8 @@
 """Purges of a model whose engines use the connector or the tier (INV-REVOKE)."""
 
+from contextlib import closing
+from unittest.mock import patch
+
 import pytest
 from purge_scenarios import (
     TURN_TOKENS,
@@ -13,7 +16,7 @@ from purge_scenarios import (
 )
 from test_features import Engines, new_request, serve, serve_with_image, step_until
 from test_segments import Engine, engine, own_node, prompt
-from test_tier import Memory, asked, chunks
+from test_tier import REQUESTS, Memory, asked, chunks
 from vllm.v1.kv_offload.base import LookupResult
 
 from hearth.engine.identity.identity import EngineIdentity
@@ -76,7 +79,7 @@ class TestTier(VersionScenarios):
             def set_version(version: str) -> None:
                 weights._set_version(lambda _: None, version)
 
-            return PurgedEngine(weights.identity, compute, load, ours.manager.reset_cache, set_version)
+            return PurgedEngine(weights.identity, compute, load, ours.reset, set_version)
 
         return start_engine
 
@@ -94,31 +97,63 @@ def test_a_request_that_runs_during_a_purge_saves_nothing_more(engine: Engines, 
     assert engine(ranks=1, addr=node.addr).serve(tokens) == 256
 
 
-def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engines, node: Node):
+def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engines, node: Node, monkeypatch):
+    monkeypatch.setattr("hearth.engine.identity.weight_versions.REPEATED_RESET_SECONDS", 0)
     ours, tokens = engine(ranks=1, addr=node.addr), prompt(900)
     serve_with_image(ours, tokens, "cat")
     purge(node, ours)
     assert ours.core.reset_prefix_cache()
     assert identity_of(ours)._cache_epoch() == 0
     serve_with_image(ours, tokens, "cat")
-    ours.core.reset_encoder_cache()
     assert ours.core.reset_prefix_cache()
+    ours.core.reset_encoder_cache()
     until(lambda: not node.engines_to_empty(ours.model))
     assert serve_with_image(ours, tokens, "cat") == (0, True)
+    assert ours.core.reset_prefix_cache(reset_connector=True)
+    assert identity_of(ours).problem.state == "alone", "the purge explains no later reset"
 
 
-def test_after_a_purge_a_decode_engine_saves_nothing_that_it_has_received(engine: Engines, node: Node):
+def test_after_a_purge_a_decode_engine_saves_nothing_that_it_has_received(engine: Engines, node: Node, monkeypatch):
     decode = engine(ranks=1, addr=node.addr)
     decode.scheduler.connector._is_in_multi_connector = True
     decode.serve(new_turn())
 
-    def count_shared_tokens() -> int:
-        request = new_request(prompt(513))
+    def count_shared_tokens(tokens: list[int]) -> int:
+        request = new_request(tokens)
         request.kv_transfer_params = {"do_remote_prefill": True}
         serve(decode, request)
-        return engine(ranks=1, addr=node.addr).serve(request.prompt_token_ids)
+        return engine(ranks=1, addr=node.addr).serve(tokens)
 
-    assert count_shared_tokens() == 512
+    assert count_shared_tokens(prompt(513)) == 512
     purge(node, decode)
     assert decode.core.reset_prefix_cache()
-    assert count_shared_tokens() == 0
+    tokens = prompt(1_025)
+    assert count_shared_tokens(tokens[:513]) == 0
+    engine(ranks=1, addr=node.addr).serve(tokens)
+    assert decode.serve(tokens) == 1_024, "it still loads"
+    monkeypatch.setattr("hearth.engine.identity.identity.DISTRUST_SECONDS", -60)
+    assert count_shared_tokens(prompt(513)) == 512
+
+
+def test_a_tier_saves_nothing_on_top_of_blocks_that_a_later_request_has_received(node: Node):
+    tokens = new_turn()
+    hashes = hashes_of_turns(tokens)
+    with closing(Memory([node.addr], run="run")) as ours:
+        store = ours.manager.secondary_tiers[0]._store
+        local, remote = asked(tokens, hashes), asked(tokens, hashes)
+        REQUESTS[remote.req_id].kv_transfer_params = {"do_remote_prefill": True}
+        ours.add(local)
+        ours.add(remote)
+        refused, unrelated = chunks(1, hashes), chunks(1)
+        with patch.object(ours, "add"):
+            ours.store(local, refused)
+        ours.store(asked(tokens, [key[:-4] for key in unrelated]), unrelated)
+        assert store._client.exists([*refused, *unrelated], deadline_ms=10_000) == [False, True]
+        until(lambda: "it has received" in node.findings().get("engine_limited", ""))
+
+
+def test_an_engine_without_epochs_is_reported(engine: Engines, node: Node):
+    with patch("hearth.client.AdapterClient.fetch_epochs", return_value=None):
+        engine(ranks=1, addr=node.addr)
+        until(lambda: "epochs" in node.findings().get("engine_off", ""))
+    until(lambda: "engine_off" not in node.findings())

@@ -19,7 +19,7 @@ def engine_id_of(config: Any) -> str:
     return re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)
 
 
-def identity_of(config: Any, options: Mapping[str, Any] | None = None) -> EngineNames:
+def names_of(config: Any, options: Mapping[str, Any] | None = None) -> EngineNames:
     """Returns where and as what an engine reports its problems. `options` are by default those of its connector."""
     if options is None:
         options = config.kv_transfer_config.kv_connector_extra_config
