@@ -47,6 +47,7 @@ def fleet(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     write_model(folder / "model")
     options = ["--served-model-name", MODEL, "--max-num-batched-tokens", str(STEP_TOKENS), "--num-gpu-blocks-override", "512"]
     options += ["--worker-cls", "hearth_testkit.faulty_worker.FaultyWorker", "--distributed-executor-backend", "uni"]
+    options += ["--trust-request-mm-kwargs"]
     with running_cluster(1, Path(os.environ["HEARTHD"]), folder, host_capacity="1GiB", nvme_capacity="0") as nodes:
         servers = []
         for name, check in CHECKS.items():
@@ -87,7 +88,7 @@ def miscompute_second_step(server: Server, tokens: list[int]) -> list[int]:
     return server.complete(tokens).tokens
 
 
-@pytest.mark.parametrize("options", [{}, {"mm_processor_kwargs": {"do_resize": True}}], ids=["plain name", "hashed name"])
+@pytest.mark.parametrize("options", [{}, {"media_io_kwargs": {"image": {"rgba_background_color": [0, 0, 0]}}}], ids=["plain name", "hashed name"])
 def test_an_image_is_shared_by_its_content_and_never_by_its_name(fleet: Fleet, options: dict):
     asked, name = text(), new_name()
     (cat, about_cat), (dog, about_dog) = two_images(fleet.unchecked, asked)
@@ -97,7 +98,7 @@ def test_an_image_is_shared_by_its_content_and_never_by_its_name(fleet: Fleet, o
     answer, cached = fleet.counting.chat(asked, dog, uuid=name, **options)
     assert answer == about_dog
     assert 0.4 < cached < 0.5, "the text before the image is loaded"
-    until(lambda: fleet.node.models()[MODEL]["computed_tokens_by_cause"]["not_allowed"] > 0)
+    until(lambda: fleet.node.models()[MODEL]["tokens"]["not_allowed"] > 0)
 
     fleet.unchecked.chat(asked, cat, **options)
     fleet.wait_for_saves(fleet.unchecked)
