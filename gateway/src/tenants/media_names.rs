@@ -35,7 +35,9 @@ impl MediaScope<'_> {
             && !name.is_null()
         {
             let scoped = json!([self.tenant, self.cache_salt, name.take()]).to_string();
-            *name = blake3::hash(scoped.as_bytes()).to_string().into();
+            // Half a digest cannot be taken for one of vLLM's hashes, so the engine's connector need not remember it.
+            let digest = blake3::hash(scoped.as_bytes()).to_string();
+            *name = format!("{digest:.32}").into();
         }
         // SGLang would refuse a replaced hash, and computes a missing one from the image.
         if let Some(Value::Object(image)) = part.get_mut("image_url") {

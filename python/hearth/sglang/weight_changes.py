@@ -106,7 +106,10 @@ class WeightChanges:
         # A release of memory then loses the weights, and a trainer has to load them again.
         self._discards_weights = features.enable_memory_saver and not features.enable_weights_cpu_backup
         self._settings = settings
-        self._only_decodes = get_context().resolved_server_args_dict()["disaggregation_mode"] == "decode"
+        arguments = get_context().resolved_server_args_dict()
+        # The backend cannot see which pages depend on embeddings from a separate encoder, so all of them count as foreign.
+        receives_embeddings = arguments["language_only"] or arguments["enable_mm_global_cache"]
+        self._has_foreign_pages = arguments["disaggregation_mode"] == "decode" or receives_embeddings
         self._problems = problems
         self._versions = WeightVersions(settings, _identify_model, model.model_path)
         further_weights = {}
@@ -178,7 +181,7 @@ class WeightChanges:
             self._problems.set_problem("own cache", problem)
             if not is_save:
                 return True
-            if self._only_decodes and (not self.identity.check_foreign_blocks() or self._cache.foreign.has_blocks):
+            if self._has_foreign_pages and (not self.identity.check_foreign_blocks() or self._cache.foreign.has_blocks):
                 return False
             if problem and not self._has_warned:
                 self._has_warned = True

@@ -200,8 +200,8 @@ class TestPurges(VersionScenarios):
         return start_engine
 
 
-def test_after_a_purge_even_a_flushed_decode_engine_stores_nothing(engine, node):
-    served = {"disaggregation_mode": "decode", "hicache_ratio": 2}
+@pytest.mark.parametrize("served", [{"disaggregation_mode": "decode", "hicache_ratio": 2}, {"language_only": True}], ids=str)
+def test_after_a_purge_an_engine_that_receives_results_stores_nothing_even_if_flushed(engine, node, served):
     ours = engine(addr=[node.addr], served=served, lookup_timeout_ms=10_000, load_timeout_ms=10_000)
     tokens = prompt()
     assert ours.save(tokens) == ours.load(tokens)

@@ -111,7 +111,7 @@ class EngineIdentity:
 
         Such blocks have no origin. A prefill engine that was not emptied could get revoked ones saved by a decode engine.
         """
-        if self._trusts_other_connectors():
+        if self.trusts_other_connectors():
             return True
         self.cache.foreign.add(first_blocks, has_media=False)
         self._report_foreign_blocks()
@@ -190,7 +190,8 @@ class EngineIdentity:
                 self._clients = self._use_origin(self.origin)
             self._register()
 
-    def _trusts_other_connectors(self) -> bool:
+    def trusts_other_connectors(self) -> bool:
+        """Returns whether blocks and embeddings that arrive without an origin are taken to have the current one."""
         epochs = self._latest_epochs()
         if epochs is None or self.weights.is_trained:
             return False
@@ -231,7 +232,7 @@ class EngineIdentity:
             self.weights.record_purge(purged_at, needs_reset=self.cache.is_revoked)
             # The blocks are being erased, and need no demotion.
             self.used_blocks = UsedBlocks()
-        elif self._epochs is None and self._trusts_other_connectors():
+        elif self._epochs is None and self.trusts_other_connectors():
             # These blocks were refused only because no node had answered yet.
             self.cache.foreign = CachedPrompts()
             self._report_foreign_blocks()

@@ -229,6 +229,7 @@ class Scheduler:
             tracked.is_counted = True
         self._identity.refresh()
         self._follow_weight_changes(tracked)
+        record_media(request, self._config, self._identity, self._reporter)
         if not may_load:
             self._record_foreign_blocks(tracked)
 
@@ -1299,7 +1300,6 @@ class Scheduler:
         if name not in self._requests:
             traceparent = traceparent_of(name, request.trace_headers)
             hints = Hints(hints_of(request))
-            record_media(request, self._reporter)
             self._requests[name] = TrackedRequest(request, hints, adapter_of(request), traceparent)
         return self._requests[name]
 

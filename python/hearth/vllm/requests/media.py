@@ -8,6 +8,7 @@ Only the frontend knows where an identifier comes from, and passes that to the s
 identifiers stay unchanged, because routers and separate encoders rely on them.
 """
 
+import re
 import sys
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
@@ -15,8 +16,10 @@ from threading import Lock
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from vllm.config import VllmConfig
 from vllm.v1.request import Request
 
+from ...engine.identity.identity import EngineIdentity
 from ...engine.interface import Guard, require_parameters
 from ...engine.reports.causes import CauseEnds, EngineProblem
 from ...engine.reports.reporter import EngineReporter
@@ -30,12 +33,21 @@ ALL_TOKENS = sys.maxsize
 """The result of `shared_tokens` for a request without named media."""
 NAME_BITS = 1 << 27
 """Size of the filter of names, which takes 16 MiB. After a million names, it takes 0.7% of all hashes for names."""
+NAMES_MAX = NAME_BITS // 20
+"""Number of names above which the filter is reported, because it takes 5% of all hashes for names."""
+DIGEST = re.compile("[0-9a-f]{64}")
+"""Occurs in every identifier that vLLM derives from content. A name without it imitates none, and needs no space."""
 RECENT_HASHES_MAX = 1 << 15
 """Limit of the items between their hashing and the start of their requests. Older ones count as named."""
 UNOBSERVED_FRONTEND = EngineProblem(
     "sharing",
     "it shares prompts only up to their first image, because Hearth cannot see whether its frontend hashes media",
     "use vLLM's frontend in Python, and look for warnings from Hearth in its log",
+)
+MANY_NAMES = EngineProblem(
+    "sharing",
+    "it has received millions of ids for images that look like hashes, and now takes some other images for named ones too",
+    "restart the engine, and let clients omit `uuid` or send one with fewer than 64 hexadecimal digits",
 )
 
 
@@ -59,6 +71,8 @@ class CallerNames:
             self.changes += 1
 
     def __contains__(self, name: str) -> bool:
+        if not DIGEST.search(name):
+            return True
         index, bit = divmod(hash(name) % NAME_BITS, 8)
         return bool(self._bits and self._bits[index] & (1 << bit))
 
@@ -153,12 +167,21 @@ _adapter_paths: dict[str, str] = {}
 _shared_tokens: WeakKeyDictionary[Request, SharedTokens] = WeakKeyDictionary()
 
 
-def record_media(request: Request, reporter: EngineReporter) -> None:
+def record_media(request: Request, config: VllmConfig, identity: EngineIdentity, reporter: EngineReporter) -> None:
     """Records the names of a request's media. The scheduler calls this before the request runs."""
-    if request.mm_features:
-        shared_tokens(request)
-        is_observed = HEADER in (request.trace_headers or {})
-        reporter.set_problem("media", None if is_observed else UNOBSERVED_FRONTEND)
+    if not request.mm_features:
+        return
+    # An external cache of embeddings outlives purges and updates, after which a hash no longer determines them (INV-REVOKE).
+    has_external_cache = config.ec_transfer_config is not None and config.ec_transfer_config.is_ec_consumer
+    if has_external_cache and not identity.trusts_other_connectors():
+        for feature in request.mm_features:
+            _encoder_names.add(feature.identifier)
+    shared_tokens(request)
+
+    is_observed = HEADER in (request.trace_headers or {})
+    reporter.set_problem("media", None if is_observed else UNOBSERVED_FRONTEND)
+    if _encoder_names.changes > NAMES_MAX:
+        reporter.set_problem("names of media", MANY_NAMES)
 
 
 def shared_tokens(request: Request) -> int:

@@ -183,7 +183,7 @@ class ChunkStore:
         self._restart_after_reset()
         is_stale = self._check_start(request)
         hints = Hints(hints_of(req_context))
-        record_media(request, self._reporter)
+        record_media(request, self._config, self._identity, self._reporter)
         self._requests[req_context.req_id] = TierRequest(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
@@ -437,6 +437,7 @@ class ChunkStore:
             for tracked in self._requests.values():
                 tracked.is_stale = self._check_start(tracked.request)
                 tracked.adapter = adapter_of(tracked.request)
+                record_media(tracked.request, self._config, self._identity, self._reporter)
 
     def _is_current(self, context: ReqContext) -> bool:
         """Returns whether a request may load and store chunks, because it uses only the current weights and LoRA adapter.

@@ -110,7 +110,7 @@ def serve_with_image(ours: Engine, tokens: list[int], image: str, kind: str | No
     ours.scheduler.max_num_encoder_input_tokens = ENCODER_TOKENS
     ours.scheduler.encoder_cache_manager = EncoderCacheManager(ENCODER_TOKENS)
     update = ours.scheduler.update_from_output = Mock(wraps=ours.scheduler.update_from_output)
-    feature = MultiModalFeatureSpec(MultiModalKwargsItem.dummy(), "image", image, IMAGE_POSITION)
+    feature = MultiModalFeatureSpec(MultiModalKwargsItem.dummy(), "image", sha256_cbor(image).hex(), IMAGE_POSITION)
     cached = serve(ours, new_request(tokens, mm_features=[feature], trace_headers={HEADER: kind} if kind else None))
     return cached, any(call.args[0].scheduled_encoder_inputs for call in update.call_args_list)
 

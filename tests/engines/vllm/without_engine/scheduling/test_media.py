@@ -2,14 +2,17 @@
 
 import os
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from test_features import new_request
+from vllm.config import ECTransferConfig
 from vllm.lora.request import LoRARequest
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.v1.request import Request
 
-from hearth.vllm.requests.media import ALL_TOKENS, FrontendMedia, shared_tokens
+from hearth.vllm.requests import media
+from hearth.vllm.requests.media import ALL_TOKENS, MANY_NAMES, CallerNames, FrontendMedia, record_media, shared_tokens
 
 
 @pytest.fixture
@@ -65,6 +68,24 @@ def test_a_running_request_stops_sharing_when_another_frontend_imitates_its_hash
     assert shared_tokens(running) == ALL_TOKENS
     shared_tokens(request_of(FrontendMedia(), imitation_of(digest)))
     assert shared_tokens(running) == 100
+
+
+def test_only_names_that_look_like_hashes_fill_the_filter_which_is_then_reported(digest: str, monkeypatch):
+    monkeypatch.setattr(media, "_encoder_names", CallerNames())
+    monkeypatch.setattr(media, "NAMES_MAX", 0)
+    for name, is_reported in [(digest[:32], False), (digest, True)]:
+        request, reporter = request_of(FrontendMedia(), name), Mock()
+        record_media(request, Mock(ec_transfer_config=None), Mock(), reporter)
+        assert shared_tokens(request) == 100
+        assert (MANY_NAMES in reporter.set_problem.call_args.args) == is_reported
+
+
+def test_external_embeddings_are_shared_only_while_other_connectors_are_trusted(digest: str):
+    external = ECTransferConfig(ec_connector="ECExampleConnector", ec_role="ec_consumer")
+    for transfer, is_trusted, shared in [(None, False, ALL_TOKENS), (external, True, ALL_TOKENS), (external, False, 100)]:
+        request, identity = request_of(frontend_with(digest), digest), Mock(trusts_other_connectors=Mock(return_value=is_trusted))
+        record_media(request, Mock(ec_transfer_config=transfer), identity, Mock())
+        assert shared_tokens(request) == shared
 
 
 def test_an_adapter_shares_no_image_that_another_one_with_its_name_may_have_encoded(digest: str):
