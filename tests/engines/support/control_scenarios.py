@@ -68,7 +68,7 @@ class Scenarios:
     def check_call(self, call: Call, node_state: str) -> None:
         """Checks that one call succeeds under traffic, while the node is in one of `NODE_STATES`."""
         failures = self._run(self._server, call, self._stored_questions(), partial(self._node_in_state, node_state))
-        if call is Call.FLUSH:
+        if call in (Call.FLUSH, Call.FLUSH_WITH_REQUESTS):
             # After a reset of its external caches, vLLM shares nothing until files identify its weights.
             self._server.use_checkpoint(self._server.checkpoint)
         assert not failures, f"{failures}; without Hearth: {self._run(self._control, call, self._new_questions(), nullcontext)}"

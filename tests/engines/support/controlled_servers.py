@@ -107,7 +107,8 @@ class ControlledVllm(ControlledServer):
         Call.PAUSE_AND_PREEMPT: ["pause?mode=keep", "resume"],
         Call.PAUSE_IN_PLACE: ["pause?mode=keep&clear_cache=false", "resume"],
         Call.FLUSH: ["reset_prefix_cache?reset_external=true"],
-        Call.FLUSH_WITH_REQUESTS: ["reset_prefix_cache?reset_running_requests=true"],
+        # The `OffloadingConnector` of 0.32 ends the engine if a preempted request loads from host memory at once (vLLM #57810).
+        Call.FLUSH_WITH_REQUESTS: ["reset_prefix_cache?reset_running_requests=true&reset_external=true"],
         Call.SLEEP: ["sleep?level=1", "wake_up"],
         Call.RELEASE_CACHE: ["pause?mode=keep&clear_cache=false", "release_kv_cache_memory", "wake_up", "resume"],
         Call.UPDATE: ["collective_rpc", "reset_prefix_cache?reset_external=true"],
