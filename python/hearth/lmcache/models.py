@@ -81,7 +81,8 @@ class ServedModels:
         with self._lock:
             for identity in self._identities.values():
                 identity.refresh()
-            self._weights.record_reset(includes_store=True)
+            follows_purge = any(identity.cache.is_revoked for identity in self._identities.values())
+            self._weights.record_reset(includes_store=True, follows_purge=follows_purge)
             for identity in self._identities.values():
                 if is_from_operator:
                     identity.record_emptied()

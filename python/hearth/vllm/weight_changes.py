@@ -206,7 +206,7 @@ class EngineWeights:
             return self._call_with_arguments(run, method, args or (), kwargs or {})
         elif method == "reset_encoder_cache":
             # The embeddings of all weights are removed, so requests with media can no longer reuse stale ones.
-            self.identity.record_emptied_encoder()
+            self._cache.remove_media()
         elif method not in self._harmless:
             self._record_change(f"the workers have run {method}, which may change the weights")
         return run()
@@ -360,7 +360,7 @@ class EngineWeights:
         """
         # vLLM also resets its connector for each pause, which is no sign of a change. So only an explicit reset counts here.
         with self.identity.changing():
-            self._versions.record_reset(includes_store=is_explicit)
+            self._versions.record_reset(includes_store=is_explicit, follows_purge=self._cache.is_revoked)
         forget_unknown_adapters()
 
         # Until the connector is reset too, requests can still get chunks of earlier weights from its host memory.

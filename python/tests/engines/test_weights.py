@@ -234,9 +234,7 @@ def after(versions: WeightVersions, events: str) -> str:
         "partial": lambda: versions.record_checkpoint(identifying(Checkpoint("part", "", frozenset({"a"})))),
         "larger": lambda: versions.record_checkpoint(identifying(Checkpoint("larger", "", frozenset("abc")))),
         "update": lambda: versions.record_change("a trainer has sent tensors"),
-        "purge": lambda: versions.record_purge(time.monotonic(), needs_reset=True),
-        "old-purge": lambda: versions.record_purge(time.monotonic() - 3_600, needs_reset=False),
-        "later-purge": lambda: versions.record_purge(time.monotonic() + 60, needs_reset=True),
+        "after-purge": lambda: versions.record_reset(includes_store=True, follows_purge=True),
         "reset": lambda: versions.record_reset(includes_store=False),
         "external": lambda: versions.record_reset(includes_store=True),
     }
@@ -269,11 +267,9 @@ def after(versions: WeightVersions, events: str) -> str:
         ("run", "update v1 update v2 update v1", "update v1", False),
         ("run", "update v1 update v2 update v1 update v3", "update v3", True),
         ("run", "reload v1 update v2 reload v1", "reload", True),
-        ("", "old-purge external", "", False),
-        ("", "purge external external", "", True),
-        ("", "external external purge", "", True),
-        ("", "external later-purge", "", False),
-        ("", "external update purge", "", False),
+        ("", "after-purge", "", True),
+        ("", "after-purge external", "", False),
+        ("", "external after-purge", "", False),
         ("run", "update v1", "v1", True),
         ("run", "update v1", "update v2", False),
         ("run", "v1 update", "v1", False),
@@ -288,15 +284,6 @@ def test_names_do_not_join_other_files():
     names = {"run": "run", "revision": "7"}
     assert engine(FIRST, **names).id != engine(SECOND, **names).id
     assert after(engine(FIRST, **names), "update v1") != after(engine(SECOND, **names), "update v1")
-
-
-def test_a_purge_explains_no_reset_long_after_the_engine_was_emptied(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(weight_versions, "REPEATED_RESET_SECONDS", 0)
-    ours = engine()
-    assert after(ours, "purge external") == FIRST.weights
-    ours.record_emptied()
-    assert after(ours, "external") != FIRST.weights
-    assert ours.problem.state == "alone"
 
 
 def test_the_versions_of_a_run_are_one_family():

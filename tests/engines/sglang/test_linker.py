@@ -534,6 +534,8 @@ def test_an_engine_serves_without_a_name(linked, stored_prompt, own_hooks, monke
 
 
 class TestPurges(VersionScenarios):
+    empty_implies_new_weights = False
+
     @pytest.fixture
     def start(self, linked, node):
         def start_engine():

@@ -183,6 +183,8 @@ def test_a_resumed_run_shares_a_version_only_after_the_same_files(engine, tmp_pa
 
 
 class TestPurges(VersionScenarios):
+    empty_implies_new_weights = False
+
     @pytest.fixture
     def start(self, engine, node):
         def start_engine():

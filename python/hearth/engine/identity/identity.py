@@ -70,7 +70,6 @@ class EngineIdentity:
         self._all_weights = [weights, *further_weights.values()]
         self._on_stale = on_stale
         self._model_name = model_name
-        self._started_at = time.monotonic()
         self._watcher: EpochWatcher | None = None
         # The epochs that `refresh` has applied. The watcher may have later ones.
         self._epochs: Epochs | None = None
@@ -174,14 +173,6 @@ class EngineIdentity:
             self.refresh()
             self.cache.remove_blocks()
             self._report_foreign_blocks()
-            if not self.cache.is_revoked:
-                self.weights.record_emptied()
-
-    def record_emptied_encoder(self) -> None:
-        """Records that the engine has dropped the embeddings of all media."""
-        self.cache.remove_media()
-        if not self.cache.is_revoked:
-            self.weights.record_emptied()
 
     def rebuild(self) -> None:
         """Builds and registers the layouts of the current origin. An adapter calls this when it has learnt more of its format."""
@@ -207,29 +198,21 @@ class EngineIdentity:
     def _latest_epochs(self) -> Epochs | None:
         return self._watcher.current if self._watcher else None
 
-    def _find_purge(self, epochs: Epochs, since: float) -> float | None:
-        """Returns the time of a purge of this model that `refresh` has not applied; `None` if `epochs` show none.
-
-        The first epochs from a cluster cannot be compared with earlier ones. A purge then counts if it is later than `since`.
-        """
+    def _has_new_purge(self, epochs: Epochs) -> bool:
+        """Returns whether `epochs` show a purge of this model that `refresh` has not applied."""
         model = self.origin.model if self.origin else self._model()
-        purged_at = epochs.purged_at(model)
         if self._epochs and self._epochs.cluster_formed_at_ms == epochs.cluster_formed_at_ms:
-            is_new = epochs.of(model) != self._epochs.of(model)
-        else:
-            is_new = purged_at >= since
-        return purged_at if is_new else None
+            return epochs.of(model) != self._epochs.of(model)
+        # The first epochs from a cluster cannot be compared with earlier ones.
+        return epochs.purged_at(model) >= self.cache.emptied_at
 
     def _apply_epochs(self, epochs: Epochs) -> None:
         # Even a cache that was emptied after the purge is stale, because a node that lagged may have served revoked blocks.
-        if self._find_purge(epochs, self.cache.emptied_at) is not None:
+        if self._has_new_purge(epochs):
             self.make_cache_stale()
             if not self.cache.is_empty:
                 self.cache.is_revoked = True
                 log.warning("the model was purged, but this engine keeps using its own caches until they are emptied")
-        purged_at = self._find_purge(epochs, self._started_at)
-        if purged_at is not None:
-            self.weights.record_purge(purged_at, needs_reset=self.cache.is_revoked)
             # The blocks are being erased, and need no demotion.
             self.used_blocks = UsedBlocks()
         elif self._epochs is None and self.trusts_other_connectors():
@@ -247,7 +230,7 @@ class EngineIdentity:
             epochs = self._latest_epochs()
             if epochs is None or self.cache.is_revoked:
                 return 0
-            if not self.cache.is_empty and self._find_purge(epochs, self.cache.emptied_at) is not None:
+            if not self.cache.is_empty and self._has_new_purge(epochs):
                 return 0
             return epochs.latest
 

@@ -6,10 +6,8 @@ their checkpoint, that digest with a version within a run that the operator has 
 
 import logging
 import os
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from math import inf
 
 from ..reports.causes import EngineProblem
 from ..reports.reporter import EngineReporter
@@ -24,12 +22,6 @@ host, which would exceed the timeouts of engines and of their probes."""
 STILL_READING = EngineProblem(
     "off", "Hearth is still reading the files of the model to identify its weights", "wait; the engine's log shows the progress"
 )
-PURGE_TIME_ERROR_SECONDS = 2
-"""By how much the time of a purge may be too late. It is rounded up to a second, and comes from the clock of another host."""
-NEEDLESS_RESET_SECONDS = 600
-"""Time for which a purge explains resets of an engine that was empty already. An operator may empty all engines in turn."""
-REPEATED_RESET_SECONDS = 60
-"""Time for which a purge still explains resets after the engine was emptied, because operators and scripts repeat them."""
 
 
 class WeightVersions:
@@ -63,22 +55,18 @@ class WeightVersions:
         # may contain a secret.
         self.other_files = digest_of(path)
         """Digest of the other files of the first checkpoint. They keep their effect when the weights are replaced."""
-        # Number of changes so far, without resets.
+        # Number of changes so far.
         self._changes = 0
         self._run = settings.run
         self._version: str | None = None
         # The versions of the run so far, by `_files` at their time.
         self._used_versions: dict[str, set[str]] = {}
         self._tensors: frozenset[str] = frozenset()
-        # Why `_id` is random.
-        self._problem: EngineProblem | None = None
-        # The time of an unexplained reset, and the random id that hides `_id` since. A purge may explain the reset later.
-        self._reset_at: float | None = None
-        self._reset_id = ""
+        self.problem: EngineProblem | None = None
+        """Why `id` is random, for the engine's reports; `None` if it is not."""
         self._reset_problem = reset_problem or self._problem_of_change(
             "the external caches were reset, possibly because the weights were replaced"
         )
-        self._purge_explains_until = -inf
         self._has_warned = False
         # A new version or a reset of external caches only implies a change. These are the values of `_changes` after the last
         # of each, which show whether a recorded change explains the next one.
@@ -112,8 +100,6 @@ class WeightVersions:
     @property
     def id(self) -> str:
         """Blocks with equal ids were computed with equal weights."""
-        if self._reset_at is not None:
-            return self._reset_id
         # A resumed run repeats its versions with other files. Their digest may become known only after the version.
         return f"{self._id} after {self._files}" if self._is_version else self._id
 
@@ -123,14 +109,9 @@ class WeightVersions:
         return digest_of([self.other_files, self._files, self._run if self._has_versions else ""])
 
     @property
-    def problem(self) -> EngineProblem | None:
-        """Why `id` is random, for the engine's reports; `None` if it is not."""
-        return self._problem if self._reset_at is None else self._reset_problem
-
-    @property
     def is_trained(self) -> bool:
         """Whether the weights may have changed since the start of the engine, or are expected to."""
-        return bool(self._run) or self._changes > 0 or self._reset_at is not None
+        return bool(self._run) or self._changes > 0
 
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Updates `id` after the running engine has successfully loaded weights from files.
@@ -184,44 +165,26 @@ class WeightVersions:
                 self.record_change("the weight version was changed without an update that Hearth has seen")
         self._changes_at_version = self._changes
 
-    def record_reset(self, *, includes_store: bool) -> None:
+    def record_reset(self, *, includes_store: bool, follows_purge: bool = False) -> None:
         """Records that the engine has emptied its own cache, which trainers request after they have replaced the weights.
 
         `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless a recorded change, a
         purge or the version of a named run explains such a reset, it is the only sign of a change that has bypassed the engine's
         interfaces, so the id becomes random. An id that is already random is renewed at every reset.
+
+        `follows_purge` is whether the cache had revoked blocks, so that the operator was asked to empty it.
         """
         has_version = bool(self._run) and self._version is not None
         follows_known_change = self._changes != self._changes_at_reset
-        follows_purge = time.monotonic() < self._purge_explains_until
         is_sign_of_change = includes_store and not (has_version or follows_known_change or follows_purge)
         # Unknown weights may have been replaced again, and the engine would then load its own outdated blocks. A new random id
         # costs no sharing.
-        self._reset_id = _random_id()
-        if self._problem:
-            self._id = _random_id()
-        elif is_sign_of_change and self._reset_at is None:
-            self._reset_at = time.monotonic()
-            self._warn_once(self._reset_problem)
+        if self.problem or is_sign_of_change:
+            self._changes += 1
+            self._make_unknown(self._reset_problem)
         # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
         if includes_store:
             self._changes_at_reset = self._changes
-
-    def record_purge(self, purged_at: float, *, needs_reset: bool) -> None:
-        """Records a purge of the model at a `time.monotonic()`. It explains the resets with which the engine is then emptied.
-
-        Such a reset may have come before the engine has learnt of the purge. The weights then get their former id back.
-        """
-        explains_until = inf if needs_reset else purged_at + NEEDLESS_RESET_SECONDS
-        self._purge_explains_until = max(self._purge_explains_until, explains_until)
-        if self._reset_at is not None and self._reset_at >= purged_at - PURGE_TIME_ERROR_SECONDS:
-            self._reset_at = None
-            self._has_warned = False
-            log.info("a purge explains the reset of the external caches, so this engine shares blocks again")
-
-    def record_emptied(self) -> None:
-        """Records that the engine has nothing from before the last purge, which therefore soon explains no more resets."""
-        self._purge_explains_until = min(self._purge_explains_until, time.monotonic() + REPEATED_RESET_SECONDS)
 
     def _use_run_version(self, version: str, *, equals_files: bool) -> None:
         """Names the weights by a version. `equals_files` is whether they are unchanged since they were loaded from files."""
@@ -279,9 +242,8 @@ class WeightVersions:
 
     def _set_id(self, weights_id: str, problem: EngineProblem | None, *, is_version: bool = False) -> None:
         self._id = weights_id
-        self._problem = problem
+        self.problem = problem
         self._is_version = is_version
-        self._reset_at = None
 
     def _warn_once(self, problem: EngineProblem) -> None:
         if not self._has_warned:

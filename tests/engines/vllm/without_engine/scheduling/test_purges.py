@@ -97,8 +97,7 @@ def test_a_request_that_runs_during_a_purge_saves_nothing_more(engine: Engines, 
     assert engine(ranks=1, addr=node.addr).serve(tokens) == 256
 
 
-def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engines, node: Node, monkeypatch):
-    monkeypatch.setattr("hearth.engine.identity.weight_versions.REPEATED_RESET_SECONDS", 0)
+def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engines, node: Node):
     ours, tokens = engine(ranks=1, addr=node.addr), prompt(900)
     serve_with_image(ours, tokens, "cat")
     purge(node, ours)
