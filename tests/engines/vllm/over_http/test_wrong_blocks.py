@@ -88,7 +88,9 @@ def miscompute_second_step(server: Server, tokens: list[int]) -> list[int]:
     return server.complete(tokens).tokens
 
 
-@pytest.mark.parametrize("options", [{}, {"media_io_kwargs": {"image": {"rgba_background_color": [0, 0, 0]}}}], ids=["plain name", "hashed name"])
+@pytest.mark.parametrize(
+    "options", [{}, {"media_io_kwargs": {"image": {"rgba_background_color": [0, 0, 0]}}}], ids=["plain name", "hashed name"]
+)
 def test_an_image_is_shared_by_its_content_and_never_by_its_name(fleet: Fleet, options: dict):
     asked, name = text(), new_name()
     (cat, about_cat), (dog, about_dog) = two_images(fleet.unchecked, asked)

@@ -6,13 +6,17 @@ from unittest.mock import Mock
 
 import pytest
 from test_features import new_request
+from test_tier import REQUESTS, asked, chunks, memory
 from vllm.config import ECTransferConfig
 from vllm.lora.request import LoRARequest
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.v1.kv_offload.base import LookupResult
 from vllm.v1.request import Request
 
 from hearth.vllm.requests import media
 from hearth.vllm.requests.media import ALL_TOKENS, MANY_NAMES, CallerNames, FrontendMedia, record_media, shared_tokens
+
+__all__ = ["memory"]
 
 
 @pytest.fixture
@@ -92,3 +96,14 @@ def test_an_adapter_shares_no_image_that_another_one_with_its_name_may_have_enco
     for path, shared in [("/first", ALL_TOKENS), ("/first", ALL_TOKENS), ("/second", 100)]:
         request = request_of(frontend_with(digest), digest, prefix="tuned:", lora_request=LoRARequest("tuned", 1, path))
         assert shared_tokens(request) == shared
+
+
+@pytest.mark.parametrize("named", ["writer", "reader"])
+def test_the_tier_transfers_only_the_chunks_before_a_named_image(memory, named: str):
+    hashes = [os.urandom(32) for _ in range(8)]
+    contexts, stored = {role: asked([1], hashes) for role in ("writer", "reader")}, chunks(8, hashes)
+    REQUESTS[contexts[named].req_id].mm_features = request_of(FrontendMedia(), "image-1").mm_features
+    memory().store(contexts["writer"], stored)
+    other = memory()
+    other.add(contexts["reader"])
+    assert other.lookup(contexts["reader"], list(stored)) == [LookupResult.HIT] * 6 + [LookupResult.MISS] * 2

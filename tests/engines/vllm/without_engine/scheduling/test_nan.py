@@ -1,10 +1,16 @@
 """The blocks of a request with NaN are not saved, nor any that are computed from them (ADR 59)."""
 
+import os
+from types import SimpleNamespace
+
 import pytest
 from test_segments import Engine, engine, prompt
+from test_tier import REQUESTS, asked, chunks, memory
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.kv_offload.base import LookupResult
 from vllm.v1.request import Request, RequestStatus
 
-__all__ = ["engine"]
+__all__ = ["engine", "memory"]
 
 STEP_TOKENS = 512
 
@@ -92,3 +98,29 @@ def test_a_step_without_output_saves_nothing_and_releases_its_memory(ours: Engin
     ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     run_until_idle(ours)
     assert count_stored_tokens(ours, tokens) == 0
+
+
+class SchedulerWithTier(Scheduler):
+    """A scheduler that only creates a tier."""
+
+    def __init__(self, memory) -> None:
+        self.requests = REQUESTS
+        self.tier = memory()
+
+    def update_from_output(self, scheduler_output, model_runner_output) -> None:
+        pass
+
+
+@pytest.mark.parametrize(("count", "found"), [(0, LookupResult.HIT), (1, LookupResult.MISS)])
+def test_the_tier_refuses_the_chunks_of_a_running_request_with_nan(memory, monkeypatch, count: int, found: LookupResult):
+    other, hashes = memory(), [os.urandom(32)]
+    monkeypatch.setenv("VLLM_COMPUTE_NANS_IN_LOGITS", "1")
+    ours, context, stored = SchedulerWithTier(memory), asked([1], hashes), chunks(1, hashes)
+    ours.tier.add(context)
+    ours.update_from_output(None, SimpleNamespace(num_nans_in_logits={context.req_id: count}))
+    # `store` would begin the request again.
+    monkeypatch.setattr(ours.tier, "add", lambda _: None)
+    ours.tier.store(context, stored)
+    later = asked([1], hashes)
+    other.add(later)
+    assert other.lookup(later, list(stored)) == [found]
