@@ -85,6 +85,9 @@ FILE_ARGUMENTS = (
 OLD_PAGES = EngineProblem(
     "sharing", "SGLang's cache may have pages of earlier weights or from before a purge, so none is stored", "call /flush_cache"
 )
+COMPUTED_NAN = EngineProblem(
+    "sharing", "it has computed NaN, and stores no pages because SGLang reports that only once", "check its GPUs, and restart it"
+)
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -165,7 +168,7 @@ class WeightChanges:
         """Refreshes the identity, and returns whether pages may be loaded now, or saved if `is_save`. Thread-safe.
 
         They may not until the identity is known, and during an update. They may not be saved either while the caches may have
-        stale pages, because SGLang computes new pages from those.
+        stale pages, because SGLang computes new pages from those, nor after SGLang has reported NaN.
         """
         with self._lock:
             # A save shows that the caches have pages, even if no observed request has computed them.
@@ -181,7 +184,10 @@ class WeightChanges:
             self._problems.set_problem("own cache", problem)
             if not is_save:
                 return True
-            if self._has_foreign_pages and (not self.identity.check_foreign_blocks() or self._cache.foreign.has_blocks):
+            if has_computed_nan():
+                problem = COMPUTED_NAN
+                self._problems.set_problem("NaN", problem)
+            elif self._has_foreign_pages and (not self.identity.check_foreign_blocks() or self._cache.foreign.has_blocks):
                 return False
             if problem and not self._has_warned:
                 self._has_warned = True
