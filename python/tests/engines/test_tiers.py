@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from hearth.engine import tiers
+from hearth.engine.jobs import tiers
 from hearth.engine.jobs.tiers import TIERS_FASTEST_FIRST, slowest_tier
 
 PROTOCOL = Path(__file__).parents[3] / "proto/proto/hearth/v1/directory.proto"
