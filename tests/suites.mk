@@ -84,7 +84,7 @@ test-sglang: sglang-environment
 		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 test-lmcache-adapter: lmcache-environment
-	$(LMCACHE_TESTS) test_adapters.py $(PYTEST_FLAGS)
+	$(LMCACHE_TESTS) test_adapters.py test_purges.py $(PYTEST_FLAGS)
 
 # Running engines, which compute on the CPU
 

@@ -4,6 +4,7 @@ A server sees neither the weights nor the caches of its engines. The setting `re
 clear through the server's HTTP API stands for a reset of all engines.
 """
 
+from copy import copy
 from functools import partial
 from threading import Lock
 
@@ -34,7 +35,9 @@ class ServedModels:
     def __init__(self, client: AdapterClient, settings: Settings) -> None:
         self._client = client
         self._watcher = EpochWatcher(client)
-        self._weights = WeightVersions(settings, _identify, reset_problem=CLEARED)
+        # Each model gets a copy, because a purge explains a clear only for the purged model.
+        self._initial_weights = WeightVersions(settings, _identify, reset_problem=CLEARED)
+        self._was_cleared = False
         self._lock = Lock()
         self._identities: dict[str, EngineIdentity] = {}
         self._clients: dict[str, AdapterClient] = {}
@@ -73,17 +76,18 @@ class ServedModels:
             self._identity_of(chunk.model).report_to(reporter, partial(self._describe_layout, chunk))
 
     def record_clear(self, *, is_from_operator: bool) -> None:
-        """Records that the server has dropped its chunks. Unless a purge explains that, the server stops sharing.
+        """Records that the server has dropped its chunks. Each model stops sharing, unless its own purge explains the clear.
+
+        A clear names no model, so it may follow an update of the weights of any model.
 
         An engine clears the server when it pauses, while the other engines may still have revoked blocks. So only the operator's
         clear ends a revocation.
         """
         with self._lock:
+            self._was_cleared = True
             for identity in self._identities.values():
                 identity.refresh()
-            follows_purge = any(identity.cache.is_revoked for identity in self._identities.values())
-            self._weights.record_reset(includes_store=True, follows_purge=follows_purge)
-            for identity in self._identities.values():
+                identity.weights.record_reset(includes_store=True, follows_purge=identity.cache.is_revoked)
                 if is_from_operator:
                     identity.record_emptied()
                 else:
@@ -104,7 +108,10 @@ class ServedModels:
 
     def _identity_of(self, model: str) -> EngineIdentity:
         if model not in self._identities:
-            self._identities[model] = EngineIdentity(self._weights, {}, model_name=model)
+            weights = copy(self._initial_weights)
+            if self._was_cleared:
+                weights.record_reset(includes_store=True)
+            self._identities[model] = EngineIdentity(weights, {}, model_name=model)
             self._identities[model].attach(self._watcher, partial(self._use_origin, model))
         return self._identities[model]
 

@@ -33,20 +33,49 @@ class TestPurges(PurgeScenarios):
         return start_server
 
 
-def test_a_purge_and_its_clear_leave_the_other_models_of_a_server_alone(adapter, node):
-    ours = adapter([node.addr], lookup_timeout_ms=10_000)
-    keys = keys_of(new_turn(), "purged") + keys_of(new_turn(), "kept")
-    for key in keys:
-        assert ours.store([key], new_chunks(1))
-    until(lambda: [model["layouts"] for model in node.models().values()] == [1, 1])
-    node.purge("purged")
-    wait_for_epochs(node, ours.inner._chunks._models._identity_of("purged"))
-    assert ours.store(keys_of(new_turn(), "kept"), new_chunks(1))
-    clear_servers()
-    assert ours.lookup(keys) == [False, True]
-
-    assert not ours.store(keys[:1], new_chunks(1)), "other engines than the one that has cleared may have revoked blocks"
+def clear_as_operator():
     management = Mock(ManagementModule, clear=lambda force: clear_servers())
     MPCacheServer.clear(Mock(_modules=[management]))
+
+
+@pytest.fixture
+def keys():
+    """A key of the model that is purged, and one of another model."""
+    return keys_of(new_turn(), "purged") + keys_of(new_turn(), "kept")
+
+
+@pytest.fixture
+def ours(adapter, node, keys):
+    """A server that has stored `keys`, and has then learnt of the purge."""
+    server = adapter([node.addr], lookup_timeout_ms=10_000)
+    for key in keys:
+        assert server.store([key], new_chunks(1))
+    until(lambda: [model["layouts"] for model in node.models().values()] == [1, 1])
+    node.purge("purged")
+    wait_for_epochs(node, server.inner._chunks._models._identity_of("purged"))
+    return server
+
+
+def test_a_purge_leaves_the_other_models_of_a_server_alone(ours, keys):
+    assert ours.store(keys_of(new_turn(), "kept"), new_chunks(1))
+    assert ours.lookup(keys) == [False, True]
+
+
+def test_only_the_clear_of_an_operator_ends_a_revocation(adapter, node, ours, keys):
+    clear_servers()
+    assert not ours.store(keys[:1], new_chunks(1)), "other engines than the one that has cleared may have revoked blocks"
+    clear_as_operator()
     assert ours.store(keys[:1], new_chunks(1))
     assert adapter([node.addr], lookup_timeout_ms=10_000).lookup(keys) == [True, True]
+
+
+@pytest.mark.parametrize("clear", [clear_servers, clear_as_operator])
+def test_a_purge_explains_no_clear_for_other_models(adapter, node, ours, keys, clear):
+    """INV-SAME. The clear may follow an update of another model's weights, even of one that the server has not seen yet."""
+    unseen = keys_of(new_turn(), "unseen")
+    clear()
+    other = adapter([node.addr], lookup_timeout_ms=10_000)
+    assert other.store(unseen, new_chunks(1))
+    assert other.lookup(keys[1:] + unseen) == [True, True]
+    assert ours.lookup(keys[1:] + unseen) == [False, False]
+    until(lambda: "was cleared" in node.findings().get("engine_alone", ""))
