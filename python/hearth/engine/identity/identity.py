@@ -29,8 +29,8 @@ DISTRUST_SECONDS = 24 * 60 * 60
 NO_EPOCHS = EngineProblem("off", "no node has sent it the epochs of purges", "look for warnings of Hearth in the engine's log")
 FOREIGN_BLOCKS = EngineProblem(
     "sharing",
-    "it saves no prompt that it has received from another engine or connector, because of a recent purge or changing weights",
-    "let only prefill engines save; after a purge, empty this engine again a day later",
+    "it saves no prompt that it has received from another engine or may find in another store, after a purge or in training",
+    "let only prefill engines save, and use no other store; after a purge, empty this engine again a day later",
 )
 
 UseOrigin = Callable[[BlockOrigin], list[AdapterClient]]

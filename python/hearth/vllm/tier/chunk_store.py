@@ -45,7 +45,7 @@ from ..requests.nan_reports import IsAffected, NanReports
 from ..settings import TierSettings
 from ..weight_changes import EngineWeights
 from .kv_events import PublishedChunks
-from .offloading import current_request
+from .offloading import current_request, has_other_stores
 
 
 @dataclass
@@ -130,6 +130,7 @@ class ChunkStore:
 
         registration = tier_registration(offloading_spec, config, self._settings, self._chunk_bytes)
         self._config = config
+        self._has_other_stores = has_other_stores(config, offloading_spec.extra_config)
         self._layout = registration.layout
         self._traits = registration.traits
         self._requests: dict[str, TierRequest] = {}
@@ -415,9 +416,11 @@ class ChunkStore:
         return end_token <= shared_tokens(self._requests[context.req_id].request)
 
     def _check_start(self, request: Request) -> bool:
-        """Records whether another connector delivers a request that starts now. Returns whether the request is stale."""
+        """Records whether a request that starts now may get blocks without an origin. Returns whether the request is stale."""
         first_blocks = request.block_hashes[:1]
-        is_refused = has_remote_prefill(request) and not self._identity.check_foreign_blocks(first_blocks)
+        # vLLM does not report the hits of other stores to a tier, so any request may have one (INV-REVOKE).
+        may_get_foreign_blocks = self._has_other_stores or has_remote_prefill(request)
+        is_refused = may_get_foreign_blocks and not self._identity.check_foreign_blocks(first_blocks)
         # `submit_store` cannot recognize a prompt that is shorter than a block.
         if is_refused and not first_blocks:
             return True

@@ -2,7 +2,7 @@
 itself passes only names and keys to its tiers.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
@@ -17,9 +17,12 @@ from vllm.v1.request import Request
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
-from ..internals import begins_with_full_attention
+from ..internals import begins_with_full_attention, running_core
 from ..layout import export_engine_id
 from ..names import names_of
+
+PREFILL_CONNECTORS = {"MoRIIOConnector", "MooncakeConnector", "NixlConnector", "NixlPullConnector", "NixlPushConnector"}
+"""The connectors that only pass prompts from prefill engines to decode engines. Any other connector counts as a store."""
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -77,6 +80,22 @@ def without_hearth_tiers(options: dict[str, Any]) -> dict[str, Any]:
     """Returns a copy of the connector's options in which `secondary_tiers` has no `HearthTier`."""
     tiers = [tier for tier in options.get("secondary_tiers", ()) if tier.get("type") != "HearthTier"]
     return options | {"secondary_tiers": tiers}
+
+
+def has_other_stores(config: VllmConfig, options: Mapping[str, Any]) -> bool:
+    """Returns whether the engine can load blocks from a further secondary tier, or from another store in a `MultiConnector`.
+
+    `options` are those of the `OffloadingConnector`. The caller must be the constructor of a tier.
+    """
+    if len(options.get("secondary_tiers", ())) > 1:
+        return True
+    # In a `MultiConnector`, `config` is a copy with only the part of this connector.
+    core = running_core()
+    engine_config = core.vllm_config if core else config
+    connectors = engine_config.kv_transfer_config.kv_connector_extra_config.get("connectors", ())
+    stores = [connector for connector in connectors if connector.get("kv_connector") not in PREFILL_CONNECTORS]
+    # One of them is the connector of this tier.
+    return len(stores) > 1
 
 
 def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:

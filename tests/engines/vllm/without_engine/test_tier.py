@@ -78,6 +78,7 @@ class Memory:
         publishes: bool = False,
         ranks: int = 1,
         is_canonical: bool = False,
+        other_tiers: Iterable[dict[str, object]] = (),
         **settings: object,
     ) -> None:
         engine = engine or served()
@@ -86,7 +87,7 @@ class Memory:
             groups=(OffloadingGroupConfig(tokens_per_block=BLOCK_TOKENS, layer_names=("0", "1"), group_id=0),),
             worker_kv_bytes_per_block=CHUNK_BYTES // ranks,
             enable_kv_cache_events=publishes,
-            extra_config={"cpu_bytes_to_use": CHUNKS * CHUNK_BYTES, "secondary_tiers": [tier]},
+            extra_config={"cpu_bytes_to_use": CHUNKS * CHUNK_BYTES, "secondary_tiers": [tier, *other_tiers]},
             engine_id=os.urandom(8).hex(),
             model=OffloadingModelConfig("tiny", engine.model_config.dtype),
             cache=OffloadingCacheConfig(tokens_per_hash=BLOCK_TOKENS, blocks_per_chunk=1),

@@ -1,7 +1,7 @@
 """Purges of a model whose engines use the connector or the tier (INV-REVOKE)."""
 
 from contextlib import closing
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from purge_scenarios import (
@@ -17,6 +17,7 @@ from purge_scenarios import (
 from test_features import Engines, new_request, serve, serve_with_image, step_until
 from test_segments import Engine, engine, own_node, prompt
 from test_tier import REQUESTS, Memory, asked, chunks
+from vllm.config import KVTransferConfig
 from vllm.v1.kv_offload.base import LookupResult
 
 from hearth.engine.identity.identity import EngineIdentity
@@ -149,6 +150,38 @@ def test_a_tier_saves_nothing_on_top_of_blocks_that_a_later_request_has_received
         ours.store(asked(tokens, [key[:-4] for key in unrelated]), unrelated)
         assert store._client.exists([*refused, *unrelated], deadline_ms=10_000) == [False, True]
         until(lambda: "it has received" in node.findings().get("engine_limited", ""))
+
+
+@pytest.mark.parametrize(
+    ("other_tiers", "other_connectors", "is_saved"),
+    [([], [], True), ([], ["NixlConnector"], True), ([], ["LMCacheConnectorV1"], False), ([{"type": "example"}], [], False)],
+    ids=["alone", "prefill connector", "other connector", "other tier"],
+)
+def test_after_a_purge_a_tier_beside_another_store_saves_nothing(
+    node: Node, monkeypatch, other_tiers: list[dict], other_connectors: list[str], *, is_saved: bool
+):
+    connectors = [{"kv_connector": name} for name in ["OffloadingConnector", *other_connectors]]
+    transfer = KVTransferConfig("MultiConnector", kv_role="kv_both", kv_connector_extra_config={"connectors": connectors})
+    monkeypatch.setattr("hearth.vllm.tier.offloading.running_core", lambda: Mock(vllm_config=Mock(kv_transfer_config=transfer)))
+    with closing(Memory([node.addr], other_tiers=other_tiers)) as ours:
+        store = ours.manager.secondary_tiers[0]._store
+
+        def saves_new_prompt() -> bool:
+            tokens = new_turn()
+            hashes = hashes_of_turns(tokens)
+            stored = chunks(1, hashes)
+            ours.store(asked(tokens, hashes), stored)
+            return all(store._client.exists(list(stored), deadline_ms=10_000))
+
+        assert saves_new_prompt()
+        node.purge(served_name(node))
+        wait_for_epochs(node, store._identity)
+        ours.reset()
+        assert saves_new_prompt() == is_saved
+        if not is_saved:
+            until(lambda: "another store" in node.findings().get("engine_limited", ""))
+        monkeypatch.setattr("hearth.engine.identity.identity.DISTRUST_SECONDS", -60)
+        assert saves_new_prompt()
 
 
 def test_an_engine_without_epochs_is_reported(engine: Engines, node: Node):
