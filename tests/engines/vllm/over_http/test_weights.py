@@ -62,6 +62,18 @@ def is_loaded(server: Server, asked: list[int], expected: list[int]) -> bool:
     return answer.cached_tokens > 0.9 * len(asked)
 
 
+def restart(node: Node, fleet: Fleet) -> None:
+    """Restarts a node, and waits until both engines save and load again."""
+    node.stop()
+    node.start()
+
+    def shares(writer: Server, reader: Server) -> bool:
+        asked = prompt()
+        return is_loaded(reader, asked, stored_answer(writer, asked))
+
+    until(lambda: shares(fleet.first, fleet.second) and shares(fleet.second, fleet.first), 120)
+
+
 @pytest.fixture(scope="module")
 def servers(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     folder, flags = tmp_path_factory.mktemp("weights"), print_engine_flags(cluster, "--run", "tests").replace("\\\n", " ")
@@ -190,6 +202,7 @@ def test_a_purge_under_traffic_takes_a_miscomputed_system_prompt_back(fleet: Fle
     fleet.first.post("collective_rpc", method="toggle_fault")
     stored_answer(fleet.first, system)
     fleet.first.post("collective_rpc", method="toggle_fault")
+    restart(node, fleet)
     wrong = answers_of(fleet.second)
     assert all(answer != right for answer, right in zip(wrong, expected, strict=True)), "the fault reaches a healthy engine"
 
@@ -202,6 +215,8 @@ def test_a_purge_under_traffic_takes_a_miscomputed_system_prompt_back(fleet: Fle
     assert answers_of(fleet.second) == wrong, "the engine still uses its own cache"
     fleet.second.wait_until_saved()
     assert len(node.engines_to_empty(fleet.model)) == 2
+    restart(node, fleet)
+    until(lambda: len(node.engines_to_empty(fleet.model)) == 2)
 
     fleet.first.post("reset_prefix_cache?reset_external=true")
     until(lambda: len(node.engines_to_empty(fleet.model)) == 1)
