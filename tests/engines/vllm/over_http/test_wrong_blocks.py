@@ -17,7 +17,7 @@ import pytest
 from PIL import Image
 from served_model import write_model
 from server import START_SECONDS_MAX, Server
-from test_control_calls import VARIABLES, flags_of
+from test_control_calls import EXTENSION_FLAG, VARIABLES, flags_of
 from test_serve import MODEL, text
 
 from hearth_testkit import Node, free_port, running_cluster, until
@@ -47,7 +47,7 @@ def fleet(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     write_model(folder / "model")
     options = ["--served-model-name", MODEL, "--max-num-batched-tokens", str(STEP_TOKENS), "--num-gpu-blocks-override", "512"]
     options += ["--worker-cls", "hearth_testkit.faulty_worker.FaultyWorker", "--distributed-executor-backend", "uni"]
-    options += ["--trust-request-mm-kwargs"]
+    options += ["--trust-request-mm-kwargs", EXTENSION_FLAG]
     with running_cluster(1, Path(os.environ["HEARTHD"]), folder, host_capacity="1GiB", nvme_capacity="0") as nodes:
         servers = []
         for name, check in CHECKS.items():
