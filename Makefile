@@ -233,7 +233,7 @@ check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
 check-guides: test-guides
 check-benchmarks: test-benchmark-commands test-bench-faults
-check-lab: test-lab test-lab-nvme
+check-lab: test-lab test-lab-nvme test-lab-image
 check-deploy: test-deploy test-kubernetes
 check-dist: dist
 	$(MAKE) test-dist test-quickstart test-gpu-bundle

@@ -241,10 +241,15 @@ test-kubernetes: python-package
 # Folder for the kernel of the emulated machine (tests/lab/README.md).
 LAB_DIR := $(CACHE_DIR)/lab
 
-.PHONY: test-lab test-lab-nvme test-gpu test-gpu-python test-gpu-bundle
+.PHONY: test-lab test-lab-nvme test-lab-image test-gpu test-gpu-python test-gpu-bundle
 # Tests RDMA. Needs root and Debian, and Debian's mirrors for the first run. FILTER=name selects tests.
 test-lab: setup
 	tests/lab/run.sh "$(LAB_DIR)" rdma $(CARGO_FLAGS)
+
+# Runs the node of the image in the same machine, with the chart's values for RDMA.
+test-lab-image: deploy-environment
+	tests/lab/setup.sh "$(LAB_DIR)"
+	export LAB="$(LAB_DIR)" && $(DEPLOY_TESTS) test_artifacts.py -k over_rdma
 
 # Runs the store's tests in the same machine.
 test-lab-nvme: setup

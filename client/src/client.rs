@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_fabric::{BlockBuf, RdmaDevices};
+use hearth_fabric::BlockBuf;
 use hearth_proto::Retention;
 use hearth_tls::Tls;
 
@@ -57,15 +57,9 @@ impl Client {
     ///
     /// # Errors
     /// [`DiscoveryError::NoSeed`] and [`DiscoveryError::BadSeed`]: fix the configuration.
-    pub fn new(mut config: ClientConfig) -> Result<Self, DiscoveryError> {
+    pub fn new(config: ClientConfig) -> Result<Self, DiscoveryError> {
         if config.seeds.is_empty() {
             return Err(DiscoveryError::NoSeed);
-        }
-        if config.tenant().is_some() {
-            // Shared memory and RDMA have no client certificates, so nodes would assign the tenant to the default
-            // namespace.
-            config.socket_dir = None;
-            config.rdma = RdmaDevices::Off;
         }
 
         let mut seeds = Vec::new();

@@ -23,7 +23,7 @@ pub struct ClientConfig {
     /// Deadline of a call without a timeout.
     pub deadline: Duration,
     /// Folder with the Unix sockets of nodes on this host, whose blocks are read from shared memory. `None`
-    /// reaches all nodes over the network, and so does a tenant's certificate.
+    /// reaches all nodes over the network.
     pub socket_dir: Option<PathBuf>,
     /// RDMA devices of this host, for nodes that have RDMA too.
     pub rdma: RdmaDevices,

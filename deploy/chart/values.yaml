@@ -20,6 +20,8 @@ storage:
   hugepages: false
   # Disk space for blocks on each host. 0 disables the disk tier.
   nvmeCapacity: 500Gi
+  # Processors of the largest host. The memory limit includes the threads of a node for them.
+  cpus: 192
   # Bytes per day that each node may write to its disk, such as 1400Gi; `hearth size` proposes a value. Default: no limit.
   writeBudget: ""
   # Replaces the DaemonSet and its hostPaths with a StatefulSet and a volume for each pod, as Pod Security `restricted`
@@ -35,8 +37,7 @@ storage:
   # Mount point of the local NVMe disk. The node uses the folder hearth-NAMESPACE in it. The pod does not start if the
   # path is missing, so that blocks never fill the system disk.
   hostPath: /mnt/nvme
-  # Folder of the host for the socket through which engines read blocks in shared memory. A pod that mounts it can read
-  # the blocks of all tenants. Default: /run/hearth-NAMESPACE.
+  # Folder of the host for the socket through which engines read blocks in shared memory. Default: /run/hearth-NAMESPACE.
   socketHostPath: ""
   # Kubernetes creates both folders for root. An init container, with the capability CHOWN and no other, assigns them to
   # the user 65532. Set false if your hosts create them for that user; no container runs as root then.
@@ -56,6 +57,9 @@ storage:
   minReadySeconds: 10
   # Uses the network of the host: needed for RDMA, and faster than an overlay network. Ports 7400 to 7402 and 7404 must be free.
   hostNetwork: false
+  # The resource under which your device plugin offers the RDMA devices of a host (see values-rdma.yaml). With it, the node
+  # also gets the capability IPC_LOCK, and may lock its memory.
+  rdmaResource: ""
   # The default profile of containerd and CRI-O forbids io_uring. The node then uses threads, which take more CPU time.
   seccompProfile: {type: RuntimeDefault}
   # The chart computes memory and huge pages. It refuses a memory limit that is too low. A CPU limit delays reads.
@@ -182,7 +186,7 @@ serviceMonitor:
 # Settings of hearthd for all nodes (docs/reference/configuration.md). Changes of log_level and http_hosts need no restart.
 # Keys: compression, directory_groups, disk_driver, election_timeout_ms, expected_block_size, http_hosts, insecure,
 # log_format, log_level, nvme_reuse_failed_extents, prefault_arena, rdma_devices, rdma_listen, rdma_service_level,
-# rdma_traffic_class, rdma_trusted, remove_down_after_s.
+# rdma_traffic_class, rdma_unencrypted, remove_down_after_s.
 # directory_groups applies only to a new cluster.
 settings: {}
 

@@ -12,6 +12,7 @@ import json
 import os
 import re
 import shutil
+import struct
 import subprocess
 import sys
 import tarfile
@@ -37,6 +38,13 @@ MANYLINUX_GLIBC = (2, 28)
 IMAGE_USER = 65532
 IMAGE_FOLDERS = ("var/lib/hearth", "run/hearth")
 """The folders of the image that belong to its user."""
+RDMA_PACKAGES = ("libibverbs1", "librdmacm1", "ibverbs-providers", "libnl-3-200", "libnl-route-3-200")
+"""The Debian packages of rdma-core and of its libraries. The programs load them when they start."""
+LOCK_CAPABILITY = struct.pack("<5I", 0x0200_0000, 1 << 14, 0, 0, 0).decode()
+"""The attribute `security.capability` that permits IPC_LOCK, in revision 2 (capabilities(7)).
+
+The capability is not effective, because the kernel would then refuse to start `hearthd` in a container that lacks it.
+"""
 CARGO_TREE_LINE = re.compile(r"^(\S+) v([^ |]+)[^|]*\|(.*?)(?: \(\*\))?$", re.MULTILINE)
 """Name, version and licence in a line of `cargo tree --format={p}|{l}`, such as `log v0.4.27|MIT OR Apache-2.0 (*)`."""
 
@@ -160,7 +168,7 @@ class Release:
             "Maintainer: The Hearth authors",
             f"Installed-Size: {size_kb}",
             f"Depends: {', '.join(depends)}",
-            "Suggests: libibverbs1, librdmacm1, ibverbs-providers",
+            "Recommends: libibverbs1, librdmacm1, ibverbs-providers",
             "Section: net",
             "Priority: optional",
             f"Description: {DESCRIPTION}",
@@ -294,7 +302,7 @@ class Release:
 
         debs = []
         # glibc loads libgcc to end threads.
-        for package in sorted({"libc6", "libgcc-s1", "busybox", *self.libraries}):
+        for package in sorted({"libc6", "libgcc-s1", "busybox", *RDMA_PACKAGES, *self.libraries}):
             description = run("apt-cache", *apt_options, "show", "--no-all-versions", package)
             version = re.search(r"^Version: (.*)$", description, re.MULTILINE)[1]
             deb = cache / f"{package}_{version.replace(':', '%3a')}_{self.debian_architecture}.deb"
@@ -338,13 +346,15 @@ class Release:
                 archive.add(entry, entry.name, filter=self._normalize)
 
     def _normalize(self, entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        """Gives an entry of an archive an owner and a time that do not depend on the host of the build."""
+        """Gives an entry of an archive an owner, a time and capabilities that do not depend on the host of the build."""
         owner = IMAGE_USER if entry.name in IMAGE_FOLDERS else 0
         entry.uid = owner
         entry.gid = owner
         entry.uname = ""
         entry.gname = ""
         entry.mtime = self.time_s
+        if entry.name == "usr/bin/hearthd":
+            entry.pax_headers["SCHILY.xattr.security.capability"] = LOCK_CAPABILITY
         return entry
 
 

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! client                                              node
-//! BlockBuf ◄── Transport ◄── TCP, TLS, RDMA ──► serve_* ──► BlockService ──► block store
+//! BlockBuf ◄── Transport ◄── TCP or RDMA ─────► serve_* ──► BlockService ──► block store
 //!                            shared memory
 //! ```
 //!
 //! A client opens a [`Connection`], which implements [`Transport`]. A node implements [`BlockService`] over its store
-//! and passes it to [`serve_tcp`], [`serve_tls`], [`serve_rdma`] or [`serve_shm`]. This crate stores no blocks and
+//! and passes it to [`serve_tcp`], [`serve_rdma`] or [`serve_shm`]. This crate stores no blocks and
 //! retries no request.
 //!
 //! ```
@@ -38,7 +38,7 @@
 //! # Modules
 //! - `transport`, `service`: the traits of the two ends, with their requests and results
 //! - [`session`]: the state of a client's requests and the verification of answers, without I/O
-//! - `connection`: frames over any byte stream: client, server, flow control, and the four transports
+//! - `connection`: frames over any byte stream: client, server, TLS, flow control, and the three transports
 //! - `buffer`: memory that blocks are received into
 //! - `shm`, `rdma`, `gpu`: memory shared within a host, transfers by RDMA devices, copies to and from GPUs
 //! - `drivers`: safe wrappers of the CUDA driver API and the RDMA verbs
@@ -67,7 +67,6 @@ pub use buffer::{BlockBuf, EngineBuf};
 pub use connection::transports::rdma::serve_rdma;
 pub use connection::transports::shm::serve_shm;
 pub use connection::transports::tcp::{serve_tcp, serve_tcp_with_timeouts};
-pub use connection::transports::tls::serve_tls;
 pub use connection::{
     AcceptGuard, ConnectError, Connection, ConnectionError, ConnectionOptions, ConnectionOwner,
     ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes, TransferMemory, TransportKind,
@@ -80,10 +79,12 @@ pub use gpu::{
 pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 pub use rdma::{
     DeviceNames, ParseDevicesError, RdmaClass, RdmaDevices, RdmaListener, RdmaRoute, RdmaRoutes, VerbsError,
-    measure_rdma_writes, split_rdma_addresses,
+    has_rdma_device, measure_rdma_writes, split_rdma_addresses,
 };
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
-pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};
+pub use shm::{
+    Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, bounce_bytes_max, default_socket_dir, socket_path,
+};
 pub use topology::{Locality, Proximity};
 pub use transport::{
     BlockMetadata, GetCompletion, GetItem, GetStream, PeerInfo, PutAck, PutCompletion, PutItem, PutStream,

@@ -1,12 +1,11 @@
 //! Server API of the fabric: the block store of a node, as the transports use it.
 
 use std::future::Future;
-use std::net::SocketAddr;
 use std::time::Instant;
 
 use hearth_proto::frame::{BlockStatus, CopyHead, RequestTrace, TierBits};
 use hearth_proto::{AckLevel, BlockKey, Generation, NamespaceId, Retention, Tier, Urgency};
-use hearth_tls::CertificateRole;
+use hearth_tls::{CertificateRole, Tls};
 
 use crate::shm::Arena;
 use crate::transport::{PeerInfo, PutAck};
@@ -71,13 +70,11 @@ pub struct RequestSummary {
     pub failure: Option<BlockStatus>,
 }
 
-/// Identity of the peer of a connection, as far as the transport knows it.
+/// Identity of the peer of a connection. It does not depend on the transport (INV-CALLER).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A peer at this network address.
-    Remote(SocketAddr),
-    /// A process on this host that may open the node's socket.
-    SameHost,
+    /// Any peer of a service without TLS.
+    Anonymous,
     /// A peer with this role in its certificate.
     Certified(CertificateRole),
 }
@@ -88,8 +85,16 @@ impl Caller {
     /// peer may.
     pub const fn may_copy(&self) -> bool {
         match self {
-            Self::Remote(_) | Self::SameHost => true,
+            Self::Anonymous => true,
             Self::Certified(role) => matches!(role, CertificateRole::Node),
+        }
+    }
+
+    /// Returns the name of the namespace to which the peer is confined; `None` for the default namespace.
+    pub(crate) fn tenant(&self) -> Option<&str> {
+        match self {
+            Self::Anonymous => None,
+            Self::Certified(role) => role.tenant(),
         }
     }
 }
@@ -112,6 +117,12 @@ pub trait BlockService: Send + Sync + 'static {
     /// Returns the identity of this node. It is read for every get, so that a new incarnation fences requests at once.
     fn peer_info(&self) -> PeerInfo;
 
+    /// Returns the certificates of the node, if it has any. Every transport then serves only callers with a certificate of
+    /// the cluster (INV-CALLER).
+    fn tls(&self) -> Option<&Tls> {
+        None
+    }
+
     /// Returns the namespace of a caller, or the reason why it is refused, which the caller receives.
     ///
     /// The namespace depends on the caller's identity, never on data that the caller sends. The server calls this
@@ -126,7 +137,7 @@ pub trait BlockService: Send + Sync + 'static {
     /// Returns the memory that leases lie in, if clients on this host may read it. It is called once for each
     /// connection.
     ///
-    /// Clients can read all of it, whatever their namespace. Return an arena only if every caller may read every block.
+    /// Callers of the default namespace can read all of it. Tenants never receive it (INV-TENANT).
     fn arena(&self) -> Option<Arena<'_>> {
         None
     }

@@ -119,7 +119,10 @@ def test_a_child_has_no_socket_on_which_an_arena_can_still_arrive(node: Node, bl
             assert connection.recv(64).startswith(b"HRTHshm")
 
             def ends_with_the_parents_deadline() -> None:
-                assert connection.recv(1) == b""
+                # Without requested events, `poll` reports only that the last copy of the other end was closed.
+                closing = select.poll()
+                closing.register(connection, 0)
+                assert closing.poll(30_000)
 
             check_in_fork(ends_with_the_parents_deadline)
 

@@ -63,7 +63,7 @@ def test_the_self_test_of_a_worker_passes(hearthd: Path, tmp_path: Path):
 
     rdma = os.environ.get("HEARTH_TEST_RDMA")
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in {"HEARTH_RDMA_LISTEN": rdma, "HEARTH_RDMA_TRUSTED": "true"}.items() if rdma else ():
+        for name, value in {"HEARTH_RDMA_LISTEN": rdma, "HEARTH_INSECURE": "true"}.items() if rdma else ():
             patch.setenv(name, value)
         node = start_node(hearthd, tmp_path / "node")
     try:

@@ -277,7 +277,7 @@ def check_local_node(options: argparse.Namespace, *, has_rdma: bool) -> dict[str
     with tempfile.TemporaryDirectory() as folder:
         os.environ["HEARTH_SOCKET_DIR"] = folder
         if has_rdma:
-            os.environ |= {"HEARTH_RDMA_LISTEN": f"0.0.0.0:{free_port()}", "HEARTH_RDMA_TRUSTED": "true"}
+            os.environ |= {"HEARTH_RDMA_LISTEN": f"0.0.0.0:{free_port()}", "HEARTH_INSECURE": "true"}
         case_bytes = options.gpus * BLOCK_COUNT * options.block_bytes
         capacity_mib = 256 + 4 * case_bytes // 2**20
         node = start_node(

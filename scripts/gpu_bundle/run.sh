@@ -9,12 +9,10 @@ has_rdma() { grep -qs ACTIVE /sys/class/infiniband/*/ports/*/state; }
 
 if [ "${1:-}" = serve ]; then
   address="${2:?name the IP address of this host}"
-  rdma=()
-  if has_rdma; then rdma=(--rdma-listen 0.0.0.0:7413 --rdma-trusted); fi
   folder="$(mktemp -d)"
   trap 'rm -rf "$folder"' EXIT
   ./hearthd --data-dir "$folder" --listen "$address:7410" --data-listen "$address:7411" --http-listen 127.0.0.1:7412 \
-    --host-capacity 4GiB --nvme-capacity 0 --socket-dir off --insecure "${rdma[@]}"
+    --host-capacity 4GiB --nvme-capacity 0 --socket-dir off --insecure
   exit
 fi
 

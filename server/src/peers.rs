@@ -1,6 +1,6 @@
 //! Connections to the block services of other nodes.
 //!
-//! Every node is reached by TCP or TLS. Copies use RDMA instead if both nodes have it, over two devices in turns.
+//! Every node is reached by TCP. Copies use RDMA instead if both nodes have it, over two devices in turns.
 //! Each peer has another pair, so that a node uses all its devices. A *rail* is the connection over one pair of devices.
 
 use std::hash::{BuildHasher, RandomState};
@@ -113,7 +113,7 @@ impl BlockPeer {
         }
     }
 
-    /// Returns the TCP or TLS connection to this peer, and opens it if necessary. Returns `None` if that fails or the
+    /// Returns the TCP connection to this peer, and opens it if necessary. Returns `None` if that fails or the
     /// deadline passes.
     pub(crate) async fn connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
         let connecting = self.reuse_or_connect(cluster, deadline);
@@ -131,9 +131,7 @@ impl BlockPeer {
             return Some(connection.clone());
         }
 
-        let options =
-            ConnectionOptions { cluster: Some(cluster.cluster_id()), ..ConnectionOptions::default() };
-        let connection = match Connection::network(&self.address, cluster.tls(), options, deadline).await {
+        let connection = match Connection::tcp(&self.address, connection_options(cluster), deadline).await {
             Ok(connection) => connection,
             Err(error) => {
                 tracing::debug!(node = %self.node, %error, "cannot connect to the block service of another node");
@@ -173,10 +171,9 @@ impl BlockPeer {
     async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {
-            cluster: Some(cluster.cluster_id()),
             memory: own_rails.memory,
             rdma_class: own_rails.class,
-            ..ConnectionOptions::default()
+            ..connection_options(&cluster)
         };
         drop(cluster);
 
@@ -217,5 +214,14 @@ impl BlockPeer {
                 false
             }
         }
+    }
+}
+
+/// Returns the options of all connections to other nodes.
+fn connection_options(cluster: &Cluster) -> ConnectionOptions {
+    ConnectionOptions {
+        cluster: Some(cluster.cluster_id()),
+        tls: cluster.tls().cloned(),
+        ..ConnectionOptions::default()
     }
 }

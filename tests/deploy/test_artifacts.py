@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
+from test_chart import RDMA, pod_templates, render
 
 from hearth_testkit import Node
 
@@ -83,7 +84,7 @@ def test_the_bill_of_materials_is_valid_and_names_what_is_linked(dist):
     text = only(dist, "*.cdx.json").read_text()
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
     names = {component["name"] for component in json.loads(text)["components"]}
-    assert {"librocksdb-sys", "openraft", "rustls", "libc6", "busybox"} <= names
+    assert {"librocksdb-sys", "openraft", "rustls", "libc6", "busybox", "librdmacm1"} <= names
     assert "proptest" not in names
 
 
@@ -131,6 +132,24 @@ def test_the_unit_of_the_package_is_valid_and_hardened_and_starts_a_node(dist, t
     (start,) = (line for line in unit.read_text().splitlines() if line.startswith("ExecStart="))
     with running_node(shlex.split(start.removeprefix("ExecStart=")), {}, tmp_path):
         assert list((tmp_path / "run/hearth").iterdir()), "the socket is in the runtime directory"
+
+
+@pytest.mark.skipif("LAB" not in os.environ, reason="needs the emulated machine: make test-lab-image")
+def test_the_image_serves_a_tenant_over_rdma_with_the_values_of_the_chart(dist, tmp_path):
+    manifests = render(RDMA)
+    pod = pod_templates(manifests)[1]["spec"]
+    context = pod["securityContext"] | pod["containers"][0]["securityContext"]
+    (tmp_path / "context.json").write_text(json.dumps(context))
+    (tmp_path / "config").mkdir()
+    for name, text in manifests["ConfigMap", "hearth"]["data"].items():
+        (tmp_path / "config" / name).write_text(text)
+    with tarfile.open(only(dist, "*.oci.tar")) as archive:
+        archive.extractall(tmp_path / "oci")
+    layer = max((tmp_path / "oci/blobs/sha256").iterdir(), key=lambda blob: blob.stat().st_size)
+
+    guest = ["/usr/bin/python3", ROOT / "tests/lab/guest/image.py", layer, tmp_path]
+    boot = [ROOT / "tests/lab/boot.sh", os.environ["LAB"], "--", *guest]
+    subprocess.run(boot, check=True, env=os.environ | {"LAB_MEMORY_MIB": "3072"})
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the root folder")

@@ -45,7 +45,7 @@ ALL_OPTIONS = {
     "tls": {"issuerRef": {"kind": "ClusterIssuer", "name": "company"}, "engineNamespaces": ["default", "team-a"]},
     "networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.0/16"}}]},
     "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
-    "settings": {"rdma_listen": "0.0.0.0:7403", "rdma_trusted": True, "log_level": "debug", "remove_down_after_s": 8_640_000},
+    "settings": {"rdma_listen": "0.0.0.0:7403", "rdma_unencrypted": True, "log_level": "debug", "remove_down_after_s": 8_640_000},
     "extraEnv": [{"name": "OTEL_SERVICE_NAME", "value": "hearth"}],
     "podLabels": {"team": "inference"},
     "podAnnotations": {"note": "1"},
@@ -59,6 +59,8 @@ FEWEST_OPTIONS = {
     "serviceMonitor": {"enabled": True},
 }
 VOLUME_CLAIMS = {"storage": {"volumeClaim": {"enabled": True, "storageClassName": "nvme"}}, "serviceMonitor": {"enabled": True}}
+
+RDMA = yaml.safe_load((CHART / "values-rdma.yaml").read_text())
 
 Manifests = dict[tuple[str, str], dict]
 """Objects by kind and name."""
@@ -98,7 +100,9 @@ def storage_resources(**storage: object) -> dict:
 
 
 @pytest.mark.parametrize("version", ["1.27", "1.37"])
-@pytest.mark.parametrize("values", [{}, ALL_OPTIONS, FEWEST_OPTIONS, VOLUME_CLAIMS], ids=["default", "all", "fewest", "claims"])
+@pytest.mark.parametrize(
+    "values", [{}, ALL_OPTIONS, FEWEST_OPTIONS, VOLUME_CLAIMS, RDMA], ids=["default", "all", "fewest", "claims", "rdma"]
+)
 def test_objects_match_their_schemas(values: dict, version: str) -> None:
     for (kind, _), item in render(values, "--kube-version", version).items():
         if model := CUSTOM_KINDS.get(kind):
@@ -147,6 +151,23 @@ def test_only_the_container_that_assigns_host_paths_has_a_capability() -> None:
             assert ("api" in [mount["name"] for mount in container["volumeMounts"]]) == (container["name"] == "zone")
     assert privileged == {"chown": {"drop": ["ALL"], "add": ["CHOWN"]}}
     assert all("initContainers" not in template["spec"] for template in pod_templates(render(FEWEST_OPTIONS)))
+
+
+def test_the_values_for_rdma_give_only_storage_nodes_the_devices_and_one_capability() -> None:
+    manifests = render(RDMA)
+    voter, storage = (template["spec"]["containers"][0] for template in pod_templates(manifests))
+    assert storage["resources"]["limits"][RDMA["storage"]["rdmaResource"]] == 1
+    assert storage["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
+    assert tomllib.loads(manifests["ConfigMap", "hearth"]["data"]["hearthd.toml"]) == {"rdma_unencrypted": True}
+    assert voter == pod_templates(render({}))[0]["spec"]["containers"][0]
+
+
+def test_the_memory_limit_grows_with_the_page_tables_and_the_processors() -> None:
+    def margin_mib(arena_gib: int, cpus: int) -> int:
+        return int(storage_resources(hostCapacity=f"{arena_gib}Gi", cpus=cpus)["limits"]["memory"][:-2]) - 1024 * arena_gib
+
+    assert margin_mib(1124, 8) - margin_mib(100, 8) == 2048
+    assert margin_mib(100, 136) - margin_mib(100, 8) == 1024
 
 
 def test_the_monitor_selects_the_services_and_the_budget_the_voters() -> None:
@@ -273,7 +294,7 @@ def test_only_settings_that_need_a_restart_replace_the_gateway() -> None:
         ({"settings": {"log_level": "verbose"}}, "log_level"),
         ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
         ({"extraEnv": [{"name": "A", "value": 1}]}, "extraEnv"),
-        ({"settings": {"rdma_listen": "0.0.0.0:7403"}}, "settings.rdma_trusted=true"),
+        ({"storage": {"rdmaResource": "rdma/hca"}}, "settings.rdma_unencrypted=true"),
         ({"gateway": GATEWAY | {"apiKeysSecret": ""}}, "set gateway.apiKeysSecret or gateway.settings.tenants"),
         ({"gateway": GATEWAY | {"settings": {}}}, "set gateway.settings.engine"),
         ({"gateway": GATEWAY | {"settings": {"listen_tls_dir": "/tls"}}}, "listen_tls_dir"),

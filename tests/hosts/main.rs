@@ -2,6 +2,7 @@
 //! and what happens if a NIC refuses or fails.
 
 mod bundle;
+mod callers;
 mod faults;
 mod local_node;
 mod nics;

@@ -12,7 +12,7 @@ use hearth_proto::{AckLevel, NodeId, Tier};
 use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu, node_on};
 use crate::worker::{BLOCK_BYTES, BLOCKS, SHORT_IDLE_VARIABLE, Worker};
 
-/// Starts a worker for each GPU of a host, and verifies that each uses its own NIC and another NIC of the node.
+/// Starts a worker for each GPU of a host, and verifies that each uses its own NIC and that NIC's counterpart at the node.
 async fn assert_each_gpu_uses_its_own_nic(node_kind: HostKind, engine_kind: HostKind) {
     let scenario = Scenario::start_with(node_kind.describe(1), engine_kind.describe(2), &[]).await;
     let gpus = &scenario.engine_host.description.visible_gpus;
@@ -30,7 +30,8 @@ async fn assert_each_gpu_uses_its_own_nic(node_kind: HostKind, engine_kind: Host
         assert_eq!(worker.warnings(), [""; 0]);
     }
     let node = scenario.node_process_id();
-    assert_eq!(scenario.nics_of(node, is_sending).len(), gpus.len());
+    let counterparts: Vec<String> = gpus.iter().map(|position| format!("mlx5_{position}")).collect();
+    assert_eq!(scenario.nics_of(node, is_sending), counterparts, "rails may be separate in one subnet");
     assert_eq!(scenario.queue_pairs_of(node), gpus.len());
     assert!(
         !scenario.nics_of(node, |_| true).contains(&"mlx5_8".to_owned()),

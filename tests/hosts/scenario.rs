@@ -81,6 +81,6 @@ pub(crate) fn is_sending(activity: NicActivity) -> bool {
 
 /// Returns the options of a node that uses all RDMA devices of a host, with additional flags.
 pub(crate) fn node_on(host: &FakeHost, flags: &[&str]) -> NodeOptions {
-    let flags = [&["--rdma-trusted", "--rdma-listen", "0.0.0.0:7403"][..], flags].concat();
+    let flags = [&["--insecure", "--rdma-listen", "0.0.0.0:7403"][..], flags].concat();
     NodeOptions { environment: host.environment(), ..NodeOptions::minimal(&flags) }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hearth_client::{
     BlockBuf, Client, ClientConfig, DeviceMemory, EngineBuf, GetOptions, GetResult, Gpu, GpuPath, GpuProbe,
-    PageRun, PagedCache, ProcessCounters, ScatterList, TransportKind,
+    PageRun, PagedCache, ProcessCounters, ScatterList, TLS_DIR_VARIABLE, Tls, TransportKind,
 };
 use hearth_fake_cuda::FakeCuda;
 use hearth_fake_host::FakeHost;
@@ -61,12 +61,17 @@ impl Worker {
         cluster: &TestCluster,
         variables: &[(&str, &str)],
     ) -> Self {
-        let log_path = cluster.folder().join(format!("{}-gpu-{gpu}.log", host.name()));
+        Self::start_at(host, gpu, &cluster.seeds(0)[0], variables)
+    }
+
+    /// Starts a worker like [`Self::start`], for the node with the gRPC address `seed`.
+    pub(crate) fn start_at(host: &FakeHost, gpu: usize, seed: &str, variables: &[(&str, &str)]) -> Self {
+        let log_path = host.root().join(format!("gpu-{gpu}.log"));
         let mut process = Command::new(std::env::current_exe().expect("a test has a file"))
             .args(["worker::serves_loads", "--exact", "--ignored", "--nocapture"])
             .envs(host.environment())
             .envs(variables.iter().copied())
-            .env(SEED_VARIABLE, &cluster.seeds(0)[0])
+            .env(SEED_VARIABLE, seed)
             .env(GPU_VARIABLE, gpu.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -146,6 +151,8 @@ async fn serves_loads() {
     let gpu = Gpu::open(ordinal, 8 << 20).expect("the host has the GPU");
     let mut config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([seed_node]) };
     config.socket_dir = std::env::var_os(LOCAL_NODE_VARIABLE).map(PathBuf::from);
+    config.tls =
+        std::env::var_os(TLS_DIR_VARIABLE).map(|dir| Tls::read(dir.as_ref()).expect("valid certificates"));
     if std::env::var_os(SHORT_IDLE_VARIABLE).is_some() {
         config.idle_timeout = Duration::from_millis(100);
     }

@@ -4,6 +4,8 @@
 
 #[path = "../../fabric/tests/rdma/cable.rs"]
 mod cable;
+#[path = "../hosts/callers/matrix.rs"]
+mod matrix;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 use cable::Cable;
 use hearth_client::{Client, ClientConfig, PrefetchResult, PrefetchTarget, RdmaDevices, TransportKind};
 use hearth_harness::blocks::{ChainGetResult, chain, get_all, put_all};
-use hearth_harness::{ClusterOptions, NodeOptions, TestCluster, free_port, http_get};
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster, TlsNode, free_port, http_get};
 use hearth_proto::limits::{DEADLINE_GRACE_MS, SLAB_DATA_OFFSET_BYTES};
 use hearth_proto::{AckLevel, NodeId, Tier};
 
@@ -176,6 +178,15 @@ macro_rules! lab {
 mod gpu;
 
 lab! {
+    async fn every_transport_makes_the_same_decisions() {
+        let options = NodeOptions::minimal(&["--rdma-unencrypted", "--rdma-listen", NODE]);
+        let mut node = TlsNode::new(options).expect("a folder");
+        node.launch(STARTUP_TIMEOUT).await.expect("the node starts");
+        let matrix = matrix::Matrix { node: &node, rdma_address: NODE, rdma_source: CLIENT.into(), memory: Default::default() };
+        matrix.check_decisions().await;
+        matrix.check_expiry(20).await;
+    }
+
     async fn rdma_moves_blocks_between_nvme_and_client_memory() {
         let mut cluster = start().await;
         let writer = client(&cluster).await;
@@ -251,7 +262,7 @@ lab! {
     async fn nodes_copy_blocks_over_all_rails_without_registrations() {
         let node = |index| NodeOptions {
             host_capacity: "128MiB".into(),
-            extra: ["--rdma-trusted", "--rdma-listen", ["10.8.0.1:7403,10.9.0.1:7403", NODE_RAILS][index]]
+            extra: ["--insecure", "--rdma-listen", ["10.8.0.1:7403,10.9.0.1:7403", NODE_RAILS][index]]
                 .map(str::to_owned)
                 .into(),
             ..NodeOptions::production()
@@ -294,7 +305,7 @@ lab! {
             let status = limited.env(SEED_VARIABLE, &cluster.seeds(0)[0]).status().await;
             return assert!(status.expect("the lab has util-linux").success());
         };
-        let extra = ["--rdma-trusted", "--rdma-listen", "10.9.0.2:7403"].map(str::to_owned).into();
+        let extra = ["--insecure", "--rdma-listen", "10.9.0.2:7403"].map(str::to_owned).into();
         let node = NodeOptions { extra, ..NodeOptions::production() };
         let options = ClusterOptions { nodes: 1, node, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
         let cluster = TestCluster::start(options).await.expect("the node starts");

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use hearth_proto::limits::FILE_CHECK_INTERVAL;
-use rustls::ClientConnection;
+use rustls::CommonState;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use crate::refusal::NODE_CERTIFICATE;
-use crate::{Tls, node_name};
+use crate::{CertificateRefusal, CertificateRole, Tls, node_name};
 
 /// A TLS connection to a node. Reads and writes fail with a [`CertificateRefusal`](crate::CertificateRefusal) if either
 /// end refuses the certificate of the other one.
@@ -35,22 +35,36 @@ pub struct NodeCertificate {
 }
 
 impl ClientStream {
-    pub(crate) fn new(tls: Tls, address: Option<SocketAddr>, stream: TlsStream<TcpStream>) -> Self {
-        let (_, connection) = stream.get_ref();
-        let chain = connection.peer_certificates().unwrap_or_default().to_vec();
-        Self { stream, node: NodeCertificate { tls, address, chain, verified_at: Instant::now() } }
-    }
-
-    /// Returns the parts of the connection. The caller calls [`NodeCertificate::verify`] before it writes.
-    pub fn into_parts(self) -> (TcpStream, ClientConnection, NodeCertificate) {
-        let (socket, connection) = self.stream.into_inner();
-        (socket, connection, self.node)
+    pub(crate) fn new(stream: TlsStream<TcpStream>, node: NodeCertificate) -> Self {
+        Self { stream, node }
     }
 
     /// Waits for the first bytes of the node, and leaves them for the next read.
     pub(crate) async fn readable(&mut self) -> io::Result<()> {
         self.stream.fill_buf().await.map_err(|error| self.node.report(error))?;
         Ok(())
+    }
+}
+
+impl Tls {
+    /// Returns the certificate of the peer at `address`, after the handshake of a connection that this process has opened.
+    ///
+    /// # Errors
+    /// The certificate lacks the role of a node. The handshake verifies only the authority and the DNS name.
+    pub fn node_certificate(
+        &self,
+        connection: &CommonState,
+        address: Option<SocketAddr>,
+    ) -> io::Result<NodeCertificate> {
+        let chain = connection.peer_certificates().unwrap_or_default().to_vec();
+        let role = chain.first().map(CertificateRole::from_certificate);
+        if role != Some(Ok(CertificateRole::Node)) {
+            let problem = "lacks the role of a node; issue one with the URI hearth://node";
+            let refusal = CertificateRefusal { subject: NODE_CERTIFICATE, problem };
+            self.0.warnings.warn(refusal, address);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, refusal));
+        }
+        Ok(NodeCertificate { tls: self.clone(), address, chain, verified_at: Instant::now() })
     }
 }
 

@@ -52,7 +52,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
@@ -273,31 +273,33 @@ impl Tls {
         let peer = stream.peer_addr().ok();
         let connected = connector.connect(node_name(), stream).await;
         let stream = connected.map_err(|error| self.report(NODE_CERTIFICATE, peer, error))?;
-
-        // The handshake has verified the authority and the DNS name, but not the role.
         let (_, connection) = stream.get_ref();
-        let chain = connection.peer_certificates().unwrap_or_default();
-        let role = chain.first().map(CertificateRole::from_certificate);
-        if role != Some(Ok(CertificateRole::Node)) {
-            let problem = "lacks the role of a node; issue one with the URI hearth://node";
-            let refusal = CertificateRefusal { subject: NODE_CERTIFICATE, problem };
-            self.0.warnings.warn(refusal, peer);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, refusal));
-        }
-        Ok(ClientStream::new(self.clone(), peer, stream))
+        let node = self.node_certificate(connection, peer)?;
+        Ok(ClientStream::new(stream, node))
     }
 
-    /// Performs the TLS handshake with a client or node that connected.
+    /// Returns the client's end of a TLS connection, whose bytes the caller carries over any stream. After the handshake,
+    /// the caller must call [`Tls::node_certificate`].
     ///
     /// # Errors
-    /// The connection fails, or the peer has no valid certificate of this cluster. A refused certificate is also logged.
-    ///
-    /// *Cancel safety*: dropping the future closes the connection.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<ServerStream> {
+    /// The system provides no random numbers.
+    pub fn client_connection(&self) -> io::Result<Connection> {
         self.refresh();
-        let acceptor = self.current().server.clone();
-        let peer = stream.peer_addr().ok();
-        acceptor.accept(stream).await.map_err(|error| self.report(CLIENT_CERTIFICATE, peer, error))
+        let config = Arc::clone(self.current().client.config());
+        let connection = ClientConnection::new(config, node_name()).map_err(io::Error::other)?;
+        Ok(connection.into())
+    }
+
+    /// Returns the node's end of a TLS connection, whose bytes the caller carries over any stream. Its handshake succeeds
+    /// only with a client that has a valid certificate of this cluster.
+    ///
+    /// # Errors
+    /// The TLS library refuses its configuration.
+    pub fn server_connection(&self) -> io::Result<Connection> {
+        self.refresh();
+        let config = Arc::clone(self.current().server.config());
+        let connection = ServerConnection::new(config).map_err(io::Error::other)?;
+        Ok(connection.into())
     }
 
     /// Performs the TLS handshake with a peer that may have no certificate.
@@ -513,7 +515,7 @@ mod tests {
             let stream =
                 TcpStream::connect(listener.local_addr().expect("an address")).await.expect("it listens");
             let (accepted, _) = listener.accept().await.expect("a connection");
-            let (connected, _accepted) = tokio::join!(tls.connect(stream), tls.accept(accepted));
+            let (connected, _accepted) = tokio::join!(tls.connect(stream), tls.accept_optional(accepted));
             match connected {
                 Ok(_) => assert!(is_accepted, "{uri}"),
                 Err(error) => assert!(!is_accepted && error.to_string().contains("hearth://node"), "{error}"),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use rustls::CommonState;
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -26,11 +27,16 @@ impl PeerCertificate {
     /// Returns the certificate of the peer of a connection; `None` if it showed none.
     pub fn from_stream(stream: &ServerStream) -> Option<Self> {
         let (socket, connection) = stream.get_ref();
+        Self::from_connection(connection, socket.peer_addr().ok())
+    }
+
+    /// Returns the certificate that the peer at `address` has shown in a finished handshake; `None` if it showed none.
+    pub fn from_connection(connection: &CommonState, address: Option<SocketAddr>) -> Option<Self> {
         let chain = connection.peer_certificates()?;
         let end_entity = chain.first()?;
         Some(Self {
             role: CertificateRole::from_certificate(end_entity),
-            address: socket.peer_addr().ok(),
+            address,
             chain: chain.iter().map(|certificate| certificate.clone().into_owned()).collect(),
             expires_at: expiry_of(end_entity),
         })

@@ -65,8 +65,13 @@ impl Tls {
     /// Replaces the error of a connection to a node by a [`CertificateRefusal`] if a certificate is its cause.
     ///
     /// In TLS 1.3, a client learns that its certificate is refused only when it reads after the handshake.
-    pub fn explain_error(&self, error: io::Error) -> io::Error {
-        self.report(NODE_CERTIFICATE, None, error)
+    pub fn explain_error(&self, node: Option<SocketAddr>, error: io::Error) -> io::Error {
+        self.report(NODE_CERTIFICATE, node, error)
+    }
+
+    /// Replaces the error of a client's handshake by a [`CertificateRefusal`] if a certificate is its cause, and logs it.
+    pub fn explain_accept_error(&self, client: Option<SocketAddr>, error: io::Error) -> io::Error {
+        self.report(CLIENT_CERTIFICATE, client, error)
     }
 
     /// Explains and logs an error if a certificate is its cause. `subject` names the certificate of the peer.

@@ -162,7 +162,7 @@ impl GpuBench {
         rdma_address: Option<SocketAddr>,
     ) -> anyhow::Result<Self> {
         let extra = match rdma_address {
-            Some(address) => vec!["--rdma-trusted".into(), "--rdma-listen".into(), address.to_string()],
+            Some(address) => vec!["--insecure".into(), "--rdma-listen".into(), address.to_string()],
             None => Vec::new(),
         };
         let node = NodeOptions {

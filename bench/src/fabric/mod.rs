@@ -13,7 +13,7 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use hearth_fabric::{BlockBuf, Connection, ConnectionOptions, default_socket_dir, socket_path};
-use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, TestCluster, TlsNode};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_workload::{Figure, Goal};
 use serde_json::json;
@@ -38,6 +38,10 @@ const COPIED_OUT: &str = "copied out";
 const READ_IN_PLACE: &str = "read in place";
 /// Goal for gets through shared memory, as a share of the rate of `memcpy`.
 const SHM_GOAL: f64 = 0.8;
+/// Goal for gets through shared memory with certificates, as a share of their rate without.
+const TLS_GOAL: f64 = 0.95;
+/// Goal for a tenant's gets through shared memory, as a share of the bytes that `memcpy` copies in the same CPU time.
+const TENANT_GOAL: f64 = 0.4;
 /// Goal for TCP with blocks of at least [`TCP_GOAL_BYTES_MIN`], as a share of the rate of a bare stream.
 const TCP_GOAL: f64 = 0.8;
 const TCP_GOAL_BYTES_MIN: usize = 256 << 10;
@@ -69,6 +73,8 @@ pub(crate) struct FabricArgs {
 enum FabricPart {
     /// Shared memory, compared with `memcpy`.
     Shm,
+    /// Shared memory with certificates: the default namespace compared with a node without TLS, and a tenant with `memcpy`.
+    Tls,
     /// TCP, compared with a bare stream.
     Tcp,
     /// Every path to and from a GPU, compared with `cudaMemcpy`, a bare RDMA write and copies by the CPU.
@@ -91,6 +97,9 @@ pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<Verdict> {
         let cluster = start_node().await?;
         measure_shm(&args, &cluster, &mut results).await?;
     }
+    if args.part.contains(&FabricPart::Tls) {
+        measure_tls(&args, &mut results).await?;
+    }
     if args.part.contains(&FabricPart::Tcp) {
         let cluster = start_node().await?;
         measure_tcp(&args, &cluster, &mut results).await?;
@@ -105,9 +114,11 @@ pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<Verdict> {
 
 /// Starts a cluster of one node without a disk.
 async fn start_node() -> anyhow::Result<TestCluster> {
-    let node =
-        NodeOptions { host_capacity: "1GiB".into(), nvme_capacity: "0".into(), ..NodeOptions::production() };
-    TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() }).await
+    TestCluster::start(ClusterOptions { nodes: 1, node: node_options(), ..ClusterOptions::default() }).await
+}
+
+fn node_options() -> NodeOptions {
+    NodeOptions { host_capacity: "1GiB".into(), nvme_capacity: "0".into(), ..NodeOptions::production() }
 }
 
 impl FabricArgs {
@@ -206,6 +217,66 @@ fn shm_figure(measured: &[TransferResult], side: &str) -> anyhow::Result<Figure>
     let ours = find_result(measured, side, TransferDirection::Get)?;
     let name = format!("shm, get {side}, {} KiB", ours.block_bytes >> 10);
     Ok(Figure::new(name, "GB/s", ours.gb_per_s).with_peer("memcpy", memcpy.gb_per_s))
+}
+
+/// Measures what certificates cost a get through shared memory, for each block size.
+async fn measure_tls(args: &FabricArgs, results: &mut FabricResults) -> anyhow::Result<()> {
+    let plain_cluster = start_node().await?;
+    let mut node = TlsNode::new(node_options())?;
+    node.launch(TIMEOUT).await?;
+    let callers = [
+        ("without TLS", connect_shm(&plain_cluster).await?),
+        ("default namespace", connect_shm_as(&node, TlsNode::ENGINE).await?),
+        ("tenant", connect_shm_as(&node, TlsNode::TENANT).await?),
+    ];
+
+    for (index, plan) in args.plans()?.into_iter().enumerate() {
+        // All block sizes share the nodes, so each set of blocks needs a seed of its own.
+        let seed = 300 + 10 * index as u64;
+        let stored = TestBlocks::new(seed, plan.stored_blocks, plan.block_bytes);
+        let new = TestBlocks::new(seed + 1, plan.stored_blocks, plan.block_bytes);
+        let mut sides: Vec<Box<dyn BlockTransport + '_>> =
+            vec![Box::new(limits::Memcpy::new(stored.clone()))];
+        for (name, caller) in &callers {
+            let filled = HearthTransport::fill(
+                name,
+                caller.clone(),
+                stored.clone(),
+                new.clone(),
+                BlockBuf::with_capacity,
+            );
+            sides.push(Box::new(filled.await?));
+        }
+
+        let measured = compare(&mut sides, &plan).await?;
+        for side in &mut sides {
+            results.wrong_blocks += side.take_wrong_blocks();
+        }
+        let gets = |side| find_result(&measured, side, TransferDirection::Get);
+        let size = format!("{} KiB", plan.block_bytes >> 10);
+        let with_tls =
+            Figure::new(format!("shm with TLS, get, {size}"), "GB/s", gets("default namespace")?.gb_per_s);
+        let with_tls = with_tls.with_peer("without TLS", gets("without TLS")?.gb_per_s);
+        results.figures.push(with_tls.with_goal(Goal::RatioAtLeast(TLS_GOAL)));
+        let tenant = Figure::new(
+            format!("shm of a tenant, get, {size}"),
+            "GB per CPU second",
+            gets("tenant")?.gb_per_cpu_s,
+        );
+        let tenant = tenant.with_peer("memcpy", gets("memcpy")?.gb_per_cpu_s);
+        results.figures.push(tenant.with_goal(Goal::RatioAtLeast(TENANT_GOAL)));
+        results.shm.extend(measured);
+    }
+    Ok(())
+}
+
+/// Connects to the socket of a node with TLS, with the role in `uri`.
+async fn connect_shm_as(node: &TlsNode, uri: &str) -> anyhow::Result<NodeConnection> {
+    let options = ConnectionOptions { tls: Some(node.tls(uri)?), ..ConnectionOptions::default() };
+    let socket = socket_path(&node.socket_dir(), &node.data_address());
+    let connection = Connection::shm(&socket, options, Instant::now() + TIMEOUT).await?;
+    let process_id = node.process.process_id().context("the node has ended")?;
+    Ok(NodeConnection { connection, process_id })
 }
 
 /// Compares gets and puts through TCP with a bare stream, for each block size.

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
 use hearth_harness::blocks::chain;
-use hearth_proto::frame::{Body, Get, GetEntry, Hello, PutBlock, VERSION, VERSION_MIN};
+use hearth_proto::frame::{Body, Get, GetEntry, PutBlock};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
-use hearth_proto::{AckLevel, BlockKey, ClusterId, Incarnation, Retention, Urgency};
+use hearth_proto::{AckLevel, BlockKey, Incarnation, Retention, Urgency};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -18,7 +18,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-use super::connection::{AttackScript, Attacker, HostileConnection};
+use super::connection::{AttackScript, Attacker, HostileConnection, hello};
 use super::target::TargetPort::{self, Blocks, Gateway, Grpc, Http, Unix};
 use super::target::{COUNT_PATH, Encryption, TargetKind, count_request, post_head};
 use TlsUse::{Certified, Off, Unfinished};
@@ -135,8 +135,8 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Blocks, Off, "unread gets", 200, |c| unread_gets(c).boxed()),
     attack(Blocks, Unfinished, "silent connections", 6_000, |c| c.idle().boxed()),
     attack(Blocks, Unfinished, "handshake flood", 256, |c| repeat_handshake(c).boxed()),
-    attack(Unix, Off, "idle connections", 6_000, |c| c.stall_after(hello()).boxed()),
-    attack(Unix, Off, "unread gets", 200, |c| unread_gets(c).boxed()),
+    attack(Unix, Off, "idle connections", 6_000, |c| c.stall_after(b"").boxed()),
+    attack(Unix, Off, "unread gets", 200, |c| unread_gets_after_handshake(c).boxed()),
     attack(Gateway, Off, "unfinished long headers", 12_000, |c| long_headers(c).boxed()),
     attack(Gateway, Off, "unfinished HTTP/2 frames", 12_000, |c| unfinished_frame(c).boxed()),
     attack(Gateway, Off, "unfinished gzip bodies", 200, |c| c.stall_after(&*UNFINISHED_GZIP).boxed()),
@@ -431,12 +431,6 @@ fn frame(request_id: u64, body: &Body, payload_bytes: usize) -> Vec<u8> {
     bytes
 }
 
-/// Returns the first frame of a client of the block protocol.
-pub(super) fn hello() -> Vec<u8> {
-    let hello = Hello { version_min: VERSION_MIN, version_max: VERSION, cluster_id: ClusterId([0; 16]) };
-    frame(0, &Body::Hello(hello), 0)
-}
-
 /// Returns a request that puts a block into host memory. It has the longest deadline, so that the node waits for its
 /// payload as long as possible.
 fn put(key: BlockKey, crc32: u32) -> Body {
@@ -460,10 +454,15 @@ fn large_put() -> Vec<u8> {
 /// Puts [`UNREAD_BLOCKS`] blocks that no other connection uses, and requests each of them many times without reading the
 /// answers, so that the node cannot evict the blocks. Never returns while the connection accepts the requests.
 async fn unread_gets(mut connection: HostileConnection) -> Option<()> {
+    connection.send(hello()).await?;
+    unread_gets_after_handshake(connection).await
+}
+
+/// Attacks like [`unread_gets`], on a connection whose handshake is finished.
+async fn unread_gets_after_handshake(mut connection: HostileConnection) -> Option<()> {
     // The seeds of the normal traffic count up from zero.
     let chain = chain(u64::MAX - connection.number, UNREAD_BLOCKS);
     let crc32 = crc32fast::hash(&FILLER);
-    connection.send(hello()).await?;
 
     let mut entries = Vec::new();
     let mut request_id = 0;

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use hearth_client::Tls;
+use hearth_proto::ClusterId;
+use hearth_proto::frame::{Body, Hello, VERSION, VERSION_MIN};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -71,9 +73,22 @@ async fn connect_tcp(port: u16, tls: Option<&Tls>) -> Option<Box<dyn ByteStream>
     Some(Box::new(tls_stream))
 }
 
-/// Connects to the socket for shared memory, and sends its handshake with the descriptor of an empty memory file.
+/// Returns the first frame of a client of the block protocol.
+pub(super) fn hello() -> Vec<u8> {
+    let hello = Hello { version_min: VERSION_MIN, version_max: VERSION, cluster_id: ClusterId([0; 16]) };
+    let mut frame = Vec::new();
+    Body::Hello(hello).encode(0, 0, &mut frame);
+    frame
+}
+
+/// Connects to the socket for shared memory, and performs its handshake with the descriptor of an empty memory file.
 async fn connect_unix(path: &Path) -> Option<Box<dyn ByteStream>> {
-    let stream = UnixStream::connect(path).await.ok()?;
+    const MAGIC: &[u8; 8] = b"HRTHshm\x01";
+    let mut stream = UnixStream::connect(path).await.ok()?;
+    let no_numa_node = u32::MAX.to_le_bytes();
+    stream.write_all(&[&MAGIC[..], &no_numa_node, &hello()].concat()).await.ok()?;
+    // The acknowledgement is short, and arrives in one piece.
+    stream.read_buf(&mut Vec::with_capacity(1_024)).await.ok()?;
 
     let memory_file = memfd_create("hostile", MemfdFlags::CLOEXEC).ok()?;
     let descriptors = [memory_file.as_fd()];
@@ -81,7 +96,7 @@ async fn connect_unix(path: &Path) -> Option<Box<dyn ByteStream>> {
     let mut control = SendAncillaryBuffer::new(&mut control_space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
 
-    sendmsg(&stream, &[IoSlice::new(b"HRTHshm\x01")], &mut control, SendFlags::NOSIGNAL).ok()?;
+    sendmsg(&stream, &[IoSlice::new(MAGIC)], &mut control, SendFlags::NOSIGNAL).ok()?;
     Some(Box::new(stream))
 }
 

@@ -12,8 +12,7 @@ use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{AckLevel, Priority, Retention, v1};
 
-use super::attacks::hello;
-use super::connection::{AttackScript, Attacker};
+use super::connection::{AttackScript, Attacker, hello};
 use super::target::{Encryption, TargetNode, TargetPort, eventually};
 use super::{AttackerRuntime, TrafficResult, measure_traffic};
 

@@ -35,6 +35,9 @@ pub(crate) struct SizeArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = positive().range(1..=NODES_MAX as i64), value_name = "N")]
     pub(crate) nodes: u32,
+    /// Processors of each host. A node runs threads on all of them.
+    #[arg(long, default_value_t = 192, value_parser = positive(), value_name = "N")]
+    pub(crate) cpus: u32,
     /// Copies of each block.
     #[arg(long, default_value_t = 1, value_parser = positive().range(1..=i64::from(REPLICAS_MAX)), value_name = "N")]
     pub(crate) replicas: u32,

@@ -218,9 +218,7 @@ impl TransportProber {
                     connected => Some(connected),
                 }
             }
-            TransportKind::Tcp => {
-                Some(Connection::network(address, config.tls.as_ref(), options, deadline).await)
-            }
+            TransportKind::Tcp => Some(Connection::tcp(address, options, deadline).await),
         }
     }
 }

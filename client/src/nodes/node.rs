@@ -537,10 +537,9 @@ impl DataPeer {
     /// Connects over shared memory if the node is on this host, and over the network otherwise.
     async fn connect(&self, config: &ClientConfig, deadline: Instant) -> Result<Connection, ConnectError> {
         let options = connection_options(config);
-        let tls = config.tls.as_ref();
         let socket = config.socket_dir.as_ref().map(|dir| socket_path(dir, &self.address));
         let Some(socket) = socket.filter(|socket| socket.exists()) else {
-            return Connection::network(&self.address, tls, options, deadline).await;
+            return Connection::tcp(&self.address, options, deadline).await;
         };
 
         let shm_cause = match Connection::shm(&socket, options.clone(), deadline).await {
@@ -549,7 +548,7 @@ impl DataPeer {
             Err(error) => FailureCause::from_connect_error(&error),
         };
 
-        let connection = Connection::network(&self.address, tls, options, deadline).await?;
+        let connection = Connection::tcp(&self.address, options, deadline).await?;
         // The warning follows the connection, because a node that was killed also leaves its socket behind.
         tracing::warn!(
             "blocks of {} use TCP instead of shared memory: {}: {shm_cause}",
@@ -563,11 +562,10 @@ impl DataPeer {
 /// Logs once why this process cannot use the RDMA devices of its host. For a host without any, TCP is normal.
 fn warn_of_unusable_rdma(error: &VerbsError) {
     static WARNING: Once = Once::new();
-    let fix = match error {
-        VerbsError::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
-        VerbsError::NoKernelSupport(_) => "run `modprobe rdma_ucm`, and give a container /dev/infiniband",
-        _ => return,
-    };
+    if matches!(error, VerbsError::NoDevice) {
+        return;
+    }
+    let fix = error.fix();
     WARNING
         .call_once(|| tracing::warn!("blocks use TCP although this host has RDMA devices: {error}; {fix}"));
 }
@@ -577,8 +575,7 @@ fn warn_of_unusable_rdma(error: &VerbsError) {
 /// The peer owns this task, so the task holds no strong reference to the peer while it waits.
 async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: ClientConfig) {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
-    let connected =
-        Connection::network(&address, config.tls.as_ref(), connection_options(&config), deadline).await;
+    let connected = Connection::tcp(&address, connection_options(&config), deadline).await;
     let connection = match peer.upgrade() {
         Some(peer) => peer.check_node(connected).ok(),
         None => return,
@@ -621,6 +618,7 @@ pub(crate) fn rdma_routes(config: &ClientConfig, addresses: &str) -> RdmaRoutes 
 pub(crate) fn connection_options(config: &ClientConfig) -> ConnectionOptions {
     ConnectionOptions {
         cluster: config.cluster,
+        tls: config.tls.clone(),
         memory: config.memory.clone(),
         ..ConnectionOptions::default()
     }

@@ -40,7 +40,7 @@ pub(crate) async fn detect_block_ports(
         }
 
         let options = connection_options(config);
-        let Ok(connection) = Connection::network(&failure.address, tls, options, deadline).await else {
+        let Ok(connection) = Connection::tcp(&failure.address, options, deadline).await else {
             continue;
         };
 

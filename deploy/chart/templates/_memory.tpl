@@ -48,6 +48,13 @@
 {{- $advised := add $needed 512 }}
 {{- if eq .role "voter" }}
   {{- $advised = add $advised (include "hearth.mebibytes" $values.directoryMemory) }}
+{{- else }}
+  {{- /* As `MemoryPlan::margin_bytes`: page tables, the bounce buffers of tenants, and the threads of each processor. */}}
+  {{- $bounceBuffers := min 64 (max 2 (div $arena 1024)) }}
+  {{- $advised = add $advised (div $arena 512) (mul $bounceBuffers 64) (mul .pod.cpus 8) }}
+{{- end }}
+{{- if and .pod.rdmaResource (not (hasKey $limits (toString .pod.rdmaResource))) }}
+  {{- $_ := set $limits .pod.rdmaResource 1 }}
 {{- end }}
 {{- if not (hasKey $limits "memory") }}
   {{- $_ := set $limits "memory" (printf "%dMi" (max $advised (include "hearth.mebibytes" ($requests.memory | default 0)))) }}

@@ -85,7 +85,15 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
       {{- end }}
       # `kubectl describe pod` then shows why a node did not start.
       terminationMessagePolicy: FallbackToLogsOnError
+      {{- if .pod.rdmaResource }}
+      # RDMA locks the memory for blocks. A user other than root gains the capability only from the file of the program.
+      securityContext:
+        allowPrivilegeEscalation: true
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL], add: [IPC_LOCK]}
+      {{- else }}
       {{- include "hearth.restricted" . | nindent 6 }}
+      {{- end }}
       resources:
         {{- include "hearth.resources" . | nindent 8 }}
       volumeMounts:
@@ -195,6 +203,7 @@ spec:
 # A voter keeps its address, so that the other nodes and the clients find it after a restart.
 - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.{{ include "hearth.domain" .root }}"}
 - {name: HEARTH_EXPECT, value: "3"}
+- {name: HEARTH_RDMA_LISTEN, value: "off"}
 - {name: HEARTH_DIRECTORY_MEMORY, value: {{ quote $values.directoryMemory }}}
 {{- end }}
 - {name: HEARTH_JOIN, value: {{ include "hearth.seeds" .root | quote }}}

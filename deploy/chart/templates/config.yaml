@@ -2,8 +2,8 @@
 {{- if ne $installed .Release.Name }}
   {{- fail (printf "the namespace %s has the release %q of Hearth already, and a namespace holds one. Upgrade that release, or install %q in another namespace" .Release.Namespace $installed .Release.Name) }}
 {{- end }}
-{{- if and (ne (dig "rdma_listen" "off" .Values.settings) "off") (ne .Values.tls.source "none") (not .Values.settings.rdma_trusted) }}
-  {{- fail "settings.rdma_listen opens a port without TLS; accept that with settings.rdma_trusted=true" }}
+{{- if and .Values.storage.rdmaResource (ne .Values.tls.source "none") (not .Values.settings.rdma_unencrypted) }}
+  {{- fail "storage.rdmaResource is set, but RDMA does not encrypt the bytes of blocks; permit that with settings.rdma_unencrypted=true" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap

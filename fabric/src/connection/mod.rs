@@ -3,7 +3,7 @@
 //! Each end of a connection has one task that reads and one that writes. Neither waits for the other, so that a peer
 //! that does not read delays only itself.
 //!
-//! Session, verification, limits and deadlines are the same for all transports. A transport provides the halves that
+//! Authentication, session, verification, limits and deadlines are the same for all transports. A transport provides the halves that
 //! carry the bytes ([`ReadHalf`], [`WriteHalf`]), the steps before the handshake ([`transports`]), and in some cases
 //! memory that both ends can access, through which blocks are transferred instead.
 

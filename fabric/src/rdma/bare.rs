@@ -48,6 +48,7 @@ pub async fn measure_rdma_writes(address: SocketAddr, len: usize, count: usize) 
     };
     let connected = tokio::try_join!(connect(id, device.domain(), ClusterId::default()), accept);
     let (reader, writer) = connected.map_err(io::Error::other)?;
+    reader.pair().allow_peer_access()?;
 
     let measure = async {
         let transfers = RdmaTransfers::new(&writer);

@@ -16,9 +16,10 @@ use tokio::sync::Notify;
 use super::credit::{SIGNALS, SendCredits};
 use super::handshake::Handshake;
 use crate::drivers::verbs::{
-    CmEvent, CmId, Message, PostOutcome, ProtectionDomain, QueueDepths, QueuePair, VerbsError,
+    CmEvent, CmId, ConnectionEnd, Message, PostOutcome, ProtectionDomain, QueueDepths, QueuePair, VerbsError,
     WorkCompletion, WorkError, WorkRequest,
 };
+use crate::topology::Locality;
 
 /// How long the peer may take to receive the last messages of a connection that closes, and the device to return its
 /// work afterwards. The limit keeps a peer that does not answer from delaying the end of the connection's task.
@@ -109,8 +110,9 @@ impl RdmaChannel {
     pub(super) fn prepare(
         id: Arc<CmId>,
         domain: Arc<ProtectionDomain>,
+        end: ConnectionEnd,
     ) -> Result<PreparedChannel, VerbsError> {
-        let pair = QueuePair::new(id, Arc::clone(&domain), DEPTHS)?;
+        let pair = QueuePair::new(id, Arc::clone(&domain), DEPTHS, end)?;
 
         let mut free_messages =
             Message::allocate(&domain, RDMA_MESSAGES + DEPTHS.receive, RDMA_MESSAGE_BYTES)?;
@@ -147,6 +149,11 @@ impl RdmaChannel {
 
     pub(crate) fn pair(&self) -> &QueuePair {
         &self.pair
+    }
+
+    /// Returns the location of the local device.
+    pub(crate) fn locality(&self) -> Locality {
+        Locality::of_rdma_device(&self.pair.domain().device_name())
     }
 
     /// Calls `transfer`, which posts a read or a write to the queue pair. If the driver refuses that work request, the

@@ -17,7 +17,7 @@ use super::class::RdmaClass;
 use super::handshake::{Handshake, decode_refusal, encode_refusal};
 use super::source::warn_once;
 use crate::drivers::verbs::{
-    Access, CmEvent, CmEventChannel, CmId, CmIdKey, ProtectionDomain, RdmaPort, VerbsError,
+    Access, CmEvent, CmEventChannel, CmId, CmIdKey, ConnectionEnd, ProtectionDomain, RdmaPort, VerbsError,
     close_removed_devices, find_device,
 };
 
@@ -111,6 +111,7 @@ async fn resolve_address(
 
 /// Connects an id from [`resolve`] to its peer, which must belong to `cluster` unless that id is zero. `domain` must
 /// belong to the device of the id. The returned channel receives nothing until the caller runs [`RdmaChannel::run`].
+/// The peer can access no memory until the caller creates the [`super::ExposedMemory`].
 ///
 /// *Cancel safety*: dropping the future ends the attempt.
 pub(crate) async fn connect(
@@ -119,11 +120,20 @@ pub(crate) async fn connect(
     cluster: ClusterId,
 ) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
     let events = Arc::clone(id.events());
-    let prepared = RdmaChannel::prepare(id, Arc::clone(domain))?;
+    let prepared = RdmaChannel::prepare(id, Arc::clone(domain), ConnectionEnd::Connecting)?;
     prepared.pair.connect(&Handshake::new(cluster).encode())?;
 
-    let established = wait_for_event(&events, |event| matches!(event, CmEvent::Established(_))).await?;
-    let CmEvent::Established(private_data) = established else { unreachable!("the event matches") };
+    let answer =
+        wait_for_event(&events, |event| matches!(event, CmEvent::Response(_) | CmEvent::Established(_)))
+            .await?;
+    let private_data = match answer {
+        CmEvent::Response(private_data) => {
+            prepared.pair.establish()?;
+            private_data
+        }
+        CmEvent::Established(private_data) => private_data,
+        _ => unreachable!("the event matches"),
+    };
     let peer = Handshake::decode(&private_data).map_err(RdmaConnectError::NotHearth)?;
     Ok(RdmaChannel::new(prepared, peer))
 }
@@ -219,6 +229,11 @@ impl RdmaListener {
         domain.register_arena()?;
         self.state.lock().domains.push(domain);
         Ok(())
+    }
+
+    /// Returns the names of the devices with which the arena is registered, such as `mlx5_0`.
+    pub fn device_names(&self) -> Vec<String> {
+        self.state.lock().domains.iter().map(|domain| domain.device_name()).collect()
     }
 
     /// Returns the addresses where the listener listens, or will listen again.
@@ -380,7 +395,7 @@ impl ConnectionRequest {
 
         let id = Arc::new(self.id);
         let domain = domain(&id)?;
-        let prepared = RdmaChannel::prepare(id, domain)?;
+        let prepared = RdmaChannel::prepare(id, domain, ConnectionEnd::Accepting)?;
         prepared.pair.accept(&Handshake::new(cluster).encode())?;
         wait_for_event(&events, |event| matches!(event, CmEvent::Established(_))).await?;
         Ok(RdmaChannel::new(prepared, handshake))

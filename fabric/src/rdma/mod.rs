@@ -17,7 +17,7 @@ mod source;
 mod tests;
 mod transfers;
 
-pub use crate::drivers::verbs::VerbsError;
+pub use crate::drivers::verbs::{VerbsError, has_rdma_device};
 pub use bare::measure_rdma_writes;
 pub(crate) use channel::RdmaChannel;
 pub use class::RdmaClass;

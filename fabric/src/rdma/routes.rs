@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crate::drivers::verbs::RdmaPort;
+use crate::drivers::verbs::{RailPosition, RdmaPort};
 use crate::topology::{Locality, Proximity};
 
 /// Maximum number of devices of one node that are used.
@@ -49,6 +49,7 @@ pub(super) struct LocalNic {
     pub(super) locality: Locality,
     /// `None` if the rate is unknown, or is no reason to leave the NIC out.
     pub(super) rate_gbit_per_s: Option<u32>,
+    pub(super) rail: RailPosition,
 }
 
 /// An IP address or a GID, and the length of its subnet's prefix.
@@ -319,14 +320,17 @@ fn matching_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
 /// Returns a route from the NIC at `position` in `pairings` to one of its targets. `attempt` 0 leads to the NIC's
 /// preferred target, and each later attempt to the next target.
 fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRoute {
-    let Pairing { from, targets, .. } = &pairings[position];
+    let Pairing { nic, from, targets, .. } = &pairings[position];
 
     // NICs with the same targets are rivals, and the nth rival prefers the nth target. Between two equal hosts, each NIC
     // thus connects to its counterpart.
     let rivals: Vec<usize> =
         (0..pairings.len()).filter(|other| pairings[*other].targets == *targets).collect();
     let mut first_choice = rivals.iter().filter(|other| **other < position).count();
-    if rivals.len() != targets.len() {
+    if rivals.len() != targets.len() && nic.rail.count == targets.len() {
+        // The hosts are equal, but this process has only some of its NICs. Rails may be separate although they share a subnet.
+        first_choice = nic.rail.index;
+    } else if rivals.len() != targets.len() {
         // The hosts differ. Without an offset, all pods with two NICs would use the first two devices of the node.
         let first_address = pairings[rivals[0]].from;
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(first_address);
@@ -399,6 +403,7 @@ mod tests {
             addresses: vec![NicAddress { ip: ip.parse().expect("an address"), prefix_bits, is_gid: false }],
             locality: Locality::default(),
             rate_gbit_per_s: None,
+            rail: RailPosition::default(),
         };
         let nics: Vec<_> = own.iter().map(nic).collect();
         let targets: Vec<_> =
@@ -444,6 +449,7 @@ mod tests {
             }],
             locality: Locality::default(),
             rate_gbit_per_s: Some(rate),
+            rail: RailPosition::default(),
         });
         let targets = ["172.16.0.2:1", "172.17.0.2:1"].map(|target| target.parse().expect("an address"));
         let routes = plan_routes(&nics, &targets, &[], &[], 0);

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::routes::{
     LocalNic, NicAddress, RAILS_MAX, RdmaRoute, RdmaRoutes, plan_loopback_routes, plan_routes, retain_fast,
 };
-use crate::drivers::verbs::{LinkLayer, RdmaPort};
+use crate::drivers::verbs::{LinkLayer, RailPosition, RdmaPort};
 use crate::topology::Locality;
 
 /// The environment variable with the default [`RdmaDevices`].
@@ -347,7 +347,7 @@ fn nic_of(port: &RdmaPort) -> LocalNic {
     for address in &port.ip_addresses {
         addresses.push(NicAddress { ip: address.ip, prefix_bits: address.prefix_bits, is_gid: false });
     }
-    LocalNic { addresses, locality: port.locality, rate_gbit_per_s: port.rate_gbit_per_s }
+    LocalNic { addresses, locality: port.locality, rate_gbit_per_s: port.rate_gbit_per_s, rail: port.rail }
 }
 
 /// Returns the NIC with an address that the operator has chosen, also if sysfs does not show it.
@@ -355,7 +355,12 @@ fn nic_with_address(ip: IpAddr) -> LocalNic {
     let Some(port) = RdmaPort::with_address(ip) else {
         // The subnet is unknown. With this prefix no target is in it, and the longest common prefix decides.
         let address = NicAddress { ip, prefix_bits: u8::MAX, is_gid: false };
-        return LocalNic { addresses: vec![address], locality: Locality::default(), rate_gbit_per_s: None };
+        return LocalNic {
+            addresses: vec![address],
+            locality: Locality::default(),
+            rate_gbit_per_s: None,
+            rail: RailPosition::default(),
+        };
     };
 
     // Without a rate, the NIC is not left out as slow.

@@ -48,6 +48,7 @@ fn exposed_memory(client: &RdmaChannel) -> ExposedMemory {
         MEMORY.device_at(client_address()).expect("the client has connected through it"),
         false,
     )
+    .expect("the connection is established")
 }
 
 /// Returns the staging memory into which a node was asked to write a block.
@@ -252,6 +253,21 @@ async fn transfers_complete_before_the_next_message_arrives() {
     let (_offered, source) = offer(&exposed_memory, payload.as_ref());
     let slot = in_time(rdma.read_block(vec![0; LEN], source)).await.expect("the connection is established");
     assert!(slot == payload.as_ref());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the lab's devices"]
+async fn a_peer_with_the_right_key_reads_nothing_before_the_memory_is_exposed() {
+    let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
+    let [client, node] = channels(&listener).await;
+    let _halves = [&client, &node].map(split);
+    let (_offered, source) = offer(&exposed_memory(&client), &[7; 100]);
+    assert_eq!(in_time(RdmaTransfers::new(&node).read_block(vec![0; 100], source)).await, Ok(vec![7; 100]));
+
+    let [client, stranger] = channels(&listener).await;
+    let _halves = [&client, &stranger].map(split);
+    let read = in_time(RdmaTransfers::new(&stranger).read_block(vec![0; 100], source)).await;
+    assert_eq!(read, Err(BlockStatus::Disconnected));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

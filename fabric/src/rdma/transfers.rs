@@ -14,7 +14,7 @@ use super::channel::RdmaChannel;
 use super::device::RegisteredDevice;
 use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
 use crate::drivers::range_pool::RangePool;
-use crate::drivers::verbs::WithheldMemory;
+use crate::drivers::verbs::{VerbsError, WithheldMemory};
 use crate::gpu::{Gpu, GpuPath, GpuPaths, Ring};
 use crate::shm::StagingMemory;
 use crate::transport::GetItem;
@@ -55,13 +55,19 @@ impl Drop for ExposedMemory {
 }
 
 impl ExposedMemory {
-    pub(crate) fn new(channel: &RdmaChannel, device: Arc<RegisteredDevice>, is_loopback: bool) -> Self {
-        Self {
+    /// Opens the memory that `device` has registered to the peer of `channel`, which must be authenticated.
+    pub(crate) fn new(
+        channel: &RdmaChannel,
+        device: Arc<RegisteredDevice>,
+        is_loopback: bool,
+    ) -> Result<Self, VerbsError> {
+        channel.pair().allow_peer_access()?;
+        Ok(Self {
             device,
             withheld: channel.pair().withheld_memory(),
             is_loopback,
             first_gpudirect_use: OnceLock::new(),
-        }
+        })
     }
 
     /// Whether the node may write into the ring of a GPU.

@@ -8,9 +8,47 @@ use std::time::{Duration, Instant};
 use hearth_proto::frame::LeasedBlock;
 use parking_lot::{Mutex, RwLock};
 use rustix::fs::fstat;
+use tokio::io::Interest;
+use tokio::net::UnixStream;
 
+use super::confinement::{CloseOnFork, ForkLock};
+use super::handshake;
 use super::lease::{LeaseReturns, LeasedBytes};
 use super::mapping::Mapping;
+use super::staging::StagingMemory;
+
+/// The socket of a client that has not exchanged memory with its node yet.
+pub(crate) struct ShmRequest {
+    /// If the node answers after the deadline, its arena would wait for ever in a child's copy of the socket. The field
+    /// precedes the socket, so that it is dropped first.
+    _close_on_fork: CloseOnFork,
+    stream: Arc<UnixStream>,
+}
+
+impl ShmRequest {
+    pub(crate) fn new(stream: Arc<UnixStream>) -> Self {
+        Self { _close_on_fork: ForkLock::acquire().close_on_fork(stream.as_fd()), stream }
+    }
+
+    /// Sends the client's staging memory to an authenticated node, and maps the memory in which that node leases blocks.
+    pub(crate) async fn exchange(
+        self,
+        staging: &StagingMemory,
+        arenas: &ArenaMappings,
+    ) -> io::Result<ShmClient> {
+        handshake::send_memory(&self.stream, staging.memfd()).await?;
+        let arena = self.stream.async_io(Interest::READABLE, || self.try_map_arena(arenas)).await?;
+        Ok(ShmClient { arena: RwLock::new(Some(arena)) })
+    }
+
+    /// Receives the descriptor of a node's arena, maps the arena and closes the descriptor, while no thread can fork. Fails
+    /// with `WouldBlock` if the descriptor has not arrived.
+    fn try_map_arena(&self, arenas: &ArenaMappings) -> io::Result<Arc<Mapping>> {
+        let _fork_lock = ForkLock::acquire();
+        let arena = handshake::try_receive_memory(&self.stream)?;
+        arenas.map(&arena)
+    }
+}
 
 /// The arenas that the connections of a client have mapped, by their inode. Each is mapped only once, so that they share its
 /// page tables.
@@ -28,7 +66,7 @@ struct MappedArena {
 impl ArenaMappings {
     /// Maps the arena whose descriptor a node has sent, for reading. If another connection of this client has mapped that
     /// arena already, its mapping is returned instead.
-    pub(crate) fn map(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
+    fn map(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
         let inode = fstat(arena)?.st_ino;
         let mut arenas = self.arenas.lock();
         arenas.retain(|mapped| mapped.mapping.strong_count() > 0);
@@ -45,17 +83,13 @@ impl ArenaMappings {
     }
 }
 
-/// The arena of the node of one connection.
+/// The arena of the node of one connection, or the bounce buffer that stands for it on a tenant's connection.
 pub(crate) struct ShmClient {
     /// `None` after the connection has ended, because a mapping keeps the memory of a stopped node allocated.
     arena: RwLock<Option<Arc<Mapping>>>,
 }
 
 impl ShmClient {
-    pub(crate) fn new(arena: Arc<Mapping>) -> Self {
-        Self { arena: RwLock::new(Some(arena)) }
-    }
-
     /// Returns a handle for the bytes of a block that the node has leased in its arena, without copying them. The lease
     /// expires `hold_ms` after `deadline`, the deadline of the get. Dropping the handle queues the lease in `returns`.
     ///

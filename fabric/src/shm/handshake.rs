@@ -1,4 +1,15 @@
-//! Handshake of shared memory: before the first frame, each end sends a descriptor of its memory over the Unix socket.
+//! The messages of shared memory on the Unix socket, apart from frames and from TLS.
+//!
+//! ```text
+//! client                                  node
+//!   ├─ preface: magic, NUMA node ──────────►│
+//!   │◄──────── TLS, Hello, HelloAck ───────►│
+//!   ├─ magic, descriptor of its staging ───►│
+//!   │◄─ magic, descriptor of the leases ────┤
+//! ```
+//!
+//! A descriptor follows the authentication of its receiver. Its sender has waited for the previous message, so that no read
+//! of frames can take the descriptor by accident.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -8,34 +19,42 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
 };
-use tokio::io::Interest;
+use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::UnixStream;
 
 /// Identifies version 1 of the shared memory. No other version is accepted.
 const MAGIC: [u8; 8] = *b"HRTHshm\x01";
+/// The NUMA node in the preface of a client whose host has only one.
+const NO_NUMA_NODE: u32 = u32::MAX;
 
-/// What the other end sends in the handshake.
-pub(crate) struct PeerMemory {
-    /// The node's arena, or the client's staging memory.
-    pub(crate) memory: OwnedFd,
-    /// The number of the client's NUMA node, if its host has several.
-    pub(crate) numa_node: Option<u32>,
+/// Sends the first bytes of a client. `numa_node` is where the node is to serve the connection.
+pub(crate) async fn send_preface(stream: &UnixStream, numa_node: Option<u32>) -> io::Result<()> {
+    let mut message = MAGIC.to_vec();
+    message.extend_from_slice(&numa_node.unwrap_or(NO_NUMA_NODE).to_le_bytes());
+    let send = || Ok(rustix::net::send(stream, &message, SendFlags::NOSIGNAL)?);
+    let sent_bytes = stream.async_io(Interest::WRITABLE, send).await?;
+    check_whole(sent_bytes, &message)
 }
 
-/// Sends the descriptor of this end's shared memory to the other end. A client on a host with several NUMA nodes also
-/// sends `numa_node`, on which the node is to serve the connection.
-pub(crate) async fn send(
-    stream: &UnixStream,
-    memory: BorrowedFd<'_>,
-    numa_node: Option<u32>,
-) -> io::Result<()> {
-    let mut message = MAGIC.to_vec();
-    if let Some(number) = numa_node {
-        message.extend_from_slice(&number.to_le_bytes());
+/// Receives the first bytes of a client, and returns its NUMA node if its host has several.
+pub(crate) async fn receive_preface(stream: &mut UnixStream) -> io::Result<Option<u32>> {
+    let mut magic = [0; MAGIC.len()];
+    stream.read_exact(&mut magic).await?;
+    if magic != MAGIC {
+        return Err(no_memory());
     }
+    let numa_node = stream.read_u32_le().await?;
+    Ok(if numa_node == NO_NUMA_NODE { None } else { Some(numa_node) })
+}
 
-    let sent_bytes = stream.async_io(Interest::WRITABLE, || try_send(stream, &message, memory)).await?;
-    // A message of a few bytes is not split when the socket is empty.
+/// Sends the descriptor of this end's shared memory to the other end.
+pub(super) async fn send_memory(stream: &UnixStream, memory: BorrowedFd<'_>) -> io::Result<()> {
+    let sent_bytes = stream.async_io(Interest::WRITABLE, || try_send(stream, &MAGIC, memory)).await?;
+    check_whole(sent_bytes, &MAGIC)
+}
+
+/// Verifies that a message was not split, which an empty socket does not do to a few bytes.
+fn check_whole(sent_bytes: usize, message: &[u8]) -> io::Result<()> {
     if sent_bytes != message.len() {
         return Err(io::ErrorKind::WriteZero.into());
     }
@@ -54,33 +73,27 @@ fn try_send(stream: &UnixStream, message: &[u8], memory: BorrowedFd<'_>) -> io::
     Ok(sendmsg(stream, &[IoSlice::new(message)], &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives the descriptor of the other end, and its NUMA node.
-pub(crate) async fn receive(stream: &UnixStream) -> io::Result<PeerMemory> {
-    stream.async_io(Interest::READABLE, || try_receive(stream)).await
+/// Receives the descriptor of the other end's memory.
+pub(super) async fn receive_memory(stream: &UnixStream) -> io::Result<OwnedFd> {
+    stream.async_io(Interest::READABLE, || try_receive_memory(stream)).await
 }
 
-/// Receives the handshake of the other end without waiting: the magic bytes, an optional NUMA node, and the descriptor of
-/// its memory. Fails with `WouldBlock` if the handshake has not arrived.
-pub(crate) fn try_receive(stream: &UnixStream) -> io::Result<PeerMemory> {
+/// Receives the descriptor of the other end's memory without waiting. Fails with `WouldBlock` if it has not arrived.
+pub(super) fn try_receive_memory(stream: &UnixStream) -> io::Result<OwnedFd> {
     let mut magic = [0; MAGIC.len()];
-    let mut numa_node = [0; size_of::<u32>()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    // A read never continues past a message with a descriptor, so it does not take a frame's bytes for a NUMA node.
-    let mut buffers = [IoSliceMut::new(&mut magic), IoSliceMut::new(&mut numa_node)];
-    let received = recvmsg(stream, &mut buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    recvmsg(stream, &mut [IoSliceMut::new(&mut magic)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let memory = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-
-    let has_numa_node = received.bytes == MAGIC.len() + numa_node.len();
-    let has_valid_len = has_numa_node || received.bytes == MAGIC.len();
     match memory {
-        Some(memory) if has_valid_len && magic == MAGIC => {
-            let numa_node = if has_numa_node { Some(u32::from_le_bytes(numa_node)) } else { None };
-            Ok(PeerMemory { memory, numa_node })
-        }
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer shares no memory")),
+        Some(memory) if magic == MAGIC => Ok(memory),
+        _ => Err(no_memory()),
     }
+}
+
+fn no_memory() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the peer shares no memory")
 }

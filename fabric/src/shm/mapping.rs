@@ -37,7 +37,7 @@ unsafe impl Sync for Mapping {}
 
 /// Verifies that shared memory is sealed against shrinking, because reading a mapping beyond the end of its file would
 /// end this process. A node seals its arena against writes at the same time, so the check covers that seal too.
-pub(crate) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
+pub(super) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
     if fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
         return Ok(());
     }

@@ -8,8 +8,10 @@
 //! them, so that later writes of the client do not change what is stored. Clients do not write to slots directly: a
 //! slot would have to be removed from the client's page table before others read it, which costs more than the copy.
 //!
-//! The permissions of the socket file decide which processes can connect, and therefore which can read the whole arena.
+//! A tenant never receives the arena (INV-TENANT). It maps a [`bounce`] buffer of its own instead, into which the node copies
+//! each block, and cannot tell the two apart.
 
+mod bounce;
 mod client;
 mod confinement;
 pub(crate) mod handshake;
@@ -19,12 +21,12 @@ mod server;
 mod socket;
 mod staging;
 
-pub(crate) use client::{ArenaMappings, ShmClient};
-pub(crate) use confinement::{ForkLock, confine_pages};
+pub use bounce::bounce_bytes_max;
+pub(crate) use client::{ArenaMappings, ShmClient, ShmRequest};
+pub(crate) use confinement::confine_pages;
 pub(crate) use lease::{LeaseReturns, LeasedBytes};
-pub(crate) use mapping::{Mapping, check_sealed};
 pub use server::Arena;
-pub(crate) use server::{ByteQuota, ClientLeases, ClientStaging, GrantedLease, ShmServer};
+pub(crate) use server::{ClientLeases, ClientStaging, GrantedLease, ShmOffer, ShmQuotas, ShmServer};
 pub use socket::{SOCKET_DIR_VARIABLE, SocketFile, default_socket_dir, socket_path};
 pub use staging::StagingBuf;
 pub(crate) use staging::StagingMemory;

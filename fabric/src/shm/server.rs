@@ -7,14 +7,19 @@ mod offer_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
+use tokio::net::UnixStream;
 
-use super::mapping::Mapping;
+use super::bounce::{BounceBuffer, BounceQuota, BouncedBlock};
+use super::handshake;
+use super::mapping::{Mapping, check_sealed};
 use crate::copy_crc32;
 
 /// Client staging memory that every node maps, for all clients together. The node reads any further staging memory with
@@ -38,46 +43,84 @@ pub struct Arena<'a> {
     pub len: usize,
 }
 
+/// The limits that all clients of a listener share.
+#[derive(Clone)]
+pub(crate) struct ShmQuotas {
+    /// Bytes of the arena that clients have leased.
+    leases: Arc<ByteQuota>,
+    /// Bytes of the clients' staging memory that the node reads through mappings.
+    mappings: Arc<ByteQuota>,
+    bounce_buffers: Arc<BounceQuota>,
+}
+
+impl ShmQuotas {
+    pub(crate) fn new(arena_bytes: usize) -> Self {
+        let bounce_buffers = Arc::new(BounceQuota::new(arena_bytes));
+        Self { leases: Arc::default(), mappings: Arc::default(), bounce_buffers }
+    }
+}
+
+/// The socket of a client with which the node has shared no memory yet.
+pub(crate) struct ShmOffer {
+    stream: Arc<UnixStream>,
+    quotas: ShmQuotas,
+}
+
 /// Memory that a node shares with one client.
 pub(crate) struct ShmServer<L> {
     pub(crate) client_staging: ClientStaging,
     pub(crate) leases: ClientLeases<L>,
 }
 
-impl<L: AsRef<[u8]>> ShmServer<L> {
-    /// Creates the state for a client with the staging memory `client_memory`. `lease_quota` counts the leased
-    /// bytes of all clients, and `mapping_quota` their staging memory that is mapped here.
+impl ShmOffer {
+    pub(crate) fn new(stream: Arc<UnixStream>, quotas: ShmQuotas) -> Self {
+        Self { stream, quotas }
+    }
+
+    /// Receives the staging memory of a client that may read all blocks, and sends it the arena.
     ///
     /// # Errors
-    /// The descriptor `client_memory` refers to something other than shared memory, such as a pipe, or mapping it fails.
-    pub(crate) fn new(
-        client_memory: OwnedFd,
-        arena: &Arena<'_>,
-        lease_quota: Arc<ByteQuota>,
-        mapping_quota: &Arc<ByteQuota>,
-    ) -> io::Result<Self> {
-        let leases = ClientLeases {
-            address: arena.address,
-            len: arena.len,
-            next_id: 1,
-            leases: BTreeMap::new(),
-            expiries: BTreeSet::new(),
-            quota: lease_quota,
-        };
-
+    /// The arena is not sealed, or the client sends something other than shared memory, such as a pipe.
+    pub(crate) async fn share_arena<L>(self, arena: Arena<'_>) -> io::Result<ShmServer<L>> {
+        // The arena must be sealed, so that the client cannot shrink it.
+        check_sealed(arena.memfd)?;
+        let client_memory = handshake::receive_memory(&self.stream).await?;
         let mapping = Mapping::from_client(client_memory.as_fd())?;
+        handshake::send_memory(&self.stream, arena.memfd).await?;
+
         let mapped_bytes_max = MAPPED_STAGING_BYTES_MAX.max(arena.len / MAPPED_STAGING_DIVISOR);
         let client_staging =
-            ClientStaging::new(client_memory, mapping, Arc::clone(mapping_quota), mapped_bytes_max);
-        Ok(Self { client_staging, leases })
+            ClientStaging::new(client_memory, mapping, self.quotas.mappings, mapped_bytes_max);
+        let memory = LeasedMemory::Arena {
+            addresses: arena.address..arena.address + arena.len,
+            quota: self.quotas.leases,
+        };
+        Ok(ShmServer { client_staging, leases: ClientLeases::new(memory) })
+    }
+
+    /// Receives the staging memory of a tenant, and sends it a new bounce buffer.
+    ///
+    /// # Errors
+    /// The buffer cannot be created, or the tenant sends something other than shared memory, such as a pipe.
+    pub(crate) async fn share_bounce_buffer<L>(self, namespace: NamespaceId) -> io::Result<ShmServer<L>> {
+        let client_memory = handshake::receive_memory(&self.stream).await?;
+        // Only shared memory has seals. A read from any other file might never end.
+        rustix::fs::fcntl_get_seals(&client_memory)?;
+        let buffer = BounceBuffer::new(self.quotas.bounce_buffers, namespace)?;
+        handshake::send_memory(&self.stream, buffer.memfd()).await?;
+
+        // A read through a mapping would allocate the pages that the tenant has not written. They would count as memory of
+        // the node even after the connection has ended.
+        let client_staging = ClientStaging::new(client_memory, None, self.quotas.mappings, 0);
+        Ok(ShmServer { client_staging, leases: ClientLeases::new(LeasedMemory::Bounce(Arc::new(buffer))) })
     }
 }
 
 /// Staging memory of a client, from which the payloads of puts are read.
 pub(crate) struct ClientStaging {
     memory: OwnedFd,
-    /// `None` if the client could shrink the memory: a system call would then fail, but reading a mapping would end
-    /// this process.
+    /// `None` for a tenant, and if the client could shrink the memory: a system call would then fail, but reading a
+    /// mapping would end this process.
     mapping: Option<Mapping>,
     /// The mapping is read only within a quota for all clients, because pages that a client never wrote would be allocated
     /// for this process. The first put takes the share, so that connections for gets take none.
@@ -134,7 +177,7 @@ impl ClientStaging {
 
 /// The use of one resource by all clients of a listener together.
 #[derive(Default)]
-pub(crate) struct ByteQuota {
+struct ByteQuota {
     used_bytes: AtomicUsize,
 }
 
@@ -164,63 +207,105 @@ impl Drop for QuotaShare {
     }
 }
 
-/// Leases of one client on blocks in the arena. Each lease expires, after which its slot may be reused whatever the
-/// client does. All leases end when the client has closed its end of the connection.
+/// Leases of one client on blocks in the memory that it has mapped. Each lease expires, after which its bytes may be reused
+/// whatever the client does. All leases end when the client has closed its end of the connection.
 pub(crate) struct ClientLeases<L> {
-    /// The address at which this process has mapped the arena.
-    address: usize,
-    /// Length of the arena in bytes.
-    len: usize,
+    memory: LeasedMemory,
     next_id: u64,
     leases: BTreeMap<u64, ClientLease<L>>,
     /// The expiry and the id of each lease, the earliest first.
     expiries: BTreeSet<(Instant, u64)>,
-    quota: Arc<ByteQuota>,
+}
+
+/// The memory that a client has mapped.
+enum LeasedMemory {
+    /// The arena, which this process has mapped at `addresses`. `quota` counts the leased bytes of all clients.
+    Arena {
+        addresses: Range<usize>,
+        quota: Arc<ByteQuota>,
+    },
+    Bounce(Arc<BounceBuffer>),
 }
 
 /// A lease as the client is notified of it.
 pub(crate) struct GrantedLease {
     pub(crate) lease_id: u64,
-    /// Offset of the block in the arena, in bytes.
+    /// Offset of the block in the client's mapping, in bytes.
     pub(crate) offset: u64,
+    /// The bytes that the node has copied for this lease; zero for a block in the arena.
+    pub(crate) copied_bytes: usize,
 }
 
-/// A lease as the node keeps it. Dropping it allows the block's slot to be reused.
+/// A lease as the node keeps it.
 struct ClientLease<L> {
     expires_at: Instant,
-    _lease: L,
-    _share: QuotaShare,
+    _block: HeldBlock<L>,
+}
+
+/// The bytes of a leased block. Dropping this allows their memory to be reused.
+enum HeldBlock<L> {
+    InArena { _lease: L, _share: QuotaShare },
+    Bounced { _copy: BouncedBlock },
+}
+
+impl<L> ClientLeases<L> {
+    fn new(memory: LeasedMemory) -> Self {
+        Self { memory, next_id: 1, leases: BTreeMap::new(), expiries: BTreeSet::new() }
+    }
 }
 
 impl<L: AsRef<[u8]>> ClientLeases<L> {
     /// Leases a block to the client until `expires_at`, and returns the lease id and the offset with which the client
-    /// reads it in the arena. The store's `lease` is kept that long, so that the block is not evicted.
+    /// reads it. For a block in the arena, the store's `lease` is kept that long, so that the block is not evicted.
     ///
     /// *Errors*: gives `lease` back if the block is not in the arena, or if a limit on leases is reached. The caller then
     /// sends the bytes.
     pub(crate) fn grant(&mut self, lease: L, expires_at: Instant) -> Result<GrantedLease, L> {
-        let bytes = lease.as_ref();
-        let Some(offset) = self.offset_in_arena(bytes) else { return Err(lease) };
         if self.leases.len() >= CONNECTION_LEASES_MAX {
             return Err(lease);
         }
-        let leased_bytes_max = self.len / LEASED_ARENA_DIVISOR;
-        let Some(share) = QuotaShare::take(&self.quota, bytes.len(), leased_bytes_max) else {
-            return Err(lease);
+
+        let bytes = lease.as_ref();
+        let mut granted = GrantedLease { lease_id: self.next_id, offset: 0, copied_bytes: 0 };
+        let block = match &self.memory {
+            LeasedMemory::Arena { addresses, quota } => {
+                let Some(offset) = offset_in(addresses, bytes) else { return Err(lease) };
+                let leased_bytes_max = addresses.len() / LEASED_ARENA_DIVISOR;
+                let Some(share) = QuotaShare::take(quota, bytes.len(), leased_bytes_max) else {
+                    return Err(lease);
+                };
+                granted.offset = offset as u64;
+                HeldBlock::InArena { _lease: lease, _share: share }
+            }
+            LeasedMemory::Bounce(buffer) => {
+                let Some(copy) = buffer.copy(bytes) else { return Err(lease) };
+                granted.offset = copy.offset as u64;
+                granted.copied_bytes = bytes.len();
+                HeldBlock::Bounced { _copy: copy }
+            }
         };
 
-        let lease_id = self.next_id;
         self.next_id += 1;
-        self.leases.insert(lease_id, ClientLease { expires_at, _lease: lease, _share: share });
-        self.expiries.insert((expires_at, lease_id));
+        self.leases.insert(granted.lease_id, ClientLease { expires_at, _block: block });
+        self.expiries.insert((expires_at, granted.lease_id));
         debug_assert_eq!(self.leases.len(), self.expiries.len(), "every lease expires (INV-LEAK)");
-        Ok(GrantedLease { lease_id, offset: offset as u64 })
+        Ok(granted)
     }
 
-    /// Returns the offset of `bytes` in the arena, if they lie in it.
-    fn offset_in_arena(&self, bytes: &[u8]) -> Option<usize> {
-        let offset = bytes.as_ptr().addr().checked_sub(self.address)?;
-        if offset + bytes.len() <= self.len { Some(offset) } else { None }
+    /// Returns until when a block of `len` bytes should wait for the return of earlier leases; `None` if it should not.
+    pub(crate) fn wait_for_space_until(&self, len: usize, now: Instant) -> Option<Instant> {
+        match &self.memory {
+            LeasedMemory::Arena { .. } => None,
+            LeasedMemory::Bounce(buffer) => buffer.wait_for_space_until(len, now),
+        }
+    }
+
+    /// Returns the bounce buffer of a tenant; `None` for a client that maps the arena.
+    pub(crate) fn bounce_buffer(&self) -> Option<Arc<BounceBuffer>> {
+        match &self.memory {
+            LeasedMemory::Arena { .. } => None,
+            LeasedMemory::Bounce(buffer) => Some(Arc::clone(buffer)),
+        }
     }
 
     /// Ends leases that the client returns. Those that have expired are ignored.
@@ -247,4 +332,10 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
             self.leases.remove(&lease_id);
         }
     }
+}
+
+/// Returns the offset of `bytes` in the memory at `addresses`, if they lie in it.
+fn offset_in(addresses: &Range<usize>, bytes: &[u8]) -> Option<usize> {
+    let offset = bytes.as_ptr().addr().checked_sub(addresses.start)?;
+    if offset + bytes.len() <= addresses.len() { Some(offset) } else { None }
 }

@@ -46,7 +46,7 @@ impl SocketFile {
     /// # Errors
     /// Any error of the system: the folder cannot be created or written, or the path is too long for a socket.
     pub fn bind(dir: &Path, data_address: &str) -> io::Result<(Self, UnixListener)> {
-        // A process that can open the socket can read every block in the arena.
+        // Without TLS, a process that can open the socket can read every block in the arena.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
 
         let path = socket_path(dir, data_address);

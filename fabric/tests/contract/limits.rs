@@ -70,7 +70,7 @@ pub(crate) async fn a_put_without_a_slot_is_refused_in_time<T: TestServer>() {
     let fixture = start_with_short_wait::<T>(MemoryService::with_slots(0)).await;
     let puts = put_all(&fixture.connection, put_items([1], 3_000_000), test_deadline()).await;
     assert_eq!(puts[0].result, Err(BlockStatus::Full));
-    let (other, items) = (fixture.server.connect().await, put_items([2], 3_000_000));
+    let (other, items) = (fixture.connect().await, put_items([2], 3_000_000));
     let puts = put_all(&other, items, Instant::now() + SLOT_WAIT / 2).await;
     assert_eq!(puts[0].result, Err(BlockStatus::DeadlineExceeded));
     drop(other);

@@ -4,25 +4,26 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod certificates;
 mod engine;
 mod faults;
 mod limits;
 mod peers;
 mod rdma_transport;
 mod shm_transport;
-mod tls_transport;
 mod transfer;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use certificates::WithTls;
 use hearth_fabric::{Connection, ConnectionOptions, ConnectionTimeouts, Transport, serve_tcp_with_timeouts};
 use hearth_proto::{TraceId, TraceParent};
+use hearth_tls::Tls;
 use rdma_transport::Rdma;
 use shm_transport::Shm;
 use support::{CLUSTER, MemoryService, TEST_TIMEOUT, in_time, test_deadline, wait_until_no_tasks};
-use tls_transport::Tls;
 use tokio_util::sync::CancellationToken;
 
 /// Server timeouts that no test reaches. A test that needs a timeout to expire shortens that one.
@@ -40,13 +41,11 @@ pub(crate) const TRACE: TraceParent = TraceParent::without_span(TraceId([9; 16])
 
 /// A server of one transport, and how to connect to it.
 pub(crate) trait TestServer: Sized + Send + Sync + 'static {
-    type Connection: Transport + Clone + 'static;
-
     /// Blocks that a client may have leased in addition to those in progress.
     const LEASES_MAX: usize = 0;
 
     fn start(service: Arc<MemoryService>, timeouts: ConnectionTimeouts) -> impl Future<Output = Self>;
-    fn connect(&self) -> impl Future<Output = Self::Connection>;
+    fn connect_as(&self, tls: Option<Tls>) -> impl Future<Output = Connection>;
     /// Asks the server to shut down and returns at once.
     fn shut_down(&self);
     /// Returns when the server has ended.
@@ -57,7 +56,7 @@ pub(crate) trait TestServer: Sized + Send + Sync + 'static {
 pub(crate) struct Fixture<T: TestServer> {
     pub(crate) service: Arc<MemoryService>,
     pub(crate) server: T,
-    pub(crate) connection: T::Connection,
+    pub(crate) connection: Connection,
 }
 
 impl<T: TestServer> Fixture<T> {
@@ -68,8 +67,13 @@ impl<T: TestServer> Fixture<T> {
     pub(crate) async fn start_with(service: MemoryService, timeouts: ConnectionTimeouts) -> Self {
         let service = Arc::new(service);
         let server = T::start(Arc::clone(&service), timeouts).await;
-        let connection = server.connect().await;
+        let connection = server.connect_as(service.tls.get().cloned()).await;
         Self { service, server, connection }
+    }
+
+    /// Opens another connection, with the certificates of the server if it has any.
+    pub(crate) async fn connect(&self) -> Connection {
+        self.server.connect_as(self.service.tls.get().cloned()).await
     }
 
     /// Ends everything and checks that nothing is left (INV-LEAK).
@@ -91,8 +95,6 @@ pub(crate) struct Tcp {
 }
 
 impl TestServer for Tcp {
-    type Connection = Connection;
-
     async fn start(service: Arc<MemoryService>, timeouts: ConnectionTimeouts) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("loopback can be bound");
         let addr = listener.local_addr().expect("a bound listener has an address").to_string();
@@ -101,8 +103,8 @@ impl TestServer for Tcp {
         Self { addr, shutdown, server }
     }
 
-    async fn connect(&self) -> Connection {
-        let options = ConnectionOptions { cluster: Some(CLUSTER), ..ConnectionOptions::default() };
+    async fn connect_as(&self, tls: Option<Tls>) -> Connection {
+        let options = ConnectionOptions { cluster: Some(CLUSTER), tls, ..ConnectionOptions::default() };
         Connection::tcp(&self.addr, options, test_deadline()).await.expect("the server is there")
     }
 
@@ -189,9 +191,15 @@ macro_rules! contract {
     };
 }
 
+type TcpWithTls = WithTls<Tcp>;
+type ShmWithTls = WithTls<Shm>;
+type RdmaWithTls = WithTls<Rdma>;
+
 contract!(tcp: Tcp, cfg(all()));
-contract!(tls: Tls, cfg(all()));
+contract!(tcp_with_tls: TcpWithTls, cfg(all()));
 contract!(shm: Shm, cfg(all()));
+contract!(shm_with_tls: ShmWithTls, cfg(all()));
+contract!(rdma_with_tls: RdmaWithTls, ignore = "needs the devices of the lab: make test-lab");
 contract!(rdma: Rdma, ignore = "needs the devices of the lab: make test-lab");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

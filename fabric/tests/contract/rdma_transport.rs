@@ -3,7 +3,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hearth_fabric::{Connection, ConnectionTimeouts, RdmaListener, TransportKind, serve_rdma};
+use hearth_fabric::{
+    Connection, ConnectionOptions, ConnectionTimeouts, RdmaListener, TransportKind, serve_rdma,
+};
+use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
 
 use crate::TestServer;
@@ -18,8 +21,6 @@ pub(crate) struct Rdma {
 }
 
 impl TestServer for Rdma {
-    type Connection = Connection;
-
     async fn start(service: Arc<MemoryService>, timeouts: ConnectionTimeouts) -> Self {
         let address = SERVER.parse().expect("this is an address");
         let listener = RdmaListener::bind(address).expect("the lab has this device");
@@ -28,8 +29,9 @@ impl TestServer for Rdma {
         Self { shutdown, server }
     }
 
-    async fn connect(&self) -> Connection {
-        let connection = Connection::rdma(SERVER, Some(CLIENT), rdma_options(), test_deadline())
+    async fn connect_as(&self, tls: Option<Tls>) -> Connection {
+        let options = ConnectionOptions { tls, ..rdma_options() };
+        let connection = Connection::rdma(SERVER, Some(CLIENT), options, test_deadline())
             .await
             .expect("the server is there");
         assert_eq!(connection.transport_kind(), TransportKind::Rdma);

@@ -9,6 +9,7 @@ use hearth_fabric::{
 };
 use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
 use hearth_proto::{Incarnation, Urgency};
+use hearth_tls::Tls;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -22,8 +23,6 @@ pub(crate) struct Shm {
 }
 
 impl TestServer for Shm {
-    type Connection = Connection;
-
     const LEASES_MAX: usize = CONNECTION_LEASES_MAX;
 
     async fn start(service: Arc<MemoryService>, timeouts: ConnectionTimeouts) -> Self {
@@ -34,8 +33,8 @@ impl TestServer for Shm {
         Self { folder, shutdown, server }
     }
 
-    async fn connect(&self) -> Connection {
-        let options = ConnectionOptions { cluster: Some(CLUSTER), ..ConnectionOptions::default() };
+    async fn connect_as(&self, tls: Option<Tls>) -> Connection {
+        let options = ConnectionOptions { cluster: Some(CLUSTER), tls, ..ConnectionOptions::default() };
         Connection::shm(&self.folder.path().join("socket"), options, test_deadline())
             .await
             .expect("the server is there")
@@ -95,7 +94,7 @@ pub(crate) async fn staging_writes_after_a_put_are_not_stored() {
 
 pub(crate) async fn leases_are_bounded_and_end_with_their_client() {
     let fixture = Fixture::<Shm>::start().await;
-    let client = fixture.server.connect().await;
+    let client = fixture.connect().await;
     let most = CONNECTION_LEASES_MAX as u32;
     for number in 0..most + 5 {
         fixture.service.store(key(number), payload(number, 1_000));

@@ -6,12 +6,12 @@ mod arena;
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_fabric::{
-    Arena, BlockBuf, BlockService, BlockStatus, ConnectionOptions, ConnectionTimeouts, CopyHead,
+    Arena, BlockBuf, BlockService, BlockStatus, Caller, ConnectionOptions, ConnectionTimeouts, CopyHead,
     GetCompletion, GetHit, GetItem, GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest,
     RequestSummary, TierBits, TransferMemory, Transport,
 };
@@ -20,6 +20,7 @@ use hearth_proto::{
     AckLevel, BlockKey, ClusterId, CopyPurpose, Generation, Incarnation, NamespaceId, NodeId, Retention,
     Tier, Urgency, v1,
 };
+use hearth_tls::Tls;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
@@ -155,6 +156,8 @@ pub struct MemoryService {
     pub slots: Arc<Semaphore>,
     /// Memory for payloads that are being received.
     receive_bytes_max: usize,
+    /// The certificates with which the servers of this service authenticate their callers.
+    pub tls: OnceLock<Tls>,
 }
 
 impl Default for MemoryService {
@@ -183,6 +186,7 @@ impl Default for MemoryService {
             reservations: AtomicUsize::new(0),
             slots: Arc::new(Semaphore::new(1_000_000)),
             receive_bytes_max: usize::MAX,
+            tls: OnceLock::new(),
         }
     }
 }
@@ -249,6 +253,15 @@ impl MemoryService {
 impl BlockService for MemoryService {
     type Lease = Lease;
     type Slot = Slot;
+
+    fn tls(&self) -> Option<&Tls> {
+        self.tls.get()
+    }
+
+    /// Tenants share the default namespace, so that they find the blocks that a test has stored.
+    fn namespace(&self, _: &Caller) -> Result<NamespaceId, String> {
+        Ok(NamespaceId::DEFAULT)
+    }
 
     fn arena(&self) -> Option<Arena<'_>> {
         Some(self.arena.shared())

@@ -5,6 +5,7 @@
 
 mod disk;
 mod parse;
+mod rdma;
 mod reload;
 mod settings;
 
@@ -16,6 +17,8 @@ use hearth_daemon::settings::{SettingSources, SettingsFileError, summarize};
 use hearth_proto::limits::EXTENT_BYTES;
 
 pub use self::disk::DiskConfig;
+pub use self::parse::RdmaListen;
+pub use self::rdma::RdmaUnused;
 pub(crate) use self::reload::SettingsFile;
 pub use self::settings::Config;
 
@@ -90,11 +93,6 @@ impl Config {
         self.sources.to_table().to_string()
     }
 
-    /// Whether the node must ignore its RDMA addresses: it uses TLS, which RDMA lacks, and `--rdma-trusted` is not set.
-    pub fn is_rdma_untrusted(&self) -> bool {
-        !self.rdma_listen.is_empty() && self.tls_dir.is_some() && !self.rdma_trusted
-    }
-
     /// Whether other machines can reach a listener without authentication.
     pub fn is_exposed(&self) -> bool {
         self.exposed_listener().is_some()
@@ -141,8 +139,8 @@ impl Config {
             ("--data-listen", self.data_listen),
             ("--http-listen", self.http_listen),
         ];
-        if !self.rdma_trusted {
-            listeners.extend(self.rdma_listen.iter().map(|address| ("--rdma-listen", *address)));
+        if let RdmaListen::Addresses(addresses) = &self.rdma_listen {
+            listeners.extend(addresses.iter().map(|address| ("--rdma-listen", *address)));
         }
         listeners.into_iter().find(|(_, address)| !address.ip().is_loopback())
     }
@@ -218,9 +216,12 @@ mod tests {
         assert!(resolve(&["--data-listen", "0.0.0.0:1", "--insecure"]).expect("accepted").is_exposed());
         assert!(!resolve(&["--data-listen", "0.0.0.0:1", "--tls-dir", "d"]).expect("accepted").is_exposed());
         let rdma = ["--rdma-listen", "10.0.0.5:7403", "--tls-dir", "d"];
-        assert!(resolve(&rdma).expect("accepted").is_rdma_untrusted());
-        assert!(resolve(&[&rdma[..], &["--insecure"]].concat()).expect("accepted").is_rdma_untrusted());
-        assert!(!resolve(&[&rdma[..], &["--rdma-trusted"]].concat()).expect("accepted").is_rdma_untrusted());
+        let rdma_addresses = |flags: &[&str]| {
+            resolve(&[&rdma[..], flags].concat()).expect("accepted").rdma_addresses(7401).map(|all| all.len())
+        };
+        assert_eq!(rdma_addresses(&[]), Err(RdmaUnused::NotPermitted));
+        assert_eq!(rdma_addresses(&["--insecure"]), Err(RdmaUnused::NotPermitted));
+        assert_eq!(rdma_addresses(&["--rdma-unencrypted"]), Ok(1));
         let error = resolve(&rdma[..2]).expect_err("must be refused");
         assert!(matches!(error, ConfigError::Exposed { setting: "--rdma-listen", .. }), "{error}");
         assert!(!resolve(&["--rdma-listen", "off"]).expect("accepted").is_exposed());

@@ -13,6 +13,17 @@ const SECONDS_MAX: u64 = u32::MAX as u64;
 /// that stores it.
 const VOTER_LOST_AFTER_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
+/// The value of `--rdma-listen`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RdmaListen {
+    /// The NICs of `--rdma-devices`, if the block service listens beyond loopback.
+    Auto,
+    /// No RDMA.
+    Off,
+    /// One address for each NIC, or one unspecified address for the NICs of `--rdma-devices`.
+    Addresses(Vec<SocketAddr>),
+}
+
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| format!("{text:?} is not an address; write IP:PORT, such as 127.0.0.1:7400"))
 }
@@ -26,9 +37,12 @@ pub(super) fn address_or_off(text: &str) -> Result<Option<SocketAddr>, String> {
 
 /// Parses the addresses of the RDMA listeners. Port 0 is refused because a node advertises these addresses
 /// before it listens.
-pub(super) fn rdma_addresses(text: &str) -> Result<Vec<SocketAddr>, String> {
+pub(super) fn rdma_listen(text: &str) -> Result<RdmaListen, String> {
+    if text == "auto" {
+        return Ok(RdmaListen::Auto);
+    }
     if text == "off" {
-        return Ok(Vec::new());
+        return Ok(RdmaListen::Off);
     }
     let addresses = text.split(',').map(|part| address(part.trim())).collect::<Result<Vec<_>, _>>()?;
     if addresses.iter().any(|address| address.port() == 0) {
@@ -44,7 +58,7 @@ pub(super) fn rdma_addresses(text: &str) -> Result<Vec<SocketAddr>, String> {
             limits::NODE_TEXT_BYTES_MAX
         ));
     }
-    Ok(addresses)
+    Ok(RdmaListen::Addresses(addresses))
 }
 
 pub(super) fn folder_or_off(path: PathBuf) -> Option<PathBuf> {

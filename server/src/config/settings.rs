@@ -16,7 +16,7 @@ use hearth_proto::limits::{NODES_MAX, RAFT_ELECTION_MS_MAX, REPAIR_GRACE_MS, VOT
 use hearth_proto::{ClusterId, ClusterName, DirectoryGroups, size};
 use hearth_tls::TLS_DIR_VARIABLE;
 
-use super::{DiskConfig, parse};
+use super::{DiskConfig, RdmaListen, parse};
 
 /// Default for `--data-dir`. It is empty if the user has no home folder.
 static DEFAULT_DATA_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_data_dir().unwrap_or_default());
@@ -63,12 +63,12 @@ pub struct Config {
     #[arg(long, env = "HEARTH_DATA_LISTEN", value_name = "IP:PORT")]
     #[arg(default_value = "127.0.0.1:7401", value_parser = parse::address)]
     pub data_listen: SocketAddr,
-    /// Addresses of the block service over RDMA, one for each network device, separated by commas; 0.0.0.0 selects those
-    /// of --rdma-devices, also InfiniBand ports without an IP address. `off` disables it.
+    /// Addresses of the block service over RDMA. `auto` uses the NICs of --rdma-devices with the port of --data-listen,
+    /// unless that is on loopback. 0.0.0.0 uses them with another port. `off` disables RDMA.
     #[arg(long, env = "HEARTH_RDMA_LISTEN", value_name = "IP:PORT[,IP:PORT]...")]
-    #[arg(default_value = "off", value_parser = parse::rdma_addresses)]
-    pub rdma_listen: CommaList<SocketAddr>,
-    /// The devices that 0.0.0.0 selects in --rdma-listen: names such as `mlx5_0,mlx5_1`, or `^mlx5_8` for all others. `auto`
+    #[arg(default_value = "auto", value_parser = parse::rdma_listen)]
+    pub rdma_listen: RdmaListen,
+    /// The NICs that the node uses for RDMA: names such as `mlx5_0,mlx5_1`, or `^mlx5_8` for all others. `auto`
     /// leaves out the devices with at most half the rate of the rails.
     #[arg(long, env = "HEARTH_RDMA_DEVICES", value_name = "NAME[,NAME]...", default_value = "auto")]
     pub rdma_devices: RdmaDevices,
@@ -80,12 +80,12 @@ pub struct Config {
     /// connections. Default: $NCCL_IB_SL, or else that of the subnet manager.
     #[arg(long, env = "HEARTH_RDMA_SERVICE_LEVEL", value_name = "N", value_parser = value_parser!(u8).range(..=15))]
     pub rdma_service_level: Option<u8>,
-    /// Declares that only hosts which may read and write the blocks of all tenants can reach the RDMA network. RDMA has
-    /// no TLS, so a node with --tls-dir uses it only with this flag.
-    #[arg(long, env = "HEARTH_RDMA_TRUSTED", value_name = "BOOL", num_args = 0..=1)]
-    pub rdma_trusted: bool,
+    /// Permits a node with --tls-dir to use RDMA. Callers still need their certificates, but the bytes of blocks cross the
+    /// RDMA network without encryption.
+    #[arg(long, env = "HEARTH_RDMA_UNENCRYPTED", value_name = "BOOL", num_args = 0..=1)]
+    pub rdma_unencrypted: bool,
     /// Folder of the Unix socket through which clients on this host read blocks in shared memory. The clients must use
-    /// the same folder. Every process that can open the socket can read every block in memory. `off` disables it.
+    /// the same folder. All clients other than tenants can read every block in memory there. `off` disables it.
     /// Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
     #[arg(long, env = SOCKET_DIR_VARIABLE, value_name = "DIR")]
     #[arg(default_value = DEFAULT_SOCKET_DIR.as_os_str())]

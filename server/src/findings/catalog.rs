@@ -69,6 +69,7 @@ pub(crate) const KINDS: &[FindingKind] = &[
     PUT_CONFLICTS,
     REPLICAS_MISSING,
     SLOW_NODES,
+    RDMA_UNUSED,
     CERTIFICATE_REFUSED,
     CERTIFICATE_EXPIRING,
     ENGINE_EVENTS_DISCONNECTED,
@@ -267,6 +268,15 @@ pub(super) const SLOW_NODES: FindingKind = FindingKind {
     title: "Clients find nodes much slower than the others",
     fix: "compare the nodes with `hearth fabric probe`, then check the link and the disks of the slow one. \
           Clients avoid it where they find another replica",
+};
+
+pub(super) const RDMA_UNUSED: FindingKind = FindingKind {
+    code: "rdma_unused",
+    check: "rdma",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "The node leaves RDMA devices unused",
+    fix: "remove the cause and restart the node. If it is meant to use TCP, set --rdma-listen off",
 };
 
 pub(super) const CERTIFICATE_REFUSED: FindingKind = FindingKind {

@@ -37,6 +37,8 @@ pub(crate) struct NodeObserver {
     pool: Arc<Pool>,
     routing: Routing,
     write_budget_bytes: Option<u64>,
+    /// Why RDMA devices were left unused when the node started.
+    rdma_problems: Vec<String>,
     started_at: Instant,
     samples: Mutex<RecentSamples>,
 }
@@ -61,6 +63,7 @@ impl NodeObserver {
         pool: Arc<Pool>,
         routing: Routing,
         write_budget_bytes: Option<u64>,
+        rdma_problems: Vec<String>,
     ) -> Self {
         Self {
             cluster,
@@ -69,6 +72,7 @@ impl NodeObserver {
             pool,
             routing,
             write_budget_bytes,
+            rdma_problems,
             started_at: Instant::now(),
             samples: Mutex::default(),
         }
@@ -186,6 +190,7 @@ impl NodeObserver {
             wear: self.wear(&stats),
             under_replicated_blocks: self.replication.under_replicated_blocks.value(),
             slow_nodes: slow_nodes.collect(),
+            rdma_problems: self.rdma_problems.clone(),
             certificate_problem: cluster.tls().and_then(Tls::problem),
             certificate_validity: cluster.tls().map(remaining_validity),
             disconnected_engines,

@@ -37,6 +37,8 @@ pub(super) struct NodeFacts {
     pub(super) under_replicated_blocks: u64,
     /// Names of the nodes that clients of this node have reported as slow.
     pub(super) slow_nodes: Vec<String>,
+    /// Why RDMA devices are unused, each with its fix.
+    pub(super) rdma_problems: Vec<String>,
     /// Why other nodes refuse the certificate.
     pub(super) certificate_problem: Option<String>,
     /// Remaining validity of the certificate; `None` without TLS.
@@ -93,6 +95,7 @@ impl NodeFacts {
             (catalog::PUT_CONFLICTS, count(put_conflicts, "refused blocks in the last minute")),
             (catalog::REPLICAS_MISSING, self.missing_replicas()),
             (catalog::SLOW_NODES, list(self.slow_nodes.clone())),
+            (catalog::RDMA_UNUSED, list(self.rdma_problems.clone())),
             (catalog::CERTIFICATE_REFUSED, self.certificate_problem.clone()),
             (catalog::CERTIFICATE_EXPIRING, self.expiring_certificate()),
             (catalog::ENGINE_EVENTS_DISCONNECTED, list(self.disconnected_engines.clone())),

@@ -20,6 +20,7 @@ use hearth_store::{
     GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOrigin, PutOutcome, RepeatedPut,
     ReserveError, SlotMut, Store,
 };
+use hearth_tls::Tls;
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
@@ -84,10 +85,13 @@ impl BlockService for StoreService {
         }
     }
 
+    fn tls(&self) -> Option<&Tls> {
+        self.cluster.tls()
+    }
+
     fn namespace(&self, caller: &Caller) -> Result<NamespaceId, String> {
         match caller {
-            // Clients that use the node's Unix socket or RDMA show no certificate, and are trusted.
-            Caller::Remote(_) | Caller::SameHost => Ok(NamespaceId::DEFAULT),
+            Caller::Anonymous => Ok(NamespaceId::DEFAULT),
             Caller::Certified(role) => self.access.block_namespace(role).map_err(|error| error.detail),
         }
     }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use hearth_fabric::{ConnectionTimeouts, RdmaListener, SocketFile, VerbsError};
 use hearth_store::NumaNode;
-use hearth_tls::Tls;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
@@ -53,24 +52,16 @@ impl DataPlane {
         self.numa_threads.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
     }
 
-    /// Starts to serve blocks over TCP, or TLS, on the threads of the data plane. The service runs until `stop` is
+    /// Starts to serve blocks over TCP, on the threads of the data plane. The service runs until `stop` is
     /// cancelled, whether or not the returned future is polled. That future ends when all requests have drained.
     pub(crate) fn serve(
         &self,
         listener: TcpListener,
-        tls: Option<Tls>,
         blocks: Arc<StoreService>,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<(), JoinError>> + use<>, NodeError> {
-        let runtime = self.threads.handle();
         let listener = self.adopt(listener)?;
-        Ok(match tls {
-            Some(tls) => {
-                let timeouts = ConnectionTimeouts::default();
-                runtime.spawn(hearth_fabric::serve_tls(listener, tls, blocks, stop, timeouts))
-            }
-            None => runtime.spawn(hearth_fabric::serve_tcp(listener, blocks, stop)),
-        })
+        Ok(self.spawn(hearth_fabric::serve_tcp(listener, blocks, stop)))
     }
 
     /// Moves a listener from the runtime that has created it to the runtime of the data plane. A socket's events are

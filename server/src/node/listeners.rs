@@ -26,6 +26,19 @@ pub(crate) struct BlockListeners {
     pub(crate) data: TcpListener,
     /// `None` without an RDMA device. Clients then use TCP (INV-HARMLESS).
     pub(crate) rdma: Option<RdmaListener>,
+    pub(crate) rdma_problems: RdmaProblems,
+}
+
+/// Why RDMA devices that the node is meant to use are unused, each with its fix.
+#[derive(Default)]
+pub(crate) struct RdmaProblems(pub(crate) Vec<String>);
+
+impl RdmaProblems {
+    /// Logs a problem, and keeps it for the node's findings.
+    fn report(&mut self, problem: String) {
+        tracing::warn!("{problem}");
+        self.0.push(problem);
+    }
 }
 
 impl BlockListeners {
@@ -45,15 +58,18 @@ impl BlockListeners {
 
         let memory = TransferMemory::of_arena(arena.clone());
         let memory_for_copies = memory.clone();
+        let mut problems = std::mem::take(&mut self.rdma_problems);
         let registration = data_plane.handle().spawn_blocking(move || {
-            register_for_clients(&mut listener, &arena);
-            let devices = register_for_copies(&listener, &memory_for_copies);
-            (listener, devices)
+            register_for_clients(&mut listener, &arena, &mut problems);
+            let devices = register_for_copies(&listener, &memory_for_copies, &mut problems);
+            (listener, devices, problems)
         });
-        let (listener, devices) = registration.await.ok()?;
+        let (listener, devices, problems) = registration.await.ok()?;
+        self.rdma_problems = problems;
 
         let remaining_addresses = advertised_rdma_addresses(&listener)?;
         addresses.rdma = Some(remaining_addresses);
+        tracing::info!(devices = listener.device_names().join(","), "serves blocks over RDMA");
         self.rdma = Some(listener);
 
         if devices.is_empty() {
@@ -69,24 +85,30 @@ impl BlockListeners {
 }
 
 /// Registers the arena with each device of a listener, and stops listening on the devices that refuse.
-fn register_for_clients(listener: &mut RdmaListener, arena: &Range<usize>) {
+fn register_for_clients(listener: &mut RdmaListener, arena: &Range<usize>, problems: &mut RdmaProblems) {
     let addresses: Vec<SocketAddr> = listener.addresses().collect();
     for address in addresses {
         if let Err(error) = listener.register_arena(address, arena.clone()) {
-            tracing::warn!(%error, %address, "this RDMA device is not used; blocks use the other devices, or else TCP");
+            problems.report(format!("the RDMA device at {address} is not used: {error}"));
             listener.remove(address);
         }
     }
 }
 
 /// Registers the arena for copies to other nodes, and returns the addresses of the devices that have accepted it.
-fn register_for_copies(listener: &RdmaListener, memory: &TransferMemory) -> Vec<IpAddr> {
+fn register_for_copies(
+    listener: &RdmaListener,
+    memory: &TransferMemory,
+    problems: &mut RdmaProblems,
+) -> Vec<IpAddr> {
     let mut devices = Vec::new();
     for address in listener.addresses() {
         match memory.register_rdma(address) {
             Ok(()) => devices.push(address.ip()),
             Err(error) => {
-                tracing::warn!(%error, %address, "copies to other nodes do not use this RDMA device");
+                problems.report(format!(
+                    "copies to other nodes do not use the RDMA device at {address}: {error}"
+                ));
             }
         }
     }
@@ -110,15 +132,12 @@ impl Listeners {
             Some(address) => Some(bind_tcp("--probe-listen", address)?),
             None => None,
         };
-        Ok(Self {
-            control: bind_tcp("--listen", config.listen)?,
-            http: bind_tcp("--http-listen", config.http_listen)?,
-            probes,
-            blocks: BlockListeners {
-                data: bind_tcp("--data-listen", config.data_listen)?,
-                rdma: bind_rdma(data_plane, config),
-            },
-        })
+        let control = bind_tcp("--listen", config.listen)?;
+        let http = bind_tcp("--http-listen", config.http_listen)?;
+        let data = bind_tcp("--data-listen", config.data_listen)?;
+        let mut rdma_problems = RdmaProblems::default();
+        let rdma = bind_rdma(data_plane, config, bound_address(&data)?.port(), &mut rdma_problems);
+        Ok(Self { control, http, probes, blocks: BlockListeners { data, rdma, rdma_problems } })
     }
 
     /// Returns the bound addresses. They differ from the settings where these have port 0.
@@ -169,38 +188,33 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(CONNECTIONS_MAX as u32)
 }
 
-/// Listens on each address of `--rdma-listen` at which RDMA is available, and logs a warning for the others. Returns
-/// `None` if no address works, or if the node uses TLS and its RDMA network is not declared trusted.
-fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
-    if config.is_rdma_untrusted() {
-        tracing::warn!(
-            "--rdma-listen is ignored, because RDMA has no TLS: blocks use TLS instead. Set --rdma-trusted if only \
-             hosts that may read and write the blocks of all tenants can reach the RDMA network"
-        );
-        return None;
-    }
-
-    let mut addresses = config.rdma_listen.clone();
-    if let [wildcard] = addresses[..]
-        && wildcard.ip().is_unspecified()
-    {
-        addresses = config.rdma_devices.listen_addresses(wildcard);
-        if addresses.is_empty() {
-            tracing::warn!(
-                "blocks use TCP: this host has no InfiniBand port that is up, and no RoCE device with an IP address; \
-                 check `rdma link` and --rdma-devices"
-            );
+/// Listens on each of the node's RDMA addresses at which RDMA is available, and reports the others. Returns `None` if no
+/// address works.
+fn bind_rdma(
+    data_plane: &DataPlane,
+    config: &Config,
+    data_port: u16,
+    problems: &mut RdmaProblems,
+) -> Option<RdmaListener> {
+    let addresses = match config.rdma_addresses(data_port) {
+        Ok(addresses) => addresses,
+        Err(cause) => {
+            problems.report(format!("blocks use TCP: {cause}"));
+            return None;
         }
-    }
+    };
 
     let mut listener = None;
-    for address in &addresses {
-        if let Err(error) = data_plane.listen_rdma(&mut listener, *address) {
-            tracing::warn!(
-                error = &error as &dyn std::error::Error, %address,
-                "cannot serve blocks over RDMA at this address; --rdma-listen needs addresses of network \
-                 devices with RDMA support"
-            );
+    for address in addresses {
+        let Err(error) = data_plane.listen_rdma(&mut listener, address) else { continue };
+        let cause = match std::error::Error::source(&error) {
+            Some(source) => format!("{error} ({source})"),
+            None => error.to_string(),
+        };
+        problems.report(format!("cannot serve blocks over RDMA at {address}: {cause}; {}", error.fix()));
+        // The other addresses would fail for the same reason.
+        if error.is_absence() {
+            break;
         }
     }
     listener

@@ -7,8 +7,11 @@ use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hearth_fabric::bounce_bytes_max;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_store::NumaNode;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use crate::config::{ARENA_BYTES_MIN, Config};
 
@@ -33,6 +36,22 @@ pub(crate) fn prefer_for_oom_kill() {
     }
 }
 
+/// Lets this thread and its future children lock as much memory as the process is entitled to. RDMA locks the arena.
+///
+/// In the image, the program has the capability `IPC_LOCK` as permitted but not as effective, because the kernel would
+/// otherwise refuse to start it in a container without that capability. *Source*: capabilities(7).
+pub(crate) fn permit_locking() {
+    let limit = getrlimit(Resource::Memlock);
+    // Both changes are optional. A registration that fails without them reports the fix.
+    let _unchanged = setrlimit(Resource::Memlock, Rlimit { current: limit.maximum, ..limit });
+
+    let Ok(mut sets) = capabilities(None) else { return };
+    if sets.permitted.contains(CapabilitySet::IPC_LOCK) {
+        sets.effective |= CapabilitySet::IPC_LOCK;
+        let _unchanged = set_capabilities(None, sets);
+    }
+}
+
 /// Warns if the arena could take the memory of GPUs. On hosts with Grace processors, the driver adds that memory to the
 /// system as NUMA nodes without processors, and the kernel uses them before it drops cached files.
 fn warn_of_gpu_memory() {
@@ -53,6 +72,10 @@ const HUGE_PAGE_BYTES: u64 = 2 << 20;
 /// Memory that a node needs besides the arena and the router's index: buffers of transfers, both RocksDB instances,
 /// threads and code.
 const PROCESS_BYTES: u64 = 320 << 20;
+/// Memory for each processor: the stacks, buffers and heaps of its threads. This is an estimate.
+const CPU_BYTES: u64 = 8 << 20;
+/// The page tables take 1/N of the arena, where N is this value: 8 bytes for each page of 4 KiB.
+const PAGE_TABLE_DIVISOR: u64 = 512;
 /// Memory for the metadata of a block on disk: 121 bytes in the store's index and 96 in the directory, rounded up.
 const BLOCK_METADATA_BYTES: u64 = 256;
 
@@ -103,6 +126,13 @@ impl MemoryPlan {
     /// The arena and everything else.
     pub fn total_bytes(&self) -> u64 {
         self.arena_bytes.saturating_add(self.other_bytes)
+    }
+
+    /// Returns the memory that a node with `cpu_count` processors may use under load in addition to [`Self::total_bytes`].
+    /// A memory limit should leave this margin, although the node starts without it.
+    pub fn margin_bytes(&self, cpu_count: u64) -> u64 {
+        let bounce_bytes = bounce_bytes_max(usize::try_from(self.arena_bytes).unwrap_or(usize::MAX)) as u64;
+        self.arena_bytes / PAGE_TABLE_DIVISOR + bounce_bytes + cpu_count * CPU_BYTES
     }
 
     /// Returns how much of the planned memory counts against the limit of `system`: all of it, or only the part besides

@@ -223,6 +223,7 @@ impl Node {
             Arc::clone(&pool),
             frontend.routing.clone(),
             config.write_budget_bytes,
+            std::mem::take(&mut listeners.blocks.rdma_problems.0),
         ));
         frontend.health.set_open(&store, &cluster, pool.counters(), &pool, &observer);
         frontend.access.set_cluster(&cluster);

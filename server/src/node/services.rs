@@ -167,7 +167,7 @@ impl Node {
         self.frontend.health.add_budget("durable_puts", durable_budget.clone());
 
         let service = self.store_service(TransportKind::Tcp, member, &durable_budget);
-        let served = self.data_plane.serve(data, self.cluster.tls().cloned(), service, self.stop.clone())?;
+        let served = self.data_plane.serve(data, service, self.stop.clone())?;
         self.tasks.spawn(join_block_service(served));
 
         if let Some(rdma) = rdma {

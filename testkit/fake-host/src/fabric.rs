@@ -62,6 +62,8 @@ pub enum NicActivity {
     QueuePairCreated,
     /// A queue pair was destroyed.
     QueuePairDestroyed,
+    /// The application has allowed the peer of a queue pair to access memory.
+    OpenedToPeer,
     /// A connection was established, whose packets have this class and level.
     Connected { traffic_class: u8, service_level: u8 },
     /// The NIC has sent memory of its host, for an own RDMA write or a peer's RDMA read. Messages are not recorded.

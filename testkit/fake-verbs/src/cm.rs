@@ -13,11 +13,10 @@ use rdma_mummy_sys as sys;
 use sys::rdma_cm_event_type as event;
 
 use crate::ids::{add_id, publish_addresses, raw_id};
-use crate::packet::{ConnectionRequest, Outgoing, Packet};
-use crate::state::{Handle, Id, Library, Notifier, Phase, QueuePair};
-use crate::verbs::context_of;
+use crate::packet::{ConnectionRequest, Outgoing, Packet, PacketClass};
+use crate::state::{Handle, Id, Library, Notifier, Phase};
 use crate::wire::{self, Cable};
-use crate::{HOST, address, allocate, fail, fail_with_null, nic_at, nic_with_address};
+use crate::{HOST, address, allocate, fail, fail_with_null, nic_at, nic_with_address, queue_pairs};
 
 /// The lengths to which the kernel pads private data. A request to an IP address loses 36 bytes to the kernel's header.
 const IP_REQUEST_BYTES: usize = 56;
@@ -315,57 +314,18 @@ fn service_level_of(path: &[u8], id: &Id) -> Option<u8> {
 }
 
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn rdma_create_qp(
-    handle: Handle,
-    domain: Handle,
-    wanted: *const sys::ibv_qp_init_attr,
-) -> c_int {
-    let wanted = unsafe { &*wanted };
-    let mut library = Library::lock();
-    let nic = *library.domains.get(&domain).expect("the protection domain exists");
-    let id = library.id(handle);
-    if id.nic != Some(nic) || id.pair.is_some() || wanted.qp_type != sys::ibv_qp_type::IBV_QPT_RC {
-        return fail(libc::EINVAL);
-    }
-
-    id.pair = Some(QueuePair {
-        domain,
-        send_queue: wanted.send_cq.addr(),
-        receive_queue: wanted.recv_cq.addr(),
-        sends_max: wanted.cap.max_send_wr as usize,
-        receives_max: wanted.cap.max_recv_wr as usize,
-        sends: VecDeque::new(),
-        receives: VecDeque::new(),
-        has_failed: false,
-    });
-
-    let raw = unsafe { allocate::<sys::ibv_qp>() };
-    raw.context = context_of(nic);
-    raw.qp_context = raw_id(handle).cast();
-    unsafe { (*raw_id(handle)).qp = raw };
-    library.record(handle, NicActivity::QueuePairCreated);
-    0
-}
-
-#[unsafe(no_mangle)]
-pub extern "C" fn rdma_destroy_qp(handle: Handle) {
-    let mut library = Library::lock();
-    library.id(handle).pair.take().expect("a queue pair is destroyed that does not exist");
-    library.record(handle, NicActivity::QueuePairDestroyed);
-}
-
-#[unsafe(no_mangle)]
 pub unsafe extern "C" fn rdma_connect(handle: Handle, parameters: *const sys::rdma_conn_param) -> c_int {
+    let parameters = unsafe { &*parameters };
     let mut library = Library::lock();
-    let id = library.id(handle);
-    if id.phase != Phase::RouteResolved {
+    if library.id(handle).phase != Phase::RouteResolved {
         return fail(libc::EINVAL);
     }
+    queue_pairs::attach(&mut library, handle, parameters.qp_num);
+    let id = library.id(handle);
     let Some(from) = id.local else { return fail(libc::EINVAL) };
     let Some(to) = id.peer else { return fail(libc::EINVAL) };
 
     let limit = if to.is_ipv4() { IP_REQUEST_BYTES } else { INFINIBAND_REQUEST_BYTES };
-    let parameters = unsafe { &*parameters };
     let private_data = unsafe { padded(parameters.private_data, parameters.private_data_len, limit) };
     let Some(mut private_data) = private_data else { return fail(libc::EINVAL) };
     if to.is_ipv6() {
@@ -385,6 +345,26 @@ pub unsafe extern "C" fn rdma_connect(handle: Handle, parameters: *const sys::rd
     if id.outgoing.is_none() {
         library.report(handle, event::RDMA_CM_EVENT_REJECTED, 0, vec![0; REJECT_BYTES]);
     }
+    0
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn rdma_establish(handle: Handle) -> c_int {
+    let mut library = Library::lock();
+    let id = library.id(handle);
+    if id.phase != Phase::Responded {
+        return fail(libc::EINVAL);
+    }
+    let is_ready = id.pair.as_ref().is_some_and(|pair| pair.state == sys::ibv_qp_state::IBV_QPS_RTS);
+    assert!(is_ready, "a connection is established before its queue pair is ready to send");
+
+    if let Some(outgoing) = &id.outgoing {
+        // This fails only if the connection has ended, and the packet is then lost.
+        let _ = outgoing.send(Outgoing::Packet(Packet::Ready));
+    }
+    id.phase = Phase::Connected;
+    let PacketClass { traffic_class, service_level } = id.class;
+    library.record(handle, NicActivity::Connected { traffic_class, service_level });
     0
 }
 
@@ -420,7 +400,10 @@ fn answer_request(handle: Handle, answer: Packet) -> c_int {
 #[unsafe(no_mangle)]
 pub extern "C" fn rdma_disconnect(handle: Handle) -> c_int {
     let mut library = Library::lock();
-    library.fail_pair(handle, sys::ibv_wc_status::IBV_WC_WR_FLUSH_ERR);
+    // The library flushes only a queue pair that it has created itself.
+    if !unsafe { (*raw_id(handle)).qp }.is_null() {
+        library.fail_pair(handle, sys::ibv_wc_status::IBV_WC_WR_FLUSH_ERR);
+    }
     library.id(handle).outgoing = None;
     0
 }

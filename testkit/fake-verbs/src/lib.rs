@@ -24,6 +24,7 @@ mod cm;
 mod gpu;
 mod ids;
 mod packet;
+mod queue_pairs;
 mod state;
 mod system;
 mod verbs;

@@ -31,6 +31,8 @@ static LIBRARY: LazyLock<Mutex<Library>> = LazyLock::new(Mutex::default);
 pub(crate) struct Library {
     pub(crate) event_channels: HashMap<Handle, Notifier<CmEvent>>,
     pub(crate) ids: HashMap<Handle, Id>,
+    /// The queue pairs of `ibv_create_qp` that no connection request has named yet.
+    pub(crate) unconnected_pairs: HashMap<Handle, QueuePair>,
     /// The position of the NIC of each protection domain.
     pub(crate) domains: HashMap<Handle, usize>,
     pub(crate) regions: HashMap<Handle, Region>,
@@ -79,6 +81,8 @@ pub(crate) enum Phase {
     RouteResolved,
     /// The id has requested a connection.
     Connecting,
+    /// The peer has accepted the request, and the id has yet to confirm that.
+    Responded,
     /// A peer has requested a connection.
     Requested,
     Connected,
@@ -125,6 +129,9 @@ pub(crate) struct QueuePair {
     /// The requests that wait for a message, the oldest first.
     pub(crate) receives: VecDeque<ReceiveRequest>,
     pub(crate) has_failed: bool,
+    pub(crate) state: sys::ibv_qp_state::Type,
+    /// The flags of the accesses to memory that the queue pair permits its peer, in addition to those of each region.
+    pub(crate) peer_access: u32,
 }
 
 pub(crate) struct CompletionQueue {
@@ -155,6 +162,19 @@ impl Library {
 
     pub(crate) fn id(&mut self, id: Handle) -> &mut Id {
         self.ids.get_mut(&id).expect("an id is used that does not exist")
+    }
+
+    /// Returns the state of a queue pair, whether or not it has an id.
+    pub(crate) unsafe fn pair(&mut self, raw: *mut sys::ibv_qp) -> &mut QueuePair {
+        let pair = match unsafe { id_of(raw) } {
+            0 => self.unconnected_pairs.get_mut(&raw.addr()),
+            id => self.id(id).pair.as_mut(),
+        };
+        pair.expect("the queue pair exists")
+    }
+
+    pub(crate) fn all_pairs(&self) -> impl Iterator<Item = &QueuePair> {
+        self.ids.values().flat_map(|id| &id.pair).chain(self.unconnected_pairs.values())
     }
 
     /// Returns the queue pair of an id, unless it has failed or was destroyed.
@@ -269,7 +289,11 @@ impl Library {
         requester: Requester,
         access: u32,
     ) -> Option<&Region> {
-        let domain = self.working_pair(id)?.domain;
+        let pair = self.working_pair(id)?;
+        if requester == Requester::Peer && pair.peer_access & access != access {
+            return None;
+        }
+        let domain = pair.domain;
         let region = self.regions.values().find(|region| match requester {
             Requester::Local => region.local_key == span.key,
             Requester::Peer => region.remote_key == span.key,
@@ -280,6 +304,11 @@ impl Library {
         let grants_access = region.access & access == access;
         if region.domain == domain && is_inside && grants_access { Some(region) } else { None }
     }
+}
+
+/// Returns the id of a queue pair, which is stored in its C structure; zero if it has none yet.
+pub(crate) unsafe fn id_of(raw: *mut sys::ibv_qp) -> Handle {
+    unsafe { (*raw).qp_context.addr() }
 }
 
 impl Drop for Listener {

@@ -13,7 +13,7 @@ use rdma_mummy_sys as sys;
 use sys::{ibv_access_flags as flags, ibv_wc_status as status, ibv_wr_opcode as opcode};
 
 use crate::packet::{Operation, Outgoing, ReceiveRequest, SendRequest, Span};
-use crate::state::{CompletionQueue, Handle, Library, Notifier, Phase, Region};
+use crate::state::{CompletionQueue, Handle, Library, Notifier, Phase, Region, id_of};
 use crate::{HOST, allocate, fail, fail_with_null, gpu, nic_at};
 
 /// The kernel's internal `ENOTSUPP`, with which real NICs refuse memory of a GPU.
@@ -57,7 +57,7 @@ pub unsafe extern "C" fn ibv_alloc_pd(context: *mut sys::ibv_context) -> *mut sy
 pub extern "C" fn ibv_dealloc_pd(domain: Handle) -> c_int {
     let mut library = Library::lock();
     let has_region = library.regions.values().any(|region| region.domain == domain);
-    let has_pair = library.ids.values().flat_map(|id| &id.pair).any(|pair| pair.domain == domain);
+    let has_pair = library.all_pairs().any(|pair| pair.domain == domain);
     assert!(!has_region && !has_pair, "a protection domain is freed while it is in use");
     library.domains.remove(&domain).expect("a protection domain is freed that does not exist");
     0
@@ -201,8 +201,7 @@ pub unsafe extern "C" fn ibv_create_cq(
 #[unsafe(no_mangle)]
 pub extern "C" fn ibv_destroy_cq(queue: Handle) -> c_int {
     let mut library = Library::lock();
-    let mut pairs = library.ids.values().flat_map(|id| &id.pair);
-    let has_pair = pairs.any(|pair| pair.send_queue == queue || pair.receive_queue == queue);
+    let has_pair = library.all_pairs().any(|pair| pair.send_queue == queue || pair.receive_queue == queue);
     assert!(!has_pair, "a completion queue is destroyed before its queue pair");
     library.completion_queues.remove(&queue).expect("the completion queue exists");
     0
@@ -250,7 +249,7 @@ unsafe extern "C" fn poll_completions(
 }
 
 /// Implements `ibv_post_recv`: queues a work request whose memory receives a later message of the peer. Returns 0, or
-/// `ENOMEM` if the receive queue is full.
+/// an `errno` if the queue pair is not initialised or its receive queue is full.
 unsafe extern "C" fn post_receive(
     pair: *mut sys::ibv_qp,
     request: *mut sys::ibv_recv_wr,
@@ -260,7 +259,10 @@ unsafe extern "C" fn post_receive(
     let request = unsafe { &*request };
     assert!(request.next.is_null(), "the fake takes one request at a time");
     let mut library = Library::lock();
-    let pair = library.id(id).pair.as_mut().expect("the queue pair exists");
+    let pair = unsafe { library.pair(pair) };
+    if pair.state == sys::ibv_qp_state::IBV_QPS_RESET {
+        return libc::EINVAL;
+    }
     if pair.receives.len() == pair.receives_max {
         return libc::ENOMEM;
     }
@@ -304,11 +306,6 @@ unsafe extern "C" fn post_send(
         let _ = outgoing.send(Outgoing::Request(request));
     }
     0
-}
-
-/// Returns the id of a queue pair, which `rdma_create_qp` has stored in it.
-unsafe fn id_of(pair: *mut sys::ibv_qp) -> Handle {
-    unsafe { (*pair).qp_context.addr() }
 }
 
 /// Converts a C work request for the send queue. Returns `None` unless it is a send with immediate data, an RDMA write or

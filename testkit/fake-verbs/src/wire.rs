@@ -200,8 +200,8 @@ impl ConnectionEnd {
         while let Some(packet) = read_packet(&self.stream) {
             match packet {
                 Packet::Connect(_) => panic!("a connection is requested twice"),
-                Packet::Accept(private_data) => self.establish(private_data),
-                Packet::Ready => self.establish(Vec::new()),
+                Packet::Accept(private_data) => self.report_response(private_data),
+                Packet::Ready => self.establish(),
                 Packet::Reject(private_data) => return self.close(private_data),
                 Packet::Send { immediate, bytes } => {
                     self.acknowledge(self.receive_message(immediate, &bytes));
@@ -217,21 +217,22 @@ impl ConnectionEnd {
         }
     }
 
-    /// Marks the id as connected, and reports an `ESTABLISHED` event with the peer's `private_data`. The end that has
-    /// requested the connection also sends `Ready`, upon which the accepting end reports its own event.
-    fn establish(&self, private_data: Vec<u8>) {
+    /// Reports the peer's acceptance with its `private_data`, to the end that has requested the connection.
+    fn report_response(&self, private_data: Vec<u8>) {
         let mut library = Library::lock();
         let Some(id) = library.ids.get_mut(&self.id) else { return };
-        if id.phase == Phase::Connecting
-            && let Some(outgoing) = &id.outgoing
-        {
-            // This fails only if the connection has ended, and the packet is then lost.
-            let _ = outgoing.send(Outgoing::Packet(Packet::Ready));
-        }
+        id.phase = Phase::Responded;
+        library.report(self.id, event::RDMA_CM_EVENT_CONNECT_RESPONSE, 0, private_data);
+    }
+
+    /// Marks the accepting id as connected, and reports an `ESTABLISHED` event.
+    fn establish(&self) {
+        let mut library = Library::lock();
+        let Some(id) = library.ids.get_mut(&self.id) else { return };
         id.phase = Phase::Connected;
         let PacketClass { traffic_class, service_level } = id.class;
         library.record(self.id, NicActivity::Connected { traffic_class, service_level });
-        library.report(self.id, event::RDMA_CM_EVENT_ESTABLISHED, 0, private_data);
+        library.report(self.id, event::RDMA_CM_EVENT_ESTABLISHED, 0, Vec::new());
     }
 
     /// Marks the id as closed, and reports that to its channel: as `DISCONNECTED` if the connection was established, and

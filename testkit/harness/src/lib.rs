@@ -22,6 +22,7 @@ mod network;
 mod node;
 mod operator;
 mod ports;
+mod tls_node;
 
 pub use certificates::CertificateAuthority;
 pub use cluster::{ClusterOptions, TestCluster};
@@ -34,3 +35,4 @@ pub use node::{
     program_path,
 };
 pub use ports::free_port;
+pub use tls_node::TlsNode;

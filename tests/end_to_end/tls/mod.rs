@@ -113,7 +113,8 @@ async fn connect_for_blocks(
     tls: &Tls,
 ) -> Result<Connection, hearth_fabric::ConnectError> {
     let address = format!("127.0.0.1:{}", node.data_port);
-    Connection::tls(&address, tls, ConnectionOptions::default(), Instant::now() + TIMEOUT).await
+    let options = ConnectionOptions { tls: Some(tls.clone()), ..ConnectionOptions::default() };
+    Connection::tcp(&address, options, Instant::now() + TIMEOUT).await
 }
 
 async fn is_answered(blocks: &Connection) -> bool {

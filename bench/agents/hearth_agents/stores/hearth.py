@@ -78,7 +78,7 @@ class HearthStore(Store):
             *("--host-capacity", self.settings.memory_bytes, "--nvme-capacity", self.settings.disk_bytes),
         ]
         if self.settings.is_safest:
-            # Tenants must not reach the shared memory.
+            # Without the socket, no engine maps the blocks of another.
             options += ["--tls-dir", self._certificates / "node", "--socket-dir", "off"]
         else:
             options += ["--insecure"]

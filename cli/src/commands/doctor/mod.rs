@@ -166,17 +166,10 @@ impl Examination {
         }
     }
 
-    /// Checks that the node can listen on its RDMA addresses, and warns if its settings keep it from using RDMA because
-    /// RDMA has no TLS.
+    /// Checks that the node can listen on its RDMA addresses.
     async fn check_rdma(&mut self, config: &Arc<Config>) {
         if let Some(rdma) = self.gather_with_config("rdma", config, RdmaFacts::read).await {
             self.findings.push(rdma.finding());
-        }
-        if config.is_rdma_untrusted() {
-            let message = "RDMA has no TLS, so this node does not use it";
-            let fix = "set --rdma-trusted if only hosts that may read and write the blocks of all tenants can reach the \
-                       RDMA network";
-            self.findings.push(Finding::warning("rdma", message, fix));
         }
     }
 

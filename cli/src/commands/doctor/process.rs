@@ -20,7 +20,7 @@ const CAP_IPC_LOCK: u64 = 1 << 14;
 #[derive(Debug)]
 pub(super) struct ProcessFacts {
     pub(super) node_pid: Option<u32>,
-    /// The hard limit, because a node raises its soft limit.
+    /// The hard limits, because a node raises its soft limits.
     open_files: u64,
     locked_bytes: u64,
     /// The result of creating a ring in this process.
@@ -42,14 +42,14 @@ impl ProcessFacts {
         let status = read_text(format!("{proc_folder}/status"));
 
         let [_, open_files_hard] = parse_limits(&limits, "Max open files");
-        let [locked_bytes_soft, _] = parse_limits(&limits, "Max locked memory");
+        let [_, locked_bytes_hard] = parse_limits(&limits, "Max locked memory");
         let may_lock_all = effective_capabilities(&status) & CAP_IPC_LOCK != 0;
         // 1 disables io_uring for unprivileged processes, and 2 for all.
         let io_uring_disabled = read_text("/proc/sys/kernel/io_uring_disabled");
         Self {
             node_pid,
             open_files: open_files_hard,
-            locked_bytes: if may_lock_all { u64::MAX } else { locked_bytes_soft },
+            locked_bytes: if may_lock_all { u64::MAX } else { locked_bytes_hard },
             io_uring: io_uring::IoUring::new(8).map(drop),
             is_io_uring_disabled: matches!(io_uring_disabled.as_str(), "1" | "2"),
         }
@@ -85,7 +85,8 @@ impl ProcessFacts {
     fn locked_memory_finding(&self, config: &Config) -> Finding {
         // Each RDMA device registers the whole arena twice: for clients, and for copies to other nodes. The kernel counts
         // every registration, although the pages are the same.
-        let registrations = 2 * config.rdma_listen.len() as u64;
+        let addresses = config.rdma_addresses(config.data_listen.port()).unwrap_or_default();
+        let registrations = 2 * addresses.len() as u64;
         let needed_bytes = config.host_capacity_bytes.saturating_mul(registrations);
         if needed_bytes == 0 {
             return Finding::skipped("locked-memory", "the node does not use RDMA");

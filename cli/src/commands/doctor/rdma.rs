@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use hearth_fabric::{RdmaListener, VerbsError};
-use hearth_server::config::Config;
+use hearth_server::config::{Config, RdmaUnused};
 
 use super::finding::{Finding, list};
 use super::{folder_entries, read_text};
@@ -14,8 +14,10 @@ use super::{folder_entries, read_text};
 #[derive(Debug)]
 pub(super) struct RdmaFacts {
     ports: Vec<RdmaPort>,
-    /// Each address of `--rdma-listen`, with the result of listening on it.
+    /// Each RDMA address of the node, with the result of listening on it.
     listeners: Vec<(IpAddr, Result<(), VerbsError>)>,
+    /// Why the node has no address although it is meant to use RDMA.
+    unused: Option<RdmaUnused>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,25 +33,28 @@ struct RdmaPort {
 }
 
 impl RdmaFacts {
-    /// Reads the RDMA ports of this host, and tries to listen on each address of `--rdma-listen` for a moment.
+    /// Reads the RDMA ports of this host, and tries to listen on each of the node's addresses for a moment.
     pub(super) fn read(config: &Config) -> Self {
+        let addresses = config.rdma_addresses(config.data_listen.port());
         let mut listeners = Vec::new();
-        for address in &config.rdma_listen {
+        for address in addresses.iter().flatten() {
             // Port 0 is free even if the node runs.
             let result = RdmaListener::bind(SocketAddr::new(address.ip(), 0)).map(drop);
             listeners.push((address.ip(), result));
         }
-        Self { ports: read_ports(Path::new("/sys/class/infiniband")), listeners }
+        Self { ports: read_ports(Path::new("/sys/class/infiniband")), listeners, unused: addresses.err() }
     }
 
-    /// Reports the first reason why the node cannot listen on `--rdma-listen`, or else the active ports.
+    /// Reports the first reason why the node cannot use RDMA, or else the active ports.
     pub(super) fn finding(&self) -> Finding {
         let active_ports: Vec<&RdmaPort> = self.ports.iter().filter(|port| port.is_active).collect();
         let active_text = list(active_ports.iter().map(|port| port.describe()));
-        if self.listeners.is_empty() {
+        if self.listeners.is_empty() && self.unused.is_none() {
             return match active_text {
-                Some(ports) => Finding::ok("rdma", format!("unused, but --rdma-listen could use {ports}")),
-                None => Finding::skipped("rdma", "no --rdma-listen, and no active RDMA port"),
+                Some(ports) => {
+                    Finding::ok("rdma", format!("off, or the node serves only this host; active are {ports}"))
+                }
+                None => Finding::skipped("rdma", "no active RDMA port"),
             };
         }
 
@@ -62,6 +67,18 @@ impl RdmaFacts {
             return fallback_warning(&format!("no RDMA port is active: {port_names}"), fix);
         };
 
+        if let Some(unused) = self.unused {
+            let fix = match unused {
+                RdmaUnused::NotPermitted => {
+                    "set rdma_unencrypted = true, if blocks may cross the RDMA network without encryption"
+                }
+                RdmaUnused::NoAddress => {
+                    "give the network interface of the device an IP address (`rdma link`, `ip address add`), and check --rdma-devices"
+                }
+            };
+            return fallback_warning(&format!("the node does not use {active_text}"), fix);
+        }
+
         for (ip, result) in &self.listeners {
             if !active_ports.iter().any(|port| port.may_serve(*ip)) {
                 let fix = "set --rdma-listen to one of these addresses, or give the network interface of the \
@@ -72,7 +89,7 @@ impl RdmaFacts {
                 );
             }
             if let Err(error) = result {
-                return fallback_warning(&format!("cannot listen on {ip}: {error}"), fix_for(error));
+                return fallback_warning(&format!("cannot listen on {ip}: {error}"), error.fix());
             }
         }
         Finding::ok("rdma", format!("the node can listen; active are {active_text}"))
@@ -94,14 +111,11 @@ impl RdmaPort {
         }
     }
 
-    /// Whether a listener on the address `ip` may use this port. A RoCE port must have the address in its GID table, or
-    /// any address if `ip` is a wildcard. Other ports list no IP addresses, and are assumed to fit.
+    /// Whether a listener on the address `ip` may use this port. A RoCE port must have the address in its GID table.
+    /// Other ports list no IP addresses, and are assumed to fit.
     fn may_serve(&self, ip: IpAddr) -> bool {
         if !self.is_roce {
             return true;
-        }
-        if ip.is_unspecified() {
-            return !self.addresses.is_empty();
         }
         self.addresses.contains(&ip)
     }
@@ -118,16 +132,6 @@ impl RdmaPort {
 /// Returns the warning for a problem that makes clients fall back to TCP.
 fn fallback_warning(problem: &str, fix: &str) -> Finding {
     Finding::warning("rdma", format!("{problem}; clients use TCP"), fix)
-}
-
-fn fix_for(error: &VerbsError) -> &'static str {
-    match error {
-        VerbsError::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
-        VerbsError::NoKernelSupport(_) => "run `modprobe rdma_ucm`; give a container /dev/infiniband",
-        VerbsError::NoDevice => "install ibverbs-providers; give a container /dev/infiniband",
-        VerbsError::Registration { .. } => "raise the limit of locked memory",
-        VerbsError::Call { .. } => "use the address of the network interface that `rdma link` shows",
-    }
 }
 
 /// Reads the ports of all devices in a folder such as `/sys/class/infiniband`.
@@ -205,9 +209,8 @@ mod tests {
         let down = RdmaPort { is_active: false, ..roce_port() };
         for (port, listener, level, text) in [
             (None, None, Level::Skipped, "no active"),
-            (Some(roce_port()), None, Level::Ok, "could use mlx5_0/1"),
+            (Some(roce_port()), None, Level::Ok, "active are mlx5_0/1"),
             (Some(roce_port()), listener("10.1.0.9", Ok(())), Level::Ok, "GIDs of 10.1.0.9"),
-            (Some(roce_port()), listener("0.0.0.0", Ok(())), Level::Ok, "can listen"),
             (
                 Some(RdmaPort { is_roce: false, ..without_gid() }),
                 listener("10.2.0.1", Ok(())),
@@ -217,7 +220,6 @@ mod tests {
             (None, listener("10.1.0.9", Err(VerbsError::NoDevice)), Level::Warning, "modprobe"),
             (Some(down), listener("10.1.0.9", Ok(())), Level::Warning, "cable"),
             (Some(roce_port()), listener("10.2.0.1", Ok(())), Level::Warning, "matches 10.2.0.1"),
-            (Some(without_gid()), listener("0.0.0.0", Ok(())), Level::Warning, "ip address add"),
             (
                 Some(roce_port()),
                 listener("10.1.0.9", Err(VerbsError::NotInstalled)),
@@ -225,8 +227,19 @@ mod tests {
                 "rdma-core",
             ),
         ] {
-            let facts = RdmaFacts { ports: Vec::from_iter(port), listeners: Vec::from_iter(listener) };
+            let facts =
+                RdmaFacts { ports: Vec::from_iter(port), listeners: Vec::from_iter(listener), unused: None };
             assert_only([facts.finding()], level, text);
+        }
+    }
+
+    #[test]
+    fn an_active_port_that_the_node_cannot_use_is_a_warning_with_the_fix() {
+        for (unused, fix) in
+            [(RdmaUnused::NotPermitted, "rdma_unencrypted = true"), (RdmaUnused::NoAddress, "ip address add")]
+        {
+            let facts = RdmaFacts { ports: vec![roce_port()], listeners: Vec::new(), unused: Some(unused) };
+            assert_only([facts.finding()], Level::Warning, fix);
         }
     }
 }

@@ -195,12 +195,6 @@ fn list_failures(nodes: &[(String, &TransportFacts)], kind: TransportKind) -> Op
 /// Lists the nodes on this host that an engine reaches over another transport than shared memory, each with the reason;
 /// `None` if there are none.
 fn list_without_shared_memory(nodes: &[(String, &TransportFacts)], client: &ClientConfig) -> Option<String> {
-    // Certificates of tenants exclude shared memory.
-    let is_tenant = client.tls.as_ref().is_some_and(|tls| tls.role().tenant().is_some());
-    if is_tenant {
-        return None;
-    }
-
     let mut entries = Vec::new();
     for (name, facts) in nodes {
         let uses_other_transport = facts.selected().is_some_and(|kind| kind != TransportKind::Shm);

@@ -200,7 +200,7 @@ impl Sizing {
             stored_blocks: stored_blocks as u64,
             stored_bytes: (stored_blocks * workload.block_bytes) as u64,
             host_capacity_bytes: node.arena_bytes,
-            memory_bytes: node.memory_bytes(ROUTER_BYTES_MIN, 0.0),
+            memory_bytes: node.memory_bytes(ROUTER_BYTES_MIN, 0.0, args.cpus),
             nvme_capacity_bytes: node.nvme_bytes,
             disk_bytes: node.disk_bytes(0.0),
             disk_write_bytes_per_second: write_rate as u64,
@@ -209,7 +209,7 @@ impl Sizing {
             network_bytes_per_second: (remote_load_rate + replication_rate) as u64,
             directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
             directory_bytes: directory_bytes as u64,
-            directory_node_memory_bytes: node.memory_bytes(router_bytes, directory_memory_bytes),
+            directory_node_memory_bytes: node.memory_bytes(router_bytes, directory_memory_bytes, args.cpus),
             directory_node_disk_bytes: node.disk_bytes(directory_bytes),
             next_limit: next_limit(args.nodes),
             hearthd_flags: format!("{} --directory-memory {directory_gib}GiB", node.flags(router_bytes)),
@@ -317,14 +317,15 @@ impl NodeCapacity {
 
     /// Returns the total memory that the process of a node needs, rounded up to whole GiB. `router_bytes` and
     /// `directory_bytes` are the memory that this node provides for the router and for its copy of the directory.
-    fn memory_bytes(&self, router_bytes: u64, directory_bytes: f64) -> u64 {
+    fn memory_bytes(&self, router_bytes: u64, directory_bytes: f64, cpu_count: u32) -> u64 {
         let plan_without_metadata = MemoryPlan::new(self.arena_bytes, 0, 0, router_bytes);
         let used_bytes = plan_without_metadata.total_bytes() as f64 + self.metadata_bytes + directory_bytes;
 
         // A node estimates its metadata from its own disk, and does not start with less memory than that estimate.
         let block_bytes = self.expected_block_kib << 10;
         let plan_at_start = MemoryPlan::new(self.arena_bytes, self.nvme_bytes, block_bytes, router_bytes);
-        whole_gib(used_bytes.max(plan_at_start.total_bytes() as f64))
+        let margin_bytes = plan_at_start.margin_bytes(cpu_count.into());
+        whole_gib(used_bytes.max(plan_at_start.total_bytes() as f64) + margin_bytes as f64)
     }
 
     /// Returns the size of the file system that a node needs for its blocks and its metadata, in whole GiB with one GiB
@@ -447,6 +448,20 @@ mod tests {
             let sizing = calculate(&format!("{model} --context-tokens 3072 --sessions 1")).unwrap();
             assert_eq!((sizing.block_bytes >> 20, sizing.session_bytes >> 20), (block_mib, 960));
         }
+    }
+
+    #[test]
+    fn the_advised_memory_grows_with_the_arena_and_the_processors() {
+        let margin_gib = |sessions: u32, cpus: u32| {
+            let workload = format!(
+                "--bytes-per-token 320KiB --context-tokens 100000 --sessions {sessions} --cpus {cpus}"
+            );
+            let sizing = calculate(&workload).unwrap();
+            (sizing.memory_bytes - sizing.host_capacity_bytes) >> 30
+        };
+        // These arenas have about 130 GiB and 2 TiB, whose page tables differ by more than 3 GiB.
+        assert!(margin_gib(800, 8) >= margin_gib(50, 8) + 3);
+        assert_eq!(margin_gib(50, 264), margin_gib(50, 8) + 2);
     }
 
     #[test]

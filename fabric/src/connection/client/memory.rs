@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -13,7 +12,7 @@ use crate::drivers::cuda::GpuError;
 use crate::drivers::verbs::{VerbsError, close_removed_devices};
 use crate::gpu::Gpu;
 use crate::rdma::RegisteredDevice;
-use crate::shm::{ArenaMappings, Mapping, StagingBuf, StagingMemory};
+use crate::shm::{ArenaMappings, StagingBuf, StagingMemory};
 use crate::topology::Locality;
 
 /// Memory through which the blocks of one client pass. Clones share it.
@@ -214,10 +213,9 @@ impl TransferMemory {
         self.shared.gpus.lock().first().map(Gpu::locality)
     }
 
-    /// Maps the arena of a node on this host for reading, or returns the mapping that another connection has created
-    /// already.
-    pub(crate) fn map_arena(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
-        self.shared.arenas.map(arena)
+    /// Returns the mappings of the arenas of nodes on this host.
+    pub(super) fn arenas(&self) -> &ArenaMappings {
+        &self.shared.arenas
     }
 }
 

@@ -9,6 +9,7 @@ mod tasks;
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,13 +19,15 @@ use hearth_proto::frame::{
 };
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 use hearth_proto::{BlockKey, ClusterId, Incarnation, Retention, TraceParent, Urgency};
+use hearth_tls::Tls;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
 use super::frame_reader::FrameReader;
+use super::io::tls::MaybeTlsStream;
 use super::{ConnectError, ConnectionError, ConnectionTimeouts, ReadHalf, WriteBatch, WriteHalf};
-use crate::rdma::{ExposedMemory, RdmaClass};
-use crate::shm::ShmClient;
+use crate::rdma::{ExposedMemory, RdmaChannel, RdmaClass, RegisteredDevice};
+use crate::shm::ShmRequest;
 use crate::topology::Locality;
 use crate::transport::{
     Call, GetItem, GetStream, PeerInfo, PutItem, PutStream, RequestOutcome, RequestTracker, Transport,
@@ -47,6 +50,8 @@ const GET_FRAMES_BYTES: usize = 256;
 pub struct ConnectionOptions {
     /// The cluster that the node must belong to; `None` accepts any.
     pub cluster: Option<ClusterId>,
+    /// The certificates with which both ends authenticate, on every transport; `None` for a cluster without TLS.
+    pub tls: Option<Tls>,
     /// Timeouts for the peer, which apply in addition to the deadlines of requests.
     pub timeouts: ConnectionTimeouts,
     /// The memory that blocks pass through. All connections of a client should share it, so that it is registered once.
@@ -74,7 +79,7 @@ pub enum TransportKind {
     Shm,
     /// RDMA over a reliable connection between the client's device and the node's device.
     Rdma,
-    /// Over a TCP connection, with or without TLS.
+    /// Over a TCP connection.
     Tcp,
 }
 
@@ -92,28 +97,25 @@ impl TransportKind {
     }
 }
 
-/// The byte stream of a new connection, before the handshake of the frames.
+/// The byte stream of a new connection to a peer that is not authenticated yet.
 pub(crate) struct RawConnection<I, O> {
     pub(crate) input: I,
     pub(crate) output: O,
-    /// Memory shared with the node, if it is on this host.
-    pub(crate) shm: Option<ShmClient>,
-    /// Memory of this process that the node's RDMA device may access, if there is one.
-    pub(crate) exposed_memory: Option<ExposedMemory>,
-    /// Location of the RDMA device, if one transfers the blocks.
-    pub(crate) locality: Locality,
+    /// The network address of the node, for the log.
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) memory: PendingMemory,
     /// Tasks that serve the two halves. They end after both halves were dropped.
     pub(crate) tasks: TaskTracker,
 }
 
-impl<I, O> RawConnection<I, O> {
-    fn transport_kind(&self) -> TransportKind {
-        match (&self.shm, &self.exposed_memory) {
-            (Some(_), _) => TransportKind::Shm,
-            (None, Some(_)) => TransportKind::Rdma,
-            (None, None) => TransportKind::Tcp,
-        }
-    }
+/// How the node will reach the client's memory once the handshakes have succeeded.
+pub(crate) enum PendingMemory {
+    /// All blocks travel in the stream.
+    None,
+    /// Both ends exchange descriptors of shared memory.
+    Shm(ShmRequest),
+    /// The node's RDMA device accesses the memory that `device` has registered.
+    Rdma { channel: Arc<RdmaChannel>, device: Arc<RegisteredDevice> },
 }
 
 /// Closes the connection when its last user drops it.
@@ -157,20 +159,43 @@ impl Connection {
         }
     }
 
-    /// Performs the handshake on a new byte stream, and starts the reader task and the writer task.
+    /// Performs the handshakes of TLS and of the frames on a new byte stream, and starts the reader task and the writer task.
     async fn establish<I: ReadHalf, O: WriteHalf>(
         raw: RawConnection<I, O>,
         options: &ConnectionOptions,
     ) -> Result<Self, ConnectError> {
-        let transport_kind = raw.transport_kind();
-        let RawConnection { input, output, shm, exposed_memory, locality, tasks } = raw;
+        let RawConnection { input, output, address, memory, tasks } = raw;
+        let MaybeTlsStream { input, output } = match &options.tls {
+            Some(tls) => MaybeTlsStream::connect(input, output, tls, address).await?,
+            None => MaybeTlsStream::plain(input, output),
+        };
         let mut reader = FrameReader::new(input, options.timeouts.stall);
-        let ack = handshake(&mut reader, &output, options).await?;
+        let acknowledged = handshake(&mut reader, &output, options).await;
+        let ack = acknowledged.map_err(|error| explain_refusal(error, options, address))?;
         let peer = PeerInfo {
             node_id: ack.node_id,
             incarnation: ack.incarnation,
             cluster_id: ack.cluster_id,
             block_bytes_max: ack.block_bytes_max as usize,
+        };
+
+        // The peer has proved to be a node of the cluster, so it may now access this client's memory.
+        let mut shm = None;
+        let mut exposed_memory = None;
+        let mut locality = Locality::default();
+        let transport_kind = match memory {
+            PendingMemory::None => TransportKind::Tcp,
+            PendingMemory::Shm(request) => {
+                let staging = options.memory.staging()?;
+                shm = Some(request.exchange(&staging, options.memory.arenas()).await?);
+                TransportKind::Shm
+            }
+            PendingMemory::Rdma { channel, device } => {
+                let exposed = ExposedMemory::new(&channel, device, options.is_loopback);
+                exposed_memory = Some(exposed.map_err(ConnectError::NoRdma)?);
+                locality = channel.locality();
+                TransportKind::Rdma
+            }
         };
 
         let (commands, command_receiver) = mpsc::channel(CLIENT_QUEUE_MAX);
@@ -301,8 +326,9 @@ async fn handshake(
     };
     let mut batch = WriteBatch::<&[u8]>::new();
     batch.push(0, &Body::Hello(hello), None);
-    batch.write(output, stall).await.map_err(ConnectError::Handshake)?;
+    let written = batch.write(output, stall).await;
 
+    // The write fails if the node has refused this client already. The read then finds the reason.
     let (_, body) = reader.read_frame(Some(stall)).await.map_err(ConnectError::Handshake)?;
     let ack = match body {
         Body::HelloAck(ack) => ack,
@@ -313,6 +339,7 @@ async fn handshake(
         _ => return Err(ConnectError::Handshake(ConnectionError::Unexpected)),
     };
 
+    written.map_err(ConnectError::Handshake)?;
     if !(VERSION_MIN..=newest_version()).contains(&ack.version) {
         return Err(ConnectError::Handshake(ConnectionError::Unexpected));
     }
@@ -320,6 +347,21 @@ async fn handshake(
         return Err(ConnectError::WrongCluster);
     }
     Ok(ack)
+}
+
+/// Explains the error of a handshake if the node at `address` has refused the client's certificate. That refusal arrives
+/// only with the first read after the TLS handshake.
+fn explain_refusal(
+    error: ConnectError,
+    options: &ConnectionOptions,
+    address: Option<SocketAddr>,
+) -> ConnectError {
+    match (error, &options.tls) {
+        (ConnectError::Handshake(ConnectionError::Io(error)), Some(tls)) => {
+            ConnectError::Handshake(tls.explain_error(address, error).into())
+        }
+        (error, _) => error,
+    }
 }
 
 /// Creates the channel for the outcomes of a request. It has space for all of them, so that the session never waits.

@@ -7,6 +7,7 @@ mod writer;
 
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,12 +20,13 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::frame_reader::FrameReader;
+use super::io::tls::MaybeTlsStream;
 use super::{
     ConnectionOwner, ConnectionSlot, ConnectionSlots, ConnectionTimeouts, ReadHalf, WriteBatch, WriteHalf,
 };
 use crate::rdma::RdmaTransfers;
 use crate::service::{BlockService, Caller};
-use crate::shm::ShmServer;
+use crate::shm::ShmOffer;
 use reader::ServerConnection;
 
 /// Maximum number of refused connections to which the server is sending the reason at a time.
@@ -40,44 +42,53 @@ pub(crate) trait Acceptor<S: BlockService>: Send + Sync + 'static {
     type ReadHalf: ReadHalf;
     type WriteHalf: WriteHalf;
 
-    /// Whether [`Self::open`] is expensive for the CPU, so that peers have to take turns.
-    const HAS_COSTLY_HANDSHAKE: bool = false;
-
     /// Returns the owner against whose limits a new connection counts, as far as the owner is known before the handshake.
     fn owner(stream: &Self::Stream) -> ConnectionOwner;
 
     /// Waits for the next client.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 
-    /// Performs the transport's own setup of an accepted connection, such as a TLS handshake, and returns the byte stream
-    /// on which the first frame will arrive.
+    /// Performs the transport's own setup of an accepted connection, and returns its byte stream. The client is not
+    /// authenticated yet, so it must gain access to no memory.
     fn open(
         &self,
         stream: Self::Stream,
         service: &S,
-    ) -> impl Future<Output = io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf, S::Lease>>> + Send;
+    ) -> impl Future<Output = io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf>>> + Send;
 }
 
-/// A byte stream to a client, ready for the first frame.
-pub(crate) struct AcceptedStream<I, O, L> {
+/// A byte stream to a client that is not authenticated yet.
+pub(crate) struct AcceptedStream<I, O> {
     pub(crate) input: I,
     pub(crate) output: O,
-    /// The client, or the reason why its certificate names no role.
-    pub(crate) caller: Result<Caller, String>,
-    /// The certificate of the client. The connection ends when it is no longer valid.
-    pub(crate) certificate: Option<ClientCertificate>,
-    /// Memory shared with the client, if there is any.
-    pub(crate) shm: Option<ShmServer<L>>,
+    /// The network address of the client, for the log.
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) facilities: TransportFacilities,
+}
+
+/// What a transport provides for a connection besides its byte stream.
+#[derive(Default)]
+pub(crate) struct TransportFacilities {
+    /// The means to share memory with the client, if it is on this host.
+    pub(crate) shm: Option<ShmOffer>,
     /// Transfers between this node's RDMA device and the client's memory, if there is a device.
     pub(crate) rdma: Option<RdmaTransfers>,
     /// The threads near the client or its device, if they are to serve the connection.
     pub(crate) runtime: Option<Handle>,
 }
 
+/// A byte stream to a client, ready for the first frame.
+struct AuthenticatedStream<I, O: WriteHalf> {
+    stream: MaybeTlsStream<I, O>,
+    /// `None` if the service has no TLS. The connection ends when the certificate is no longer valid.
+    certificate: Option<ClientCertificate>,
+    facilities: TransportFacilities,
+}
+
 /// The certificate that a client has shown, with the node's TLS settings, which decide how long it is valid.
-pub(crate) struct ClientCertificate {
-    pub(crate) tls: Tls,
-    pub(crate) certificate: PeerCertificate,
+struct ClientCertificate {
+    tls: Tls,
+    certificate: PeerCertificate,
 }
 
 /// Serves the clients of `acceptor` until `shutdown` is cancelled. Then it finishes the requests in progress, sends a
@@ -173,8 +184,8 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
 ) {
     let opening = async {
         let opening = open(&*acceptor, stream, &*service, timeouts.handshake);
-        // Costly handshakes take turns, so that a flood from one peer does not delay the other peers.
-        if A::HAS_COSTLY_HANDSHAKE { slot.in_turns(opening).await } else { opening.await }
+        // TLS handshakes take turns, so that a flood from one peer does not delay the other peers.
+        if service.tls().is_some() { slot.in_turns(opening).await } else { opening.await }
     };
     let opened = tokio::select! {
         opened = opening => opened,
@@ -183,12 +194,12 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     };
     // The listener must close as soon as the server stops accepting.
     drop(acceptor);
-    let Some(AcceptedStream { input, output, caller, certificate, shm, rdma, runtime }) = opened else {
-        return;
-    };
+    let Some(AuthenticatedStream { stream, certificate, facilities }) = opened else { return };
+    let MaybeTlsStream { input, output } = stream;
+    let TransportFacilities { shm, rdma, runtime } = facilities;
 
     let mut reader = FrameReader::new(input, timeouts.stall);
-    let (caller, namespace) = match authorize(caller, &*service) {
+    let (caller, namespace) = match authorize(certificate.as_ref(), &*service) {
         Ok(authorized) => authorized,
         Err(reason) => {
             let goodbye = Goodbye::new(GoodbyeReason::NotAllowed, &reason);
@@ -218,31 +229,55 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
 }
 
 /// Returns a client's identity with the namespace whose blocks it may access, or the reason why the client is refused.
-/// `caller` is an error already if the client's certificate names no role.
 fn authorize(
-    caller: Result<Caller, String>,
+    client: Option<&ClientCertificate>,
     service: &impl BlockService,
 ) -> Result<(Caller, NamespaceId), String> {
-    let caller = caller?;
+    let caller = match client {
+        Some(client) => {
+            let role = client.certificate.role().map_err(|error| error.to_string())?;
+            Caller::Certified(role.clone())
+        }
+        None => Caller::Anonymous,
+    };
     let namespace = service.namespace(&caller)?;
     Ok((caller, namespace))
 }
 
-/// Performs the transport's setup of an accepted connection, such as a TLS handshake. If that fails or exceeds `timeout`,
-/// the call logs the error and returns `None`.
+/// Performs the transport's setup of an accepted connection, and authenticates the client. If that fails or exceeds
+/// `timeout`, the call logs the error and returns `None`.
 async fn open<S: BlockService, A: Acceptor<S>>(
     acceptor: &A,
     stream: A::Stream,
     service: &S,
     timeout: Duration,
-) -> Option<AcceptedStream<A::ReadHalf, A::WriteHalf, S::Lease>> {
-    let error = match tokio::time::timeout(timeout, acceptor.open(stream, service)).await {
+) -> Option<AuthenticatedStream<A::ReadHalf, A::WriteHalf>> {
+    let opening = async {
+        let accepted = acceptor.open(stream, service).await?;
+        authenticate(accepted, service.tls()).await
+    };
+    let error = match tokio::time::timeout(timeout, opening).await {
         Ok(Ok(opened)) => return Some(opened),
         Ok(Err(error)) => error,
         Err(_) => io::Error::from(io::ErrorKind::TimedOut),
     };
     tracing::debug!(error = &error as &dyn std::error::Error, "fabric: a new connection failed");
     None
+}
+
+/// Performs the TLS handshake if the service has certificates. The streams of all transports pass here (INV-CALLER).
+async fn authenticate<I: ReadHalf, O: WriteHalf>(
+    accepted: AcceptedStream<I, O>,
+    tls: Option<&Tls>,
+) -> io::Result<AuthenticatedStream<I, O>> {
+    let AcceptedStream { input, output, address, facilities } = accepted;
+    let Some(tls) = tls else {
+        let stream = MaybeTlsStream::plain(input, output);
+        return Ok(AuthenticatedStream { stream, certificate: None, facilities });
+    };
+    let (stream, certificate) = MaybeTlsStream::accept(input, output, tls, address).await?;
+    let certificate = Some(ClientCertificate { tls: tls.clone(), certificate });
+    Ok(AuthenticatedStream { stream, certificate, facilities })
 }
 
 /// Sets up a connection for which the node has no slot, only to send the client the reason `Overloaded`, and closes it.
@@ -256,7 +291,8 @@ async fn refuse<S: BlockService, A: Acceptor<S>>(
     // The listener must close as soon as the server stops accepting.
     drop(acceptor);
     drop(service);
-    let Some(AcceptedStream { input, output, .. }) = opened else { return };
+    let Some(opened) = opened else { return };
+    let MaybeTlsStream { input, output } = opened.stream;
 
     let mut reader = FrameReader::new(input, timeouts.stall);
     let goodbye = Goodbye::new(GoodbyeReason::Overloaded, "too many connections");

@@ -1,6 +1,7 @@
 //! The reader task of a server connection: performs the handshake, reads requests, and receives puts into slots.
 
 use std::future::ready;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,7 @@ use crate::connection::{
 };
 use crate::rdma::RdmaTransfers;
 use crate::service::{BlockService, Caller, PutRequest};
-use crate::shm::{ClientLeases, ClientStaging, ShmServer};
+use crate::shm::{ClientLeases, ClientStaging, ShmOffer, ShmServer};
 use crate::transport::PutAck;
 
 /// How often a node checks whether a disconnected client, which may still read leased blocks, has closed its end.
@@ -51,7 +52,7 @@ pub(super) struct ServerConnection<S: BlockService, I, O> {
     pub(super) service: Arc<S>,
     pub(super) caller: Caller,
     pub(super) namespace: NamespaceId,
-    pub(super) shm: Option<ShmServer<S::Lease>>,
+    pub(super) shm: Option<ShmOffer>,
     pub(super) rdma: Option<RdmaTransfers>,
     pub(super) shutdown: CancellationToken,
     pub(super) timeouts: ConnectionTimeouts,
@@ -69,7 +70,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         };
 
         let refusal = match handshake {
-            Ok(Ok(())) => return self.serve_requests(admission).await,
+            Ok(Ok(shm)) => return self.serve_requests(admission, shm).await,
             Ok(Err(error)) => error.goodbye(),
             Err(_) => Some(Goodbye::new(GoodbyeReason::Idle, "no hello arrived in time")),
         };
@@ -78,20 +79,31 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         }
     }
 
-    /// Reads the client's hello and acknowledges it.
-    async fn perform_handshake(&mut self) -> Result<(), ConnectionError> {
+    /// Reads the client's hello and acknowledges it. Then it shares memory with a client on this host.
+    async fn perform_handshake(&mut self) -> Result<Option<ShmServer<S::Lease>>, ConnectionError> {
         let (_, body) = self.reader.read_frame(Some(self.timeouts.handshake)).await?;
         let Body::Hello(hello) = body else { return Err(ConnectionError::Unexpected) };
         let ack = answer_hello(&hello, &*self.service).map_err(ConnectionError::Refused)?;
 
         let mut batch = WriteBatch::<&[u8]>::new();
         batch.push(0, &Body::HelloAck(ack), None);
-        batch.write(&self.output, self.timeouts.stall).await
+        batch.write(&self.output, self.timeouts.stall).await?;
+
+        let Some(offer) = self.shm.take() else { return Ok(None) };
+        let shm = match self.caller.tenant() {
+            Some(_) => offer.share_bounce_buffer(self.namespace).await?,
+            None => {
+                let arena = self.service.arena().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
+                offer.share_arena(arena).await?
+            }
+        };
+        Ok(Some(shm))
     }
 
     /// Starts the writer task, reads requests until there is a reason to stop, and ends the connection.
-    async fn serve_requests(self, admission: Admission) {
-        let Self { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts } = self;
+    async fn serve_requests(self, admission: Admission, shm: Option<ShmServer<S::Lease>>) {
+        let Self { reader, output, service, caller, namespace, rdma, shutdown, timeouts, .. } = self;
+        let bounce_buffer = shm.as_ref().and_then(|shm| shm.leases.bounce_buffer());
         let (client_staging, leases) = match shm {
             Some(shm) => (Some(shm.client_staging), Some(shm.leases)),
             None => (None, None),
@@ -140,6 +152,11 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         drop(admission);
 
         request_reader.close(stop_reason, &mut writer_task, &writer_ended).await;
+        if let Some(bounce_buffer) = bounce_buffer {
+            // The writer task may still be copying a block into the buffer.
+            writer_task.shutdown().await;
+            bounce_buffer.free_pages();
+        }
     }
 }
 

@@ -146,6 +146,8 @@ pub(super) struct ResponseWriter<S: BlockService, O> {
     /// Replies with a payload. They are sent as fast as the client reads.
     found_blocks: VecDeque<BlockReply<S::Lease>>,
     window: UnreadWindow,
+    /// Until when the first of `found_blocks` waits for space in a tenant's bounce buffer, if it does.
+    space_wait_end: Option<Instant>,
     answer_rate: AnswerRate,
     batch: WriteBatch<ChargedLease<S::Lease>>,
     budget: Arc<WorkBudget>,
@@ -176,6 +178,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             short_replies: VecDeque::new(),
             found_blocks: VecDeque::new(),
             window: UnreadWindow::new(),
+            space_wait_end: None,
             answer_rate: AnswerRate::default(),
             batch: WriteBatch::new(),
             budget: Arc::new(WorkBudget::new(arena_bytes)),
@@ -265,24 +268,21 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             && self.queue.is_empty()
     }
 
-    /// Returns the next found block if it cannot be sent until the client reports earlier bytes as read. Call this after
+    /// Returns the next found block if it cannot be sent until the client has read earlier blocks. Call this after
     /// [`Self::fill_batch`], which leaves a block out of an empty batch only for that reason.
     fn block_behind_window(&self) -> Option<&BlockReply<S::Lease>> {
         if self.batch.is_empty() { self.found_blocks.front() } else { None }
     }
 
     /// Returns when the writer task has to wake up without an event: when the next lease expires, when a block that waits
-    /// for the client to read reaches its deadline, or when that client counts as stalled. Returns `None` if none of
-    /// these is pending.
+    /// for the client to read reaches its deadline or the end of its wait, or when that client counts as stalled. Returns
+    /// `None` if none of these is pending.
     fn next_timeout(&self) -> Option<Instant> {
         let lease_expiry = self.out_of_band.leases.as_ref().and_then(ClientLeases::next_expiry);
         let Some(block) = self.block_behind_window() else { return lease_expiry };
 
         let window_timeout = block.requested.deadline.min(self.window.stall_deadline(self.stall));
-        match lease_expiry {
-            Some(lease_expiry) => Some(lease_expiry.min(window_timeout)),
-            None => Some(window_timeout),
-        }
+        [Some(window_timeout), lease_expiry, self.space_wait_end].into_iter().flatten().min()
     }
 
     fn handle_command(&mut self, command: ServerCommand<S::Lease>) {
@@ -466,7 +466,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             let is_wanted =
                 block.requested.deadline > now && self.unanswered.contains(block.requested.request_id);
             if is_wanted {
-                if !self.window.is_open() {
+                self.space_wait_end = self.wait_for_space_until(&block, now);
+                if !self.window.is_open() || self.space_wait_end.is_some() {
                     self.found_blocks.push_front(block);
                     break;
                 }
@@ -479,6 +480,12 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         if self.unanswered.is_empty() && !self.window.is_behind() {
             self.answer_rate.pause();
         }
+    }
+
+    /// Returns until when a found block should wait for space in a tenant's bounce buffer; `None` if it need not wait.
+    fn wait_for_space_until(&self, found: &BlockReply<S::Lease>, now: Instant) -> Option<Instant> {
+        let leases = self.out_of_band.leases.as_ref()?;
+        leases.wait_for_space_until(found.block.block_len as usize, now)
     }
 
     /// Appends the answer for one block of a get to the batch, unless the get was cancelled. The answer states
@@ -518,9 +525,10 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         if let Some(leases) = &mut self.out_of_band.leases {
             let hold = Duration::from_millis(u64::from(LEASE_HOLD_MS) + LEASE_GRACE_MS);
             match leases.grant(payload.lease, requested.deadline + hold) {
-                Ok(GrantedLease { lease_id, offset }) => {
+                Ok(GrantedLease { lease_id, offset, copied_bytes }) => {
                     let leased = LeasedBlock { block, lease_id, offset, hold_ms: LEASE_HOLD_MS };
-                    self.batch.push(request_id, &Body::LeasedBlock(leased), None);
+                    // Copied bytes fill the batch, so that the client reads a long block while the next one is copied.
+                    self.batch.push_out_of_band(request_id, &Body::LeasedBlock(leased), copied_bytes);
                     return;
                 }
                 Err(returned) => payload.lease = returned,

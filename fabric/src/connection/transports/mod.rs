@@ -3,4 +3,3 @@
 pub(crate) mod rdma;
 pub(crate) mod shm;
 pub(crate) mod tcp;
-pub(crate) mod tls;

@@ -10,18 +10,18 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::connection::client::RawConnection;
-use crate::connection::server::{AcceptedStream, Acceptor, serve};
+use crate::connection::client::{PendingMemory, RawConnection};
+use crate::connection::server::{AcceptedStream, Acceptor, TransportFacilities, serve};
 use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionOptions, ConnectionOwner, ConnectionTimeouts, ReadHalf,
     WriteHalf,
 };
 use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
 use crate::rdma::{
-    ConnectionRequest, ExposedMemory, RdmaChannel, RdmaConnectError, RdmaDevices, RdmaListener,
-    RdmaTransfers, connect, resolve,
+    ConnectionRequest, RdmaChannel, RdmaConnectError, RdmaDevices, RdmaListener, RdmaTransfers, connect,
+    resolve,
 };
-use crate::service::{BlockService, Caller};
+use crate::service::BlockService;
 use crate::shm::Arena;
 use crate::topology::Locality;
 
@@ -94,7 +94,7 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         &self,
         request: ConnectionRequest,
         service: &S,
-    ) -> io::Result<AcceptedStream<RdmaReadHalf, RdmaWriteHalf, S::Lease>> {
+    ) -> io::Result<AcceptedStream<RdmaReadHalf, RdmaWriteHalf>> {
         let peer = request.peer_address().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let accepting = request.accept(service.peer_info().cluster_id, |id| self.domain(id, service));
         let channel = accepting.await.map_err(io::Error::other)?;
@@ -103,20 +103,13 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
 
         // The connection runs on threads of the device's NUMA node. A thread prefers the memory of its own NUMA node, so
         // the slots that the device fills for puts are near the device.
-        let numa_node = device_locality(&channel).numa_node_number();
+        let numa_node = channel.locality().numa_node_number();
         let runtime = numa_node.and_then(|number| service.runtime_on(number));
         let channel_runtime = runtime.clone().unwrap_or_else(Handle::current);
         self.channels.spawn_on(channel.run(), &channel_runtime);
 
-        Ok(AcceptedStream {
-            input,
-            output,
-            caller: Ok(Caller::Remote(peer)),
-            certificate: None,
-            shm: None,
-            rdma,
-            runtime,
-        })
+        let facilities = TransportFacilities { shm: None, rdma, runtime };
+        Ok(AcceptedStream { input, output, address: Some(peer), facilities })
     }
 }
 
@@ -163,8 +156,7 @@ async fn open_channel(
 
     let channel = connect(id, device.domain(), options.cluster.unwrap_or_default()).await?;
     let (input, output) = split(&channel);
-    let exposed_memory = Some(ExposedMemory::new(&channel, device, options.is_loopback));
-    let locality = device_locality(&channel);
+    let pending = PendingMemory::Rdma { channel: Arc::clone(&channel), device };
 
     let tasks = TaskTracker::new();
     let memory = options.memory.clone();
@@ -173,7 +165,7 @@ async fn open_channel(
         // The channel may have ended because its device was removed.
         memory.release_removed_devices();
     });
-    Ok(RawConnection { input, output, shm: None, exposed_memory, locality, tasks })
+    Ok(RawConnection { input, output, address: Some(address), memory: pending, tasks })
 }
 
 /// Returns the address of the local RDMA device from which a client best reaches the node at `address`. `gpus` are the
@@ -181,11 +173,6 @@ async fn open_channel(
 fn best_source(address: SocketAddr, gpus: &[Locality]) -> Option<IpAddr> {
     let routes = RdmaDevices::Auto.routes(&address.to_string(), gpus, 0);
     routes.ordered.first()?.from
-}
-
-/// Returns the location of the local device of a channel.
-fn device_locality(channel: &RdmaChannel) -> Locality {
-    Locality::of_rdma_device(&channel.pair().domain().device_name())
 }
 
 impl From<RdmaConnectError> for ConnectError {

@@ -11,15 +11,14 @@ use std::time::Instant;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use crate::connection::client::RawConnection;
-use crate::connection::server::{AcceptedStream, Acceptor, serve};
+use crate::connection::client::{PendingMemory, RawConnection};
+use crate::connection::server::{AcceptedStream, Acceptor, TransportFacilities, serve};
 use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionOptions, ConnectionOwner, ConnectionTimeouts,
 };
-use crate::service::{BlockService, Caller};
-use crate::topology::Locality;
+use crate::service::BlockService;
+use tokio_util::task::TaskTracker;
 
 /// Serves blocks on `listener` until `shutdown` is cancelled. Then it finishes the requests in progress, sends a
 /// goodbye to each client, and returns when every connection has ended.
@@ -67,18 +66,10 @@ impl<S: BlockService> Acceptor<S> for TcpAcceptor {
         &self,
         (stream, peer): Self::Stream,
         _: &S,
-    ) -> io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf, S::Lease>> {
+    ) -> io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf>> {
         stream.set_nodelay(true)?;
         let (input, output) = stream.into_split();
-        Ok(AcceptedStream {
-            input,
-            output,
-            caller: Ok(Caller::Remote(peer)),
-            certificate: None,
-            shm: None,
-            rdma: None,
-            runtime: None,
-        })
+        Ok(AcceptedStream { input, output, address: Some(peer), facilities: TransportFacilities::default() })
     }
 }
 
@@ -97,13 +88,13 @@ impl Connection {
         let connecting = async {
             let stream = TcpStream::connect(addr).await?;
             stream.set_nodelay(true)?;
+            let address = stream.peer_addr().ok();
             let (input, output) = stream.into_split();
             Ok(RawConnection {
                 input,
                 output,
-                shm: None,
-                exposed_memory: None,
-                locality: Locality::default(),
+                address,
+                memory: PendingMemory::None,
                 tasks: TaskTracker::new(),
             })
         };

@@ -71,7 +71,9 @@ pub(crate) enum CmEvent {
     RouteResolved,
     /// A peer requests a connection from a listening id, with this private data.
     ConnectionRequest(CmId, Vec<u8>),
-    /// The connection is established. A client receives the private data of the server.
+    /// The peer has accepted the connection, with this private data. This end has yet to establish it.
+    Response(Vec<u8>),
+    /// The connection is established. A client on iWARP receives no response before, and finds the private data here.
     Established(Vec<u8>),
     /// The peer refused the connection, with this private data.
     Rejected(Vec<u8>),
@@ -93,6 +95,11 @@ impl CmEventChannel {
         // SAFETY: `rdma_create_event_channel` has no conditions.
         let raw = unsafe { sys::rdma_create_event_channel() };
         let channel = check_pointer("rdma_create_event_channel", raw).map_err(|error| match error {
+            // The binding fails in this way if the library was not found. This call precedes all others, for which the
+            // same number means that a device lacks a feature.
+            VerbsError::Call { source, .. } if source.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                VerbsError::NotInstalled
+            }
             VerbsError::Call { source, .. } => VerbsError::NoKernelSupport(source),
             other => other,
         })?;
@@ -162,6 +169,7 @@ impl CmEventChannel {
                 let after_header = private_data(event).into_iter().skip(id.request_header_bytes()).collect();
                 CmEvent::ConnectionRequest(id, after_header)
             }
+            kind::RDMA_CM_EVENT_CONNECT_RESPONSE => CmEvent::Response(private_data(event)),
             kind::RDMA_CM_EVENT_ESTABLISHED => CmEvent::Established(private_data(event)),
             kind::RDMA_CM_EVENT_REJECTED => CmEvent::Rejected(private_data(event)),
             kind::RDMA_CM_EVENT_DISCONNECTED => CmEvent::Disconnected,
@@ -377,14 +385,21 @@ impl CmId {
         if self.uses_gids() { GID_REQUEST_HEADER_BYTES } else { 0 }
     }
 
-    /// Requests the connection from the peer, with this private data. An event reports the answer.
-    pub(super) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
+    /// Requests a connection for the queue pair with this number, with this private data. An event reports the answer.
+    pub(super) fn connect(&self, queue_pair_number: u32, private_data: &[u8]) -> Result<(), VerbsError> {
         let mut with_header = vec![0; self.request_header_bytes()];
         with_header.extend(private_data);
         let mut param = connection_parameters(&with_header);
+        param.qp_num = queue_pair_number;
         // SAFETY: `rdma_connect` needs an existing id and valid parameters. It reads them, and the private data, before
         // it returns.
         check_errno("rdma_connect", unsafe { sys::rdma_connect(self.raw.as_ptr(), &raw mut param) })
+    }
+
+    /// Confirms the peer's response, after the queue pair has become ready to send.
+    pub(super) fn establish(&self) -> Result<(), VerbsError> {
+        // SAFETY: `rdma_establish` needs an existing id.
+        check_errno("rdma_establish", unsafe { sys::rdma_establish(self.raw.as_ptr()) })
     }
 
     /// Accepts the connection that the peer requested, with this private data.

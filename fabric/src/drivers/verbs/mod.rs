@@ -24,9 +24,10 @@ use rdma_mummy_sys as sys;
 pub(crate) use events::{CmEvent, CmEventChannel, CmId, CmIdKey};
 pub(crate) use memory::{Access, MemoryRegion, ProtectionDomain, RegionPieces};
 pub(crate) use message::Message;
-pub(crate) use ports::{LinkLayer, RdmaPort};
+pub(crate) use ports::{LinkLayer, RailPosition, RdmaPort};
 pub(crate) use queue_pair::{
-    PostOutcome, QueueDepths, QueuePair, WithheldMemory, WorkCompletion, WorkError, WorkRequest,
+    ConnectionEnd, PostOutcome, QueueDepths, QueuePair, WithheldMemory, WorkCompletion, WorkError,
+    WorkRequest,
 };
 
 /// Why an RDMA operation failed.
@@ -70,19 +71,26 @@ impl VerbsError {
         !matches!(self, Self::Call { .. } | Self::Registration { .. })
     }
 
-    /// Returns the error of a function that has just failed and set `errno`.
-    fn from_errno(call: &'static str) -> Self {
-        Self::of(call, io::Error::last_os_error())
-    }
-
-    /// Returns the error of a function that has failed with the system's error `source`.
-    fn of(call: &'static str, source: io::Error) -> Self {
-        match source.raw_os_error() {
-            // Every function of the binding fails in this way if the library was not found.
-            Some(libc::EOPNOTSUPP) => Self::NotInstalled,
-            _ => Self::Call { call, source },
+    /// Returns what an operator can do about the error.
+    pub fn fix(&self) -> &'static str {
+        match self {
+            Self::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
+            Self::NoKernelSupport(_) => "run `modprobe rdma_ucm`, and give a container /dev/infiniband",
+            Self::NoDevice => "install ibverbs-providers, and give a container /dev/infiniband",
+            Self::Registration { .. } => "raise the limit of locked memory",
+            Self::Call { .. } => "use the address of the network interface that `rdma link` shows",
         }
     }
+
+    /// Returns the error of a function that has just failed and set `errno`.
+    fn from_errno(call: &'static str) -> Self {
+        Self::Call { call, source: io::Error::last_os_error() }
+    }
+}
+
+/// Whether this host has an RDMA device, usable or not.
+pub fn has_rdma_device() -> bool {
+    find_device().is_ok()
 }
 
 /// Verifies in sysfs that this host has an RDMA device. Most hosts have none, and this check needs no RDMA library.
@@ -133,7 +141,10 @@ fn check_errno(call: &'static str, answer: libc::c_int) -> Result<(), VerbsError
 /// Converts the result of a function that returns zero on success, and otherwise the error number instead of setting
 /// `errno`.
 fn check_code(call: &'static str, answer: libc::c_int) -> Result<(), VerbsError> {
-    if answer == 0 { Ok(()) } else { Err(VerbsError::of(call, io::Error::from_raw_os_error(answer))) }
+    if answer != 0 {
+        return Err(VerbsError::Call { call, source: io::Error::from_raw_os_error(answer) });
+    }
+    Ok(())
 }
 
 /// Makes a file descriptor of a library return `EAGAIN` instead of blocking.

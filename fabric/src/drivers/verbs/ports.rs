@@ -35,6 +35,14 @@ pub(crate) struct RdmaPort {
     pub(crate) rate_gbit_per_s: Option<u32>,
     /// The addresses of the port's network interfaces, without link-local ones.
     pub(crate) ip_addresses: Vec<InterfaceAddress>,
+    pub(crate) rail: RailPosition,
+}
+
+/// The position of a port on the PCI bus among the ports of its rate. The devices that this process may not open count too.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RailPosition {
+    pub(crate) index: usize,
+    pub(crate) count: usize,
 }
 
 /// An IP address of a network interface.
@@ -100,39 +108,46 @@ impl RdmaPort {
 
 /// Reads the ports of all usable devices from sysfs.
 fn read_ports() -> Vec<RdmaPort> {
-    let devices = find_usable_devices();
+    let mut devices = entries(Path::new("/sys/class/infiniband"));
     if devices.is_empty() {
         return Vec::new();
     }
+    devices.sort_by_cached_key(|device| pci_address_of(device));
 
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let mut ports = Vec::new();
-    for device in devices {
-        let device_name = name_of(&device);
+    for device in &devices {
+        let device_name = name_of(device);
         for port in entries(&device.join("ports")) {
             ports.push(RdmaPort {
                 number: name_of(&port).parse().unwrap_or(1),
                 locality: Locality::of_rdma_device(&device_name),
-                link_layer: read_link_layer(&device, &port),
+                link_layer: read_link_layer(device, &port),
                 rate_gbit_per_s: read_rate(&port),
-                ip_addresses: ip_addresses_of(&device, &port, &interfaces),
+                ip_addresses: ip_addresses_of(device, &port, &interfaces),
                 device_name: device_name.clone(),
+                rail: RailPosition::default(),
             });
         }
+    }
+    number_rails(&mut ports);
+
+    let forbidden_names = find_forbidden_devices();
+    // If all are forbidden, they are kept, so that an attempt to connect reports the cause.
+    if forbidden_names.len() < devices.len() {
+        ports.retain(|port| !forbidden_names.contains(&port.device_name));
     }
     ports
 }
 
-/// Returns the sysfs folders of the devices that this process may open, in the order of the PCI bus.
-fn find_usable_devices() -> Vec<PathBuf> {
-    let mut devices = entries(Path::new("/sys/class/infiniband"));
-    let forbidden_names = find_forbidden_devices();
-    // If all are forbidden, they are kept, so that an attempt to connect reports the cause.
-    if forbidden_names.len() < devices.len() {
-        devices.retain(|device| !forbidden_names.contains(&name_of(device)));
+/// Sets the position of each port among those of its rate. `ports` are in the order of the PCI bus.
+fn number_rails(ports: &mut [RdmaPort]) {
+    let rates: Vec<Option<u32>> = ports.iter().map(|port| port.rate_gbit_per_s).collect();
+    for (position, port) in ports.iter_mut().enumerate() {
+        let index = rates[..position].iter().filter(|rate| **rate == port.rate_gbit_per_s).count();
+        let count = rates.iter().filter(|rate| **rate == port.rate_gbit_per_s).count();
+        port.rail = RailPosition { index, count };
     }
-    devices.sort_by_cached_key(|device| pci_address_of(device));
-    devices
 }
 
 /// Returns the address of a device on the PCI bus, such as `0000:3b:00.0`.

@@ -10,6 +10,7 @@ use hearth_proto::frame::RemoteMemory;
 use parking_lot::Mutex;
 use rdma_mummy_sys as sys;
 use sys::{
+    ibv_access_flags as access_flags, ibv_qp_attr_mask as attribute_mask, ibv_qp_state as qp_state,
     ibv_send_flags as flags, ibv_wc_flags as wc_flags, ibv_wc_status as wc_status, ibv_wr_opcode as opcode,
 };
 
@@ -17,7 +18,7 @@ use super::completions::CompletionQueue;
 use super::events::CmId;
 use super::memory::{Access, MemoryRegion, ProtectionDomain};
 use super::message::Message;
-use super::{VerbsError, check_code, check_errno};
+use super::{VerbsError, check_code, check_errno, check_pointer};
 
 /// Why the device did not complete a work request. The connection is unusable afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -99,15 +100,32 @@ pub(crate) struct QueueDepths {
     pub(crate) send: usize,
 }
 
+/// Which end of a connection a queue pair is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConnectionEnd {
+    /// The end that connects, whose domain has memory for peers. The connection manager would open a queue pair to its
+    /// peer before the peer is authenticated, so this end changes the states of its queue pair itself.
+    Connecting,
+    /// The end that accepts, whose domain has no memory for peers. The connection manager owns its queue pair.
+    Accepting,
+}
+
 /// One end of a connection. Dropping it destroys the queue pair first, and then the fields in this order, so that the
 /// memory of posted requests and withheld memory outlive the queue pair.
 pub(crate) struct QueuePair {
+    raw: NonNull<sys::ibv_qp>,
+    end: ConnectionEnd,
     posted: Mutex<PostedRequests>,
     withheld: Arc<Mutex<Vec<Box<dyn Any + Send>>>>,
     completions: CompletionQueue,
     domain: Arc<ProtectionDomain>,
     id: Arc<CmId>,
 }
+
+// SAFETY: the verbs may be called in any thread.
+unsafe impl Send for QueuePair {}
+// SAFETY: the verbs may be called in several threads at a time.
+unsafe impl Sync for QueuePair {}
 
 /// Keeps memory that a peer may still write to until the queue pair was destroyed, after which no write arrives.
 #[derive(Clone, Default)]
@@ -125,8 +143,17 @@ impl WithheldMemory {
 
 impl Drop for QueuePair {
     fn drop(&mut self) {
-        // SAFETY: `rdma_destroy_qp` needs an id with a queue pair. It was created by `new`, and is destroyed only here.
-        unsafe { sys::rdma_destroy_qp(self.id.raw.as_ptr()) };
+        match self.end {
+            ConnectionEnd::Connecting => {
+                // SAFETY: `ibv_destroy_qp` needs a queue pair. It was created by `new`, and is destroyed only here.
+                unsafe { sys::ibv_destroy_qp(self.raw()) };
+            }
+            ConnectionEnd::Accepting => {
+                // SAFETY: `rdma_destroy_qp` needs an id with a queue pair. It was created by `new`, and is destroyed only
+                // here.
+                unsafe { sys::rdma_destroy_qp(self.id.raw.as_ptr()) };
+            }
+        }
     }
 }
 
@@ -137,6 +164,7 @@ impl QueuePair {
         id: Arc<CmId>,
         domain: Arc<ProtectionDomain>,
         depths: QueueDepths,
+        end: ConnectionEnd,
     ) -> Result<Self, VerbsError> {
         let completions = CompletionQueue::new(&domain, depths.receive + depths.send)?;
         // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and pointers.
@@ -149,11 +177,29 @@ impl QueuePair {
         // Each work request refers to at most one range of memory.
         wanted.cap.max_send_sge = 1;
         wanted.cap.max_recv_sge = 1;
-        // SAFETY: `rdma_create_qp` needs a domain and completion queues of the id's device. All of them outlive the
-        // queue pair.
-        let answer = unsafe { sys::rdma_create_qp(id.raw.as_ptr(), domain.raw(), &raw mut wanted) };
-        check_errno("rdma_create_qp", answer)?;
-        Ok(Self { posted: Mutex::default(), withheld: Arc::default(), completions, domain, id })
+        let raw = match end {
+            ConnectionEnd::Connecting => {
+                // SAFETY: `ibv_create_qp` needs a domain and completion queues of one device. All of them outlive the
+                // queue pair.
+                check_pointer("ibv_create_qp", unsafe { sys::ibv_create_qp(domain.raw(), &raw mut wanted) })?
+            }
+            ConnectionEnd::Accepting => {
+                // SAFETY: `rdma_create_qp` needs a domain and completion queues of the id's device. All of them outlive
+                // the queue pair.
+                let answer = unsafe { sys::rdma_create_qp(id.raw.as_ptr(), domain.raw(), &raw mut wanted) };
+                check_errno("rdma_create_qp", answer)?;
+                // SAFETY: `as_ref` needs a valid pointer. The id exists.
+                check_pointer("rdma_create_qp", unsafe { id.raw.as_ref() }.qp)?
+            }
+        };
+
+        let pair =
+            Self { raw, end, posted: Mutex::default(), withheld: Arc::default(), completions, domain, id };
+        if end == ConnectionEnd::Connecting {
+            // A queue pair accepts buffers for messages only from this state on.
+            pair.enter_state(qp_state::IBV_QPS_INIT)?;
+        }
+        Ok(pair)
     }
 
     /// Returns the list of memory that is kept until this queue pair was destroyed.
@@ -171,7 +217,48 @@ impl QueuePair {
 
     /// Requests the connection from the peer. An event reports the answer.
     pub(crate) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
-        self.id.connect(private_data)
+        // SAFETY: `as_ref` needs a valid pointer. The queue pair exists as long as `self`.
+        let number = unsafe { self.raw.as_ref() }.qp_num;
+        self.id.connect(number, private_data)
+    }
+
+    /// Completes the connection after the peer's response. Both ends can then send messages, but the peer can access no
+    /// memory.
+    ///
+    /// *Source*: rdma_init_qp_attr(3), rdma_establish(3).
+    pub(crate) fn establish(&self) -> Result<(), VerbsError> {
+        // The first state is entered again, because the response may have changed its attributes.
+        for state in [qp_state::IBV_QPS_INIT, qp_state::IBV_QPS_RTR, qp_state::IBV_QPS_RTS] {
+            self.enter_state(state)?;
+        }
+        self.id.establish()
+    }
+
+    /// Lets the peer of an established connection read and write the memory of the domain that is registered for peers.
+    pub(crate) fn allow_peer_access(&self) -> Result<(), VerbsError> {
+        let mut attributes = attributes_of(qp_state::IBV_QPS_RTS);
+        attributes.qp_access_flags =
+            (access_flags::IBV_ACCESS_REMOTE_READ | access_flags::IBV_ACCESS_REMOTE_WRITE).0;
+        let mask = attribute_mask::IBV_QP_STATE | attribute_mask::IBV_QP_ACCESS_FLAGS;
+        self.modify(attributes, mask.0.cast_signed())
+    }
+
+    /// Moves the queue pair to `state` with the attributes of the connection manager, but without access for the peer.
+    fn enter_state(&self, state: qp_state::Type) -> Result<(), VerbsError> {
+        let mut attributes = attributes_of(state);
+        let mut mask = 0;
+        // SAFETY: `rdma_init_qp_attr` needs an existing id, and writes to the attributes and to the mask.
+        let answer =
+            unsafe { sys::rdma_init_qp_attr(self.id.raw.as_ptr(), &raw mut attributes, &raw mut mask) };
+        check_errno("rdma_init_qp_attr", answer)?;
+        attributes.qp_access_flags = 0;
+        self.modify(attributes, mask)
+    }
+
+    /// Sets those of the `attributes` that `mask` selects.
+    fn modify(&self, mut attributes: sys::ibv_qp_attr, mask: libc::c_int) -> Result<(), VerbsError> {
+        // SAFETY: `ibv_modify_qp` needs an existing queue pair, and reads the attributes before it returns.
+        check_code("ibv_modify_qp", unsafe { sys::ibv_modify_qp(self.raw(), &raw mut attributes, mask) })
     }
 
     /// Accepts the connection that the peer requested. An event reports when it is established.
@@ -181,6 +268,11 @@ impl QueuePair {
 
     /// Ends the connection. Work requests that the device still has complete with [`WorkError::Flushed`].
     pub(crate) fn disconnect(&self) {
+        if self.end == ConnectionEnd::Connecting {
+            // The call fails only if the device was removed, which then accesses no memory either.
+            let _is_removed = self
+                .modify(attributes_of(qp_state::IBV_QPS_ERR), attribute_mask::IBV_QP_STATE.0.cast_signed());
+        }
         self.id.disconnect();
     }
 
@@ -353,8 +445,7 @@ impl QueuePair {
     }
 
     fn raw(&self) -> *mut sys::ibv_qp {
-        // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
-        unsafe { self.id.raw.as_ref() }.qp
+        self.raw.as_ptr()
     }
 
     /// Appends all available completions to `into`, and returns their number. Also requests a notification for the next
@@ -392,6 +483,14 @@ enum SendOperation {
     Write(RemoteMemory),
     /// Fills it from the peer's memory.
     Read(RemoteMemory),
+}
+
+/// Returns attributes of a queue pair in which only the state is set.
+fn attributes_of(state: qp_state::Type) -> sys::ibv_qp_attr {
+    // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers.
+    let mut attributes: sys::ibv_qp_attr = unsafe { zeroed() };
+    attributes.qp_state = state;
+    attributes
 }
 
 /// Describes `len` bytes of registered memory for a work request.

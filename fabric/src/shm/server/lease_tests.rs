@@ -31,14 +31,9 @@ impl AsRef<[u8]> for Lease {
 #[test]
 fn leases_of_a_stalled_client_expire() {
     let arena = arena();
-    let mut leases = ClientLeases {
-        address: arena.bytes(0, arena.len()).expect("the range is the whole arena").as_ptr().addr(),
-        len: arena.len(),
-        next_id: 1,
-        leases: BTreeMap::new(),
-        expiries: BTreeSet::new(),
-        quota: Arc::default(),
-    };
+    let start = arena.bytes(0, arena.len()).expect("the range is the whole arena").as_ptr().addr();
+    let addresses = start..start + arena.len();
+    let mut leases = ClientLeases::new(LeasedMemory::Arena { addresses, quota: Arc::default() });
     let begun = Instant::now();
     let at = |ms| begun + Duration::from_millis(ms);
     let grant = |leases: &mut ClientLeases<Lease>, page, expires_at| {

@@ -25,21 +25,26 @@ use super::raw::{RawPeer, frame};
 use super::servers::{LEN, block, close_connection, get_two_blocks};
 use crate::support::*;
 
-/// What each end sends before the first frame, with a descriptor of its memory.
+/// The first bytes of a client, and what each end sends with a descriptor of its memory.
 const MAGIC: [u8; 8] = *b"HRTHshm\x01";
+/// The rest of the first bytes of a client whose host has one NUMA node.
+const NO_NUMA_NODE: [u8; 4] = u32::MAX.to_le_bytes();
 
-/// Sends a descriptor, and receives that of the other end without verifying it.
-async fn share(mut stream: UnixStream, memory: impl AsFd) -> RawPeer<UnixStream> {
+/// Sends the descriptor of this end's memory.
+fn send_memory(stream: &UnixStream, memory: impl AsFd) {
     let memory = [memory.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     assert!(control.push(SendAncillaryMessage::ScmRights(&memory)), "one descriptor fits");
-    let sent = sendmsg(&stream, &[IoSlice::new(&MAGIC)], &mut control, SendFlags::NOSIGNAL);
+    let sent = sendmsg(stream, &[IoSlice::new(&MAGIC)], &mut control, SendFlags::NOSIGNAL);
     assert_eq!(sent, Ok(MAGIC.len()));
+}
+
+/// Receives the magic bytes, and discards the descriptor that may come with them.
+async fn receive_magic(stream: &mut UnixStream) {
     let mut magic = [0; MAGIC.len()];
     in_time(stream.read_exact(&mut magic)).await.expect("the other end shares memory, too");
     assert_eq!(magic, MAGIC);
-    RawPeer(stream)
 }
 
 fn options() -> ConnectionOptions {
@@ -69,8 +74,11 @@ impl Server {
     /// Connects as a client with the staging memory `client_memory`.
     async fn connect_and_handshake(&self, client_memory: &File) -> RawPeer<UnixStream> {
         let stream = in_time(UnixStream::connect(self.socket())).await.expect("the server listens");
-        let mut raw = share(stream, client_memory).await;
+        let mut raw = RawPeer(stream);
+        raw.send(&[&MAGIC[..], &NO_NUMA_NODE].concat()).await;
         raw.perform_handshake().await;
+        send_memory(&raw.0, client_memory);
+        receive_magic(&mut raw.0).await;
         raw
     }
 
@@ -94,6 +102,19 @@ fn client_memory(bytes: &[u8], seals: SealFlags) -> File {
 fn offer(number: u32, bytes: &[u8], offset: u64) -> Body {
     let Body::PutBlock(block) = put(number, bytes) else { unreachable!() };
     Body::OfferBlock(OfferBlock { block, len: bytes.len() as u32, offset })
+}
+
+#[tokio::test]
+async fn a_silent_client_receives_no_memory_and_is_cut_off() {
+    let server = Server::start(short_timeouts());
+    for sent in [&[][..], &[&MAGIC[..], &NO_NUMA_NODE].concat()] {
+        let mut stream = in_time(UnixStream::connect(server.socket())).await.expect("the server listens");
+        stream.write_all(sent).await.expect("the socket is empty");
+        let mut received = Vec::new();
+        in_time(stream.read_to_end(&mut received)).await.expect("the server closes the connection");
+        assert!(!received.starts_with(&MAGIC), "{received:?}");
+    }
+    server.finish().await;
 }
 
 #[tokio::test]
@@ -166,9 +187,13 @@ async fn pair(service: &MemoryService) -> (Connection, RawPeer<UnixStream>) {
     let socket = folder.path().join("socket");
     let listener = UnixListener::bind(&socket).expect("it is empty");
     let script = async {
-        let (stream, _) = in_time(listener.accept()).await.expect("a client connects");
-        let mut raw = share(stream, service.arena().expect("it has one").memfd).await;
+        let (mut stream, _) = in_time(listener.accept()).await.expect("a client connects");
+        receive_magic(&mut stream).await;
+        in_time(stream.read_u32_le()).await.expect("the client names its NUMA node");
+        let mut raw = RawPeer(stream);
         raw.accept_handshake().await;
+        receive_magic(&mut raw.0).await;
+        send_memory(&raw.0, service.arena().expect("it has one").memfd);
         raw
     };
     let (connection, raw) = tokio::join!(Connection::shm(&socket, options(), test_deadline()), script);

@@ -1,9 +1,11 @@
 //! The two halves of a byte stream that carries frames, in order and without loss.
 
+pub(super) mod tls;
+
 use std::future::Future;
 use std::io::{self, IoSlice, IoSliceMut};
 
-use tokio::net::{tcp, unix};
+use tokio::net::tcp;
 
 /// The half of a stream that is read. Without data it fails with `WouldBlock`; zero bytes mean the end of the stream.
 pub(crate) trait ReadHalf: Send + Sync + 'static {
@@ -35,30 +37,22 @@ pub(crate) trait WriteHalf: Send + Sync + 'static {
     fn writable(&self) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// Implements both traits for the halves of a tokio socket, by calling their own methods of the same names.
-macro_rules! implement_halves {
-    ($read:ty, $write:ty) => {
-        impl ReadHalf for $read {
-            fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-                self.try_read_vectored(buffers)
-            }
+impl ReadHalf for tcp::OwnedReadHalf {
+    fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
+        self.try_read_vectored(buffers)
+    }
 
-            async fn readable(&self) -> io::Result<()> {
-                self.readable().await
-            }
-        }
-
-        impl WriteHalf for $write {
-            fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
-                self.try_write_vectored(bytes)
-            }
-
-            async fn writable(&self) -> io::Result<()> {
-                self.writable().await
-            }
-        }
-    };
+    async fn readable(&self) -> io::Result<()> {
+        self.readable().await
+    }
 }
 
-implement_halves!(tcp::OwnedReadHalf, tcp::OwnedWriteHalf);
-implement_halves!(unix::OwnedReadHalf, unix::OwnedWriteHalf);
+impl WriteHalf for tcp::OwnedWriteHalf {
+    fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.try_write_vectored(bytes)
+    }
+
+    async fn writable(&self) -> io::Result<()> {
+        self.writable().await
+    }
+}

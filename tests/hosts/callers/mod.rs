@@ -1,0 +1,150 @@
+//! Nodes with TLS: a caller has the same rights on every transport, and RDMA needs one setting.
+
+mod matrix;
+
+use std::net::Ipv4Addr;
+
+use hearth_client::{GpuPath, TLS_DIR_VARIABLE};
+use hearth_fake_host::{FakeFabric, FakeHost, HostKind, NicActivity, Refusal};
+use hearth_harness::blocks::{chain, put_all};
+use hearth_harness::{NodeOptions, TIMEOUT, TlsNode};
+use hearth_proto::AckLevel;
+use tokio::process::Command;
+
+use self::matrix::Matrix;
+use crate::scenario::SEED;
+use crate::worker::{BLOCK_BYTES, BLOCKS, LOCAL_NODE_VARIABLE, Worker};
+
+/// The environment of the node's host, as JSON.
+const NODE_HOST_VARIABLE: &str = "HEARTH_TEST_NODE_HOST";
+const PERMISSION: &str = "rdma_unencrypted = true";
+
+#[tokio::test]
+async fn every_transport_makes_the_same_decisions() {
+    let fabric = FakeFabric::default();
+    let node_host = fabric.add_host("node", HostKind::RoceRails.describe(1));
+    let engine_host = fabric.add_host("engine", HostKind::RoceRails.describe(2));
+    let output = Command::new(std::env::current_exe().expect("a test has a file"))
+        .args(["callers::calls_the_node", "--exact", "--ignored", "--nocapture"])
+        .envs(engine_host.environment())
+        .env(NODE_HOST_VARIABLE, serde_json::to_string(&node_host.environment()).expect("valid JSON"))
+        .output();
+    let output = output.await.expect("this program can be started again");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let count = |wanted| {
+        fabric.events().iter().filter(|event| event.host == "engine" && event.activity == wanted).count()
+    };
+    let opened_count = count(NicActivity::OpenedToPeer);
+    assert!(String::from_utf8_lossy(&output.stdout).contains(&format!("served {opened_count} times")));
+    assert!(count(NicActivity::QueuePairCreated) > opened_count, "refused connections expose no memory");
+}
+
+/// Runs the matrix on the engine's host, if another test has started it there. Otherwise it does nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "serves another test"]
+async fn calls_the_node() {
+    let Ok(node_host) = std::env::var(NODE_HOST_VARIABLE) else { return };
+    let rdma_address = "10.0.0.1:7403";
+    let options = NodeOptions {
+        environment: serde_json::from_str(&node_host).expect("valid JSON"),
+        ..NodeOptions::minimal(&["--rdma-unencrypted", "--rdma-listen", rdma_address])
+    };
+    let mut node = TlsNode::new(options).expect("a folder");
+    node.launch(TIMEOUT).await.expect("the node starts");
+
+    let matrix =
+        Matrix { node: &node, rdma_address, rdma_source: [10, 0, 0, 2].into(), memory: Default::default() };
+    let served_count = matrix.check_decisions().await;
+    matrix.check_expiry(10).await;
+    println!("served {} times", served_count + 1);
+}
+
+/// Returns the settings file of the deployment guide.
+fn settings_of_guide() -> String {
+    let guide = std::fs::read_to_string("docs/operations/deploy.md").expect("the guide exists");
+    let (_, rest) = guide.split_once("```toml\n").expect("the guide has settings");
+    rest.split_once("```").expect("the settings end").0.to_owned()
+}
+
+/// Starts a node on `host` with a settings file, and stores a chain for its tenant. Flags replace only the folders, ports,
+/// sizes and seeds.
+async fn start_with_settings(host: &FakeHost, settings: &str) -> TlsNode {
+    let file = host.root().join("hearthd.toml");
+    std::fs::write(&file, settings).expect("the folder is writable");
+    let config = format!("--config={}", file.display());
+    let options = NodeOptions {
+        environment: host.environment(),
+        ..NodeOptions::minimal(&[&config, "--expect=1", "--advertise-host=127.0.0.1"])
+    };
+    let mut node = TlsNode::new(options).expect("a folder");
+    node.process.host = Ipv4Addr::UNSPECIFIED;
+    node.process.join = Some(node.control_address());
+    node.launch(TIMEOUT).await.expect("the node starts");
+
+    let tenant = node.client(TlsNode::TENANT).expect("a certificate is issued");
+    put_all(&tenant, &chain(SEED, BLOCKS), BLOCK_BYTES, AckLevel::Host).await.expect("the chain is stored");
+    node
+}
+
+/// Starts a worker of the tenant for a GPU of `host`, with additional environment variables.
+fn tenant_worker(node: &TlsNode, host: &FakeHost, gpu: usize, variables: &[(&str, &str)]) -> Worker {
+    let certificate = node.issue(TlsNode::TENANT).expect("a certificate is issued").display().to_string();
+    let variables = [&[(TLS_DIR_VARIABLE, certificate.as_str())], variables].concat();
+    Worker::start_at(host, gpu, &node.control_address(), &variables)
+}
+
+/// Returns the facts of the node's finding about unused RDMA devices, if it has one.
+async fn unused_rdma(node: &TlsNode) -> Option<String> {
+    let operator = node.client(TlsNode::OPERATOR).expect("a certificate is issued");
+    let status = operator.admin().status(&node.control_address()).await.expect("the node answers");
+    status.findings.into_iter().find(|finding| finding.code == "rdma_unused").map(|finding| finding.facts)
+}
+
+#[tokio::test]
+async fn the_settings_of_the_guide_give_a_tenant_the_fastest_paths() {
+    for kind in [HostKind::H100InfiniBand, HostKind::RoceRails] {
+        let fabric = FakeFabric::default();
+        let node_host = fabric.add_host("node", kind.describe(1));
+        let engine_host = fabric.add_host("engine", kind.describe(2));
+        let node = start_with_settings(&node_host, &settings_of_guide()).await;
+        assert_eq!(unused_rdma(&node).await, None);
+        let log = node.process.read_log();
+        assert!((0..8).all(|number| log.contains(&format!("mlx5_{number}"))), "{log}");
+
+        let mut remote = tenant_worker(&node, &engine_host, 3, &[]);
+        assert_eq!(remote.load_until(SEED, GpuPath::GpuDirect).await.cpu_bytes, 0);
+        assert_eq!(remote.warnings(), [""; 0]);
+
+        let socket_dir = node.socket_dir().display().to_string();
+        let local = (LOCAL_NODE_VARIABLE, socket_dir.as_str());
+        tenant_worker(&node, &node_host, 3, &[local]).load_until(SEED, GpuPath::Loopback).await;
+        tenant_worker(&node, &node_host, 4, &[local, ("HEARTH_RDMA", "off")])
+            .load_until(SEED, GpuPath::Shm)
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_use_its_nics_serves_over_tcp_and_names_the_fix() {
+    let mut without_module = HostKind::RoceRails.describe(1);
+    without_module.nics[0].refusals.push(Refusal::ConnectionManager);
+    let mut without_locked_memory = HostKind::RoceRails.describe(1);
+    for nic in &mut without_locked_memory.nics {
+        nic.region_bytes_max = Some(8 << 20);
+    }
+    for (host, settings, fix) in [
+        (HostKind::RoceRails.describe(1), settings_of_guide().replace(PERMISSION, ""), PERMISSION),
+        (without_module, settings_of_guide(), "modprobe rdma_ucm"),
+        (without_locked_memory, settings_of_guide(), "ulimit -l"),
+    ] {
+        let fabric = FakeFabric::default();
+        let node = start_with_settings(&fabric.add_host("node", host), &settings).await;
+        let facts = unused_rdma(&node).await.expect("the node reports its NICs");
+        assert!(facts.contains(fix), "{facts}");
+
+        let engine_host = fabric.add_host("engine", HostKind::RoceRails.describe(2));
+        let report = tenant_worker(&node, &engine_host, 0, &[]).load(SEED).await;
+        assert!(report.bytes_by_path.keys().eq(["tcp"]), "{report:?}");
+    }
+}
