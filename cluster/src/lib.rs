@@ -86,5 +86,5 @@ pub use node::replicas::{
     assignment,
 };
 pub use raft::RateLimiter;
-pub use state::PurgeEpochs;
 pub use state::deltas::pack_runs;
+pub use state::{PurgeEpochs, check_namespace_name};

@@ -43,6 +43,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 const EVENTS_MAX: usize = 1_024;
 /// Names the part of a prompt that changed since the last request of the session.
 const CHANGED_HEADER: &str = "x-hearth-prefix-changed";
+/// Without this header, the libraries of OpenAI and Anthropic repeat every request that gets a status of 500 or above.
+const SHOULD_RETRY_HEADER: &str = "x-should-retry";
 
 /// What the handlers share.
 #[derive(Clone)]
@@ -495,14 +497,12 @@ fn json_response(result: Result<Value, ApiError>, protocol: Protocol) -> Respons
     }
 }
 
-/// Returns the response for an error, with `Retry-After` if the client should wait and retry.
+/// Returns the response for an error, with a header that states when the client should retry, or that it should not.
 fn error_response(error: &ApiError, protocol: Protocol) -> Response {
     let mut response = (error.status(), Json(error.to_body(protocol))).into_response();
-    let wait_s = match error.kind {
-        ErrorKind::Overloaded => 1,
-        ErrorKind::RateLimited { wait_s } => wait_s,
-        _ => return response,
+    match error.kind.retry_after_s() {
+        Some(wait_s) => response.headers_mut().insert(header::RETRY_AFTER, wait_s.into()),
+        None => response.headers_mut().insert(SHOULD_RETRY_HEADER, header::HeaderValue::from_static("false")),
     };
-    response.headers_mut().insert(header::RETRY_AFTER, wait_s.into());
     response
 }

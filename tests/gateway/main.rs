@@ -54,6 +54,7 @@ async fn until(mut condition: impl AsyncFnMut() -> bool) {
 /// The answer of a gateway.
 struct Reply {
     status: StatusCode,
+    headers: axum::http::HeaderMap,
     changed: Option<String>,
     text: String,
 }
@@ -162,7 +163,12 @@ impl Fixture {
             .headers()
             .get("x-hearth-prefix-changed")
             .map(|value| value.to_str().expect("text").into());
-        Reply { status: response.status(), changed, text: response.text().await.expect("a complete answer") }
+        Reply {
+            status: response.status(),
+            headers: response.headers().clone(),
+            changed,
+            text: response.text().await.expect("a complete answer"),
+        }
     }
 
     /// Returns the last request that the first engine has received.

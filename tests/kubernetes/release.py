@@ -107,7 +107,8 @@ class Release:
 
     def create_certificates(self) -> None:
         """Creates the secrets for TLS with the commands of the guide."""
-        run("sh", "-ec", example("security.md", "openssl req -x509"), cwd=self.folder)
+        environment = os.environ | {"PATH": f"{os.environ['BINARIES']}:{os.environ['PATH']}"}
+        run("sh", "-ec", example("security.md", "hearth certs init"), cwd=self.folder, env=environment)
         for secret, role in {"node": "node", "operator": "operator", "engine-default": "engine"}.items():
             self.kubectl("create", "secret", "generic", f"hearth-{secret}", f"--from-file={self.folder / role}")
 

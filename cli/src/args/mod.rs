@@ -1,5 +1,6 @@
 //! The command line.
 
+mod certs;
 mod directory;
 mod doctor;
 mod engine;
@@ -15,6 +16,7 @@ use hearth_client::TLS_DIR_VARIABLE;
 use hearth_proto::router::KeySeries;
 use hearth_proto::{AckLevel, BlockKey, ClusterId, IdError, Layout, LayoutId, PrefixHash, hex};
 
+pub(crate) use certs::{CertificateArgs, CertsCommand};
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
 pub(crate) use engine::{
@@ -87,6 +89,9 @@ pub(crate) enum Command {
     Doctor(DoctorArgs),
     /// Calculates the memory, disks, network and flags that a workload needs.
     Size(SizeArgs),
+    /// Creates the authority of a cluster, and issues and renews certificates. Needs no running node.
+    #[command(subcommand, after_help = "Example:\n  hearth certs init && hearth certs issue node")]
+    Certs(CertsCommand),
     /// Stores a file as a chain of blocks, and prints the prefix hash of each.
     Put(PutArgs),
     /// Reads blocks by their prefix hashes, in the given order, and verifies their checksums.

@@ -1,12 +1,12 @@
 //! Implementations of the commands. Each prints its result and returns the exit status.
 
 mod blocks;
+mod certs;
 mod cluster;
 mod doctor;
 mod engine;
 mod fabric;
 mod node;
-mod recover;
 mod router;
 mod sink;
 mod size;
@@ -15,13 +15,14 @@ mod tenancy;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub(crate) use blocks::{get, locate, put, select_served_model};
+pub(crate) use certs::certs;
 pub(crate) use cluster::purge::purge;
+pub(crate) use cluster::recover::recover;
 pub(crate) use cluster::{directory, nodes, status};
 pub(crate) use doctor::doctor;
 pub(crate) use engine::{engine_config, verify};
 pub(crate) use fabric::probe;
 pub(crate) use node::{node, upgrade};
-pub(crate) use recover::recover;
 pub(crate) use router::{complete, explain, lookup, place};
 pub(crate) use size::size;
 pub(crate) use tenancy::{demote, namespace, pin, pins, policy, prefetch, retain, unpin};

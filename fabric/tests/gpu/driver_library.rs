@@ -14,8 +14,13 @@ const STUB_SOURCE: &str = "int cuDriverGetVersion(int *version) { return 34; }";
 
 /// Returns a folder with the stub, under the name that the toolkit gives it.
 fn folder_with_stub() -> TempDir {
+    folder_with_library(STUB_SOURCE)
+}
+
+/// Returns a folder in which `libcuda.so` is compiled from `source`.
+fn folder_with_library(source: &str) -> TempDir {
     let folder = TempDir::new().expect("there is a temporary folder");
-    std::fs::write(folder.path().join("stub.c"), STUB_SOURCE).expect("the folder is writable");
+    std::fs::write(folder.path().join("stub.c"), source).expect("the folder is writable");
     let arguments = ["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "stub.c", "-o", "libcuda.so"];
     let compiled = Command::new("cc").args(arguments).current_dir(folder.path()).status();
     assert!(compiled.expect("a C compiler is installed").success());
@@ -54,6 +59,14 @@ fn a_stub_without_a_driver_is_named_as_the_cause() {
     symlink("libcuda.so", stubs.path().join("libcuda.so.1")).expect("the folder is writable");
     let output = open_with(&[stubs.path()]);
     assert!(output.contains("remove its folder `stubs` from LD_LIBRARY_PATH"), "{output}");
+}
+
+#[test]
+fn an_unknown_code_of_a_newer_driver_is_reported_by_its_number() {
+    let drivers = folder_with_library("int cuDriverGetVersion(int *version) { return 54321; }");
+    symlink("libcuda.so", drivers.path().join("libcuda.so.1")).expect("the folder is writable");
+    let output = open_with(&[drivers.path()]);
+    assert!(output.contains("cuDriverGetVersion failed: CUDA error 54321"), "{output}");
 }
 
 #[test]

@@ -73,7 +73,8 @@ impl Attempts {
     /// to the client meanwhile.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`] at the limit of the wait, and otherwise the error of the last engine.
+    /// [`ErrorKind::AttemptsExhausted`] if the request may be what makes engines fail, [`ErrorKind::Overloaded`] at the limit
+    /// of the wait, and otherwise the error of the last engine.
     pub(super) async fn start(
         mut self,
         prepared: &mut EngineRequest,
@@ -87,7 +88,8 @@ impl Attempts {
             // the client's own timeout would not expire.
             let open_writer = writer.as_deref_mut().filter(|writer| writer.has_responded());
             let placing = self.wait_for_engine(prepared, clock.deadline());
-            let placed = EventWriter::with_pings(open_writer, answer, placing).await?;
+            let placed = EventWriter::with_pings(open_writer, answer, placing).await;
+            let placed = placed.map_err(|error| self.end_wait(error))?;
 
             let engine = Arc::clone(&placed.rank.engine);
             let sent_at = Instant::now();
@@ -104,7 +106,7 @@ impl Attempts {
             clock.resume(wasted_time(&engine, &error, sent_at));
             self.record_failure(&engine, error).await?;
             if clock.remaining().is_zero() {
-                return Err(self.timeout_error());
+                return Err(self.end_wait(self.timeout_error()));
             }
         }
     }
@@ -211,7 +213,7 @@ impl Attempts {
     /// received the request is probed first, to find out whether the engine or the request is the cause.
     ///
     /// # Errors
-    /// Returns `error` if no further attempt should be made.
+    /// Returns the error for the client if no further attempt should be made.
     async fn record_failure(&mut self, engine: &Arc<Engine>, error: ApiError) -> Result<(), ApiError> {
         let engines = self.served.placement.engines();
         match error.kind {
@@ -221,13 +223,13 @@ impl Attempts {
                 // After a failed probe, no request reaches the engine until it works again.
                 let outcome = engine.check_by_probe().await;
                 if self.failure_count >= FAILURES_MAX {
-                    return Err(error);
+                    return Err(exhausted_error(&error));
                 }
                 if error.kind == ErrorKind::EngineFailed && outcome == ProbeOutcome::Works {
                     // The request is the cause, so it does not wait for engines that are down.
                     self.filter.exclude(engine);
                     if !engines.iter().any(|other| other.is_available() && self.filter.allows_later(other)) {
-                        return Err(error);
+                        return Err(exhausted_error(&error));
                     }
                 } else {
                     self.filter.pause(engine, ENGINE_PAUSE);
@@ -258,6 +260,17 @@ impl Attempts {
         Ok(())
     }
 
+    /// Returns the error for the client of a request whose wait has ended with `error`.
+    ///
+    /// A request that has crashed all engines of a small fleet ends here, and must not return when they have restarted. A
+    /// single failure is no sign of that, because all requests of an engine fail with it.
+    fn end_wait(&self, error: ApiError) -> ApiError {
+        if self.failure_count > 1 && error.kind.retry_after_s().is_some() {
+            return exhausted_error(self.last_error.as_ref().unwrap_or(&error));
+        }
+        error
+    }
+
     /// Returns the error for a request that has waited for its limit.
     fn timeout_error(&self) -> ApiError {
         let cause = self.last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
@@ -265,6 +278,13 @@ impl Attempts {
             format!("no engine for the model {} is available{cause}; retry later", self.served.name);
         ApiError { message, kind: ErrorKind::Overloaded }
     }
+}
+
+/// Returns the error for a request that is not sent again, after its last attempt has failed with `cause`.
+fn exhausted_error(cause: &ApiError) -> ApiError {
+    let message =
+        format!("{cause}; the request may be what makes engines fail, so do not repeat it unchanged");
+    ApiError { message, kind: ErrorKind::AttemptsExhausted }
 }
 
 /// Returns how much of a failed attempt counts against the request's limit of waiting. That is the whole time since

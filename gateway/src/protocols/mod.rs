@@ -291,17 +291,33 @@ pub enum ErrorKind {
     EngineUnreachable,
     /// The engine has aborted the request, or its connection has ended.
     EngineDisconnected,
+    /// The request has failed on several engines, or on all that work. It may be the cause, so it must not be repeated.
+    AttemptsExhausted,
     /// The client has closed the connection, so this error is not sent.
     ClientGone,
 }
 
 impl ErrorKind {
-    /// Whether the engines are at fault, so that the same request may succeed later.
+    /// Whether the engines have failed, as opposed to a refusal of the request.
     pub const fn is_engine_failure(self) -> bool {
         matches!(
             self,
-            Self::Overloaded | Self::EngineFailed | Self::EngineUnreachable | Self::EngineDisconnected
+            Self::Overloaded
+                | Self::EngineFailed
+                | Self::EngineUnreachable
+                | Self::EngineDisconnected
+                | Self::AttemptsExhausted
         )
+    }
+
+    /// Returns the seconds after which a client should repeat the request. `None` if a repetition is useless or harmful,
+    /// which includes failures of engines, because the gateway has made further attempts itself.
+    pub const fn retry_after_s(self) -> Option<u64> {
+        match self {
+            Self::Overloaded => Some(1),
+            Self::RateLimited { wait_s } => Some(wait_s),
+            _ => None,
+        }
     }
 
     /// The field `type` of the error in Messages.
@@ -314,9 +330,11 @@ impl ErrorKind {
             Self::TooLarge => "request_too_large",
             Self::RateLimited { .. } => "rate_limit_error",
             Self::Overloaded => "overloaded_error",
-            Self::EngineFailed | Self::EngineUnreachable | Self::EngineDisconnected | Self::ClientGone => {
-                "api_error"
-            }
+            Self::EngineFailed
+            | Self::EngineUnreachable
+            | Self::EngineDisconnected
+            | Self::AttemptsExhausted
+            | Self::ClientGone => "api_error",
         }
     }
 
@@ -355,6 +373,7 @@ impl ApiError {
             ErrorKind::EngineFailed
             | ErrorKind::EngineUnreachable
             | ErrorKind::EngineDisconnected
+            | ErrorKind::AttemptsExhausted
             | ErrorKind::ClientGone => StatusCode::BAD_GATEWAY,
         }
     }

@@ -1,38 +1,11 @@
 //! Certificates that are renewed, that are invalid, or that become invalid while they are in use.
 
-use std::process::Command;
-
 use hearth_client::CertificateRefusal;
 
 use super::*;
 use crate::support::wait_until;
 
 const UNKNOWN_AUTHORITY: &str = "is not signed by an authority in ca.crt";
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_documented_commands_create_certificates_that_work() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let page = std::fs::read_to_string("docs/operations/security.md").expect("the page exists");
-    let commands = page.split("```").nth(1).and_then(|block| block.strip_prefix("sh")).expect("commands");
-    let run = |script: &str| {
-        let output = Command::new("sh").args(["-ec", script]).current_dir(&folder).output().expect("a shell");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    };
-    run(commands);
-    let node = start_alone(&folder.path().join("data"), &folder.path().join("node")).await;
-    for (name, role) in [("operator", "operator"), ("reader", "reader"), ("engine", "namespace")] {
-        let config = config(&node, Some(&folder.path().join(name)));
-        assert_eq!(config.tls.as_ref().map(|tls| tls.role().name()), Some(role));
-        Client::connect(config).await.expect("the node accepts the certificate");
-    }
-    OpenConnections::open(&node, &folder.path().join("engine")).await;
-    // Another TLS library accepts them too.
-    run(&format!(
-        "printf 'GET /workers HTTP/1.0\\r\\n\\r\\n' | openssl s_client -quiet -connect 127.0.0.1:{} -CAfile ca.crt -x509_strict \
-         -verify_return_error -verify_hostname hearth -cert reader/tls.crt -key reader/tls.key | grep '200 OK'",
-        node.http_port
-    ));
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_ends_explain_a_refused_certificate() {

@@ -3,6 +3,7 @@
 mod certificates;
 mod command_log;
 mod erasure;
+mod issuing;
 mod permissions;
 mod settings;
 

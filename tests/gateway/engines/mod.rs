@@ -1,5 +1,6 @@
 //! Tests of the gateway against the behaviour of vLLM 0.32 and SGLang 0.5.23: errors, ranks, discovery and placement.
 
+mod retries;
 mod states;
 
 use std::collections::BTreeSet;

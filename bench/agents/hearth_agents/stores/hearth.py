@@ -121,20 +121,10 @@ class HearthStore(Store):
 
 def create_certificates(folder: Path) -> None:
     """Creates an authority, and a folder for each of `ROLES`, as docs/operations/security.md describes."""
-    folder.mkdir()
-    new_key = [find_program("openssl"), "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    authority = folder / "ca.crt"
-    authority_key = folder / "ca.key"
-    run_checked([*new_key, "-subj", "/CN=hearth-ca", "-keyout", authority_key, "-out", authority])
-
+    certs = [find_program("hearth"), "certs"]
+    run_checked([*certs, "init", "--authority", folder])
     for name, role in ROLES.items():
-        holder = folder / name
-        holder.mkdir()
-        (holder / "ca.crt").write_bytes(authority.read_bytes())
-        dns_name = "hearth" if name == "node" else name
-        subject = ["-subj", f"/CN={dns_name}", "-addext", f"subjectAltName=DNS:{dns_name},URI:hearth://{role}"]
-        issuer = ["-CA", authority, "-CAkey", authority_key, "-addext", "basicConstraints=CA:FALSE"]
-        run_checked([*new_key, *subject, *issuer, "-keyout", holder / "tls.key", "-out", holder / "tls.crt"])
+        run_checked([*certs, "issue", "--authority", folder, role, folder / name])
 
 
 def run_checked(command: list[Any]) -> str:

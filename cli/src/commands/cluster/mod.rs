@@ -2,6 +2,7 @@
 
 mod directory;
 pub(super) mod purge;
+pub(super) mod recover;
 mod status;
 
 use hearth_client::Client;

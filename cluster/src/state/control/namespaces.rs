@@ -156,10 +156,7 @@ impl Namespaces {
 
 /// Checks the name and the limits of a namespace. The error is the text of the refusal.
 fn check_spec(spec: &v1::NamespaceSpec) -> Result<(), String> {
-    if !is_valid_name(&spec.name) {
-        let limit = NAMESPACE_NAME_BYTES_MAX;
-        return Err(format!("the name of a namespace is 1 to {limit} letters, digits, '-', '_' or '.'"));
-    }
+    check_namespace_name(&spec.name)?;
     if spec.name == NamespaceId::DEFAULT_NAME && spec.namespace_id != NamespaceId::DEFAULT.0 {
         return Err("\"default\" is the name of namespace 0".into());
     }
@@ -187,7 +184,15 @@ fn check_spec(spec: &v1::NamespaceSpec) -> Result<(), String> {
     Ok(())
 }
 
-fn is_valid_name(name: &str) -> bool {
-    let has_valid_length = (1..=NAMESPACE_NAME_BYTES_MAX).contains(&name.len());
-    has_valid_length && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+/// Checks that a namespace can have this name.
+///
+/// # Errors
+/// The text of the refusal, which states the rule.
+pub fn check_namespace_name(name: &str) -> Result<(), String> {
+    let limit = NAMESPACE_NAME_BYTES_MAX;
+    let has_valid_length = (1..=limit).contains(&name.len());
+    if has_valid_length && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        return Ok(());
+    }
+    Err(format!("the name of a namespace is 1 to {limit} letters, digits, '-', '_' or '.'"))
 }

@@ -26,7 +26,7 @@ unsafe impl Sync for Context {}
 pub(crate) struct CurrentContext<'a> {
     _context: &'a Context,
     /// The capture mode that this thread had before.
-    previous_capture_mode: sys::CUstreamCaptureMode,
+    previous_capture_mode: u32,
     /// Dropping this restores the previous context of the thread, so it must not move to another one.
     _thread: PhantomData<*mut ()>,
 }
@@ -60,7 +60,7 @@ impl Context {
         // context that the engine has destroyed.
         check("cuCtxPushCurrent", unsafe { sys::cuCtxPushCurrent_v2(self.raw) })?;
         let previous_capture_mode =
-            exchange_capture_mode(sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED);
+            exchange_capture_mode(sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED as u32);
         Ok(CurrentContext { _context: self, previous_capture_mode, _thread: PhantomData })
     }
 
@@ -141,10 +141,11 @@ fn find_device(ordinal: u32) -> Result<sys::CUdevice, GpuError> {
     Ok(device)
 }
 
-/// Sets how graph captures of other threads affect this thread, and returns the previous mode.
-fn exchange_capture_mode(mut mode: sys::CUstreamCaptureMode) -> sys::CUstreamCaptureMode {
+/// Sets how graph captures of other threads affect this thread, and returns the previous mode. A mode is a number,
+/// because the enum cannot hold a value that a newer driver adds.
+fn exchange_capture_mode(mut mode: u32) -> u32 {
     // SAFETY: `cuThreadExchangeStreamCaptureMode` needs a valid mode, and replaces it by the previous one.
-    let answer = unsafe { sys::cuThreadExchangeStreamCaptureMode(&raw mut mode) };
+    let answer = unsafe { sys::cuThreadExchangeStreamCaptureMode((&raw mut mode).cast()) };
     if let Err(error) = check("cuThreadExchangeStreamCaptureMode", answer) {
         tracing::debug!(%error, "gpu: calls of this thread may invalidate graph captures");
     }

@@ -39,12 +39,12 @@ pub enum GpuError {
         code: String,
     },
     /// The driver cannot compile the kernel for this GPU.
-    #[error(
-        "the driver cannot compile the kernel ({code}): it needs a GPU with compute capability 7.5 or higher"
-    )]
+    #[error("the driver cannot compile the kernel ({code}): {fix}")]
     NoKernel {
         /// The driver's error code.
         code: String,
+        /// What the operator can do about this code.
+        fix: &'static str,
     },
     /// This process was forked from the one that opened the GPU.
     #[error("a forked process cannot use the GPU of its parent: start it with `spawn` instead")]

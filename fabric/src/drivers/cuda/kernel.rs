@@ -111,10 +111,7 @@ impl Kernel {
         // SAFETY: `cuModuleLoadData` needs a text that ends with a zero, which `PROGRAM` does, and writes a pointer to
         // `module`.
         let answer = unsafe { sys::cuModuleLoadData(&raw mut module, PROGRAM.as_ptr().cast()) };
-        check("cuModuleLoadData", answer).map_err(|error| match error {
-            GpuError::Call { code, .. } => GpuError::NoKernel { code },
-            other => other,
-        })?;
+        check_compilation(answer)?;
 
         // The kernel is built before its function is known, so that a failure below unloads the module.
         let mut kernel = Self { module, function: ptr::null_mut(), tables };
@@ -303,4 +300,22 @@ impl Launch {
     fn device_address(&self) -> u64 {
         self.memory.device.address + self.range.start() as u64
     }
+}
+
+/// Converts the result of `cuModuleLoadData`. A code with a known cause becomes `NoKernel`, with the fix for that cause.
+fn check_compilation(answer: sys::CUresult) -> Result<(), GpuError> {
+    use sys::CUresult as Code;
+    let fix = match answer {
+        Code::CUDA_ERROR_INVALID_PTX | Code::CUDA_ERROR_NO_BINARY_FOR_GPU => {
+            "it needs a GPU with compute capability 7.5 or higher"
+        }
+        Code::CUDA_ERROR_UNSUPPORTED_PTX_VERSION => "install a driver for CUDA 11.8 or newer",
+        Code::CUDA_ERROR_JIT_COMPILER_NOT_FOUND => {
+            "install the driver's libnvidia-ptxjitcompiler.so.1, or mount it into the container"
+        }
+        Code::CUDA_ERROR_JIT_COMPILATION_DISABLED => "unset CUDA_DISABLE_PTX_JIT and CUDA_DISABLE_JIT",
+        Code::CUDA_ERROR_OUT_OF_MEMORY => "let the engine take less of the GPU's memory",
+        _ => return check("cuModuleLoadData", answer),
+    };
+    Err(GpuError::NoKernel { code: format!("{answer:?}"), fix })
 }

@@ -51,10 +51,11 @@ impl Stream {
     /// The number belongs to a predefined stream of the driver, or to a stream of this context that outlives the result.
     pub(crate) unsafe fn of_engine(context: &Arc<Context>, number: u64) -> Result<Self, GpuError> {
         let raw = ptr::with_exposed_provenance_mut(number as usize);
-        let mut status = sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE;
+        // The status is read as a number, because the enum cannot hold a value that a newer driver adds.
+        let mut status: u32 = 0;
         // SAFETY: `cuStreamIsCapturing` needs an existing stream, which the caller guarantees, and writes the status.
-        check("cuStreamIsCapturing", unsafe { sys::cuStreamIsCapturing(raw, &raw mut status) })?;
-        if status != sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE {
+        check("cuStreamIsCapturing", unsafe { sys::cuStreamIsCapturing(raw, (&raw mut status).cast()) })?;
+        if status != sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE as u32 {
             return Err(GpuError::Capturing);
         }
         Ok(Self { context: Arc::clone(context), raw, is_own: false })

@@ -5,14 +5,15 @@
 #![allow(non_snake_case, reason = "the functions have the names of the driver API")]
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
+use std::fmt;
 use std::sync::OnceLock;
 
 pub(super) use cudarc::driver::sys::{
     CU_MEMHOSTALLOC_DEVICEMAP, CU_MEMHOSTREGISTER_DEVICEMAP, CU_MEMHOSTREGISTER_PORTABLE,
     CUGPUDirectRDMAWritesOrdering, CUcontext, CUdevice, CUdevice_attribute, CUevent, CUevent_flags,
     CUflushGPUDirectRDMAWritesOptions, CUflushGPUDirectRDMAWritesScope, CUflushGPUDirectRDMAWritesTarget,
-    CUfunction, CUmemRangeHandleType, CUmemorytype, CUmodule, CUpointer_attribute, CUresult, CUstream,
-    CUstream_flags, CUstreamCaptureMode, CUstreamCaptureStatus,
+    CUfunction, CUmemRangeHandleType, CUmemorytype, CUmodule, CUpointer_attribute, CUstream, CUstream_flags,
+    CUstreamCaptureMode, CUstreamCaptureStatus,
 };
 use libloading::Library;
 
@@ -62,6 +63,44 @@ unsafe fn find<F: Copy>(library: &Library, function: &'static str) -> Result<F, 
     }
 }
 
+/// The result code of a driver function. The enum of `cudarc` cannot hold the codes that a newer driver adds.
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct CUresult(c_uint);
+
+/// Defines a constant of [`CUresult`] for each code. Messages show these codes by name, and all others by number.
+macro_rules! result_codes {
+    ($($name:ident,)*) => {
+        impl CUresult {
+            $(pub(super) const $name: Self = Self(cudarc::driver::sys::CUresult::$name as c_uint);)*
+        }
+
+        impl fmt::Debug for CUresult {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                match *self {
+                    $(Self::$name => f.write_str(stringify!($name)),)*
+                    Self(number) => write!(f, "CUDA error {number}"),
+                }
+            }
+        }
+    };
+}
+
+result_codes! {
+    CUDA_SUCCESS, CUDA_ERROR_INVALID_VALUE, CUDA_ERROR_OUT_OF_MEMORY, CUDA_ERROR_NOT_INITIALIZED,
+    CUDA_ERROR_DEINITIALIZED, CUDA_ERROR_STUB_LIBRARY, CUDA_ERROR_DEVICE_UNAVAILABLE, CUDA_ERROR_NO_DEVICE,
+    CUDA_ERROR_INVALID_DEVICE, CUDA_ERROR_INVALID_IMAGE, CUDA_ERROR_INVALID_CONTEXT, CUDA_ERROR_NO_BINARY_FOR_GPU,
+    CUDA_ERROR_ECC_UNCORRECTABLE, CUDA_ERROR_INVALID_PTX, CUDA_ERROR_NVLINK_UNCORRECTABLE,
+    CUDA_ERROR_JIT_COMPILER_NOT_FOUND, CUDA_ERROR_UNSUPPORTED_PTX_VERSION, CUDA_ERROR_JIT_COMPILATION_DISABLED,
+    CUDA_ERROR_OPERATING_SYSTEM, CUDA_ERROR_INVALID_HANDLE, CUDA_ERROR_NOT_FOUND, CUDA_ERROR_ILLEGAL_ADDRESS,
+    CUDA_ERROR_LAUNCH_OUT_OF_RESOURCES, CUDA_ERROR_LAUNCH_TIMEOUT, CUDA_ERROR_CONTEXT_IS_DESTROYED, CUDA_ERROR_ASSERT,
+    CUDA_ERROR_HOST_MEMORY_ALREADY_REGISTERED, CUDA_ERROR_HOST_MEMORY_NOT_REGISTERED, CUDA_ERROR_HARDWARE_STACK_ERROR,
+    CUDA_ERROR_ILLEGAL_INSTRUCTION, CUDA_ERROR_MISALIGNED_ADDRESS, CUDA_ERROR_INVALID_ADDRESS_SPACE,
+    CUDA_ERROR_INVALID_PC, CUDA_ERROR_LAUNCH_FAILED, CUDA_ERROR_NOT_PERMITTED, CUDA_ERROR_NOT_SUPPORTED,
+    CUDA_ERROR_SYSTEM_NOT_READY, CUDA_ERROR_SYSTEM_DRIVER_MISMATCH, CUDA_ERROR_COMPAT_NOT_SUPPORTED_ON_DEVICE,
+    CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED, CUDA_ERROR_UNKNOWN,
+}
+
 /// Defines `DriverFunctions` with the address of each function, and a function of the same name that calls it.
 macro_rules! driver_functions {
     ($($name:ident($($argument:ident: $type:ty),*);)*) => {
@@ -81,7 +120,7 @@ macro_rules! driver_functions {
 
         $(
             // `cudarc` generates its declarations from `cuda.h`.
-            const _: unsafe fn($($type),*) -> CUresult = cudarc::driver::sys::$name;
+            const _: unsafe fn($($type),*) -> cudarc::driver::sys::CUresult = cudarc::driver::sys::$name;
 
             #[allow(clippy::too_many_arguments, reason = "the driver declares them")]
             pub(super) unsafe fn $name($($argument: $type),*) -> CUresult {

@@ -1,0 +1,81 @@
+//! Arguments of `hearth certs`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueHint, value_parser};
+use hearth_tls::CertificateRole;
+
+/// A hundred years. The limit keeps the end of a certificate within the years that X.509 can express.
+const DAYS_MAX: i64 = 36_500;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CertsCommand {
+    /// Creates an authority: the files ca.crt and ca.key.
+    #[command(after_help = "Example:\n  hearth certs init")]
+    Init {
+        /// Folder for the authority. It must not have one yet.
+        #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_name = "DIR")]
+        authority: PathBuf,
+        /// Days for which the authority is valid.
+        #[arg(long, default_value_t = 3_650, value_parser = value_parser!(u32).range(1..=DAYS_MAX), value_name = "N")]
+        days: u32,
+    },
+    /// Creates a folder for --tls-dir, with a new key and its certificate. Logs identify the owner by the folder's name.
+    #[command(
+        after_help = "Examples:\n  hearth certs issue namespace/team-a\n  hearth certs issue operator alice"
+    )]
+    Issue(CertificateArgs),
+    /// Replaces the certificate in a folder, and keeps its key. Running programs need no restart.
+    #[command(after_help = "Example:\n  hearth certs renew node")]
+    Renew(CertificateArgs),
+    /// Sets the authorities that folders trust, in order to replace an authority while the cluster runs.
+    #[command(after_help = "Example:\n  hearth certs trust --authority . --authority new node operator")]
+    Trust {
+        /// Folder of an authority. Repeat it for each one; all others are no longer trusted.
+        #[arg(long = "authority", required = true, value_hint = ValueHint::DirPath, value_name = "DIR")]
+        authorities: Vec<PathBuf>,
+        /// Folders that `issue` has created.
+        #[arg(required = true, value_hint = ValueHint::DirPath, value_name = "FOLDER")]
+        folders: Vec<PathBuf>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CertificateArgs {
+    /// What the owner may do: node, operator, reader, or namespace/NAME for engines.
+    #[arg(value_parser = parse_role)]
+    pub(crate) role: CertificateRole,
+    /// Folder of the certificate. Default: the name of the role or of the namespace.
+    #[arg(value_hint = ValueHint::DirPath)]
+    folder: Option<PathBuf>,
+    /// Folder of the authority that signs the certificate.
+    #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_name = "DIR")]
+    pub(crate) authority: PathBuf,
+    /// Days for which the certificate is valid. It ends with its authority at the latest.
+    #[arg(long, default_value_t = 365, value_parser = value_parser!(u32).range(1..=DAYS_MAX), value_name = "N")]
+    pub(crate) days: u32,
+}
+
+impl CertificateArgs {
+    /// Returns the folder of the certificate, or its default.
+    pub(crate) fn folder(&self) -> PathBuf {
+        match (&self.folder, &self.role) {
+            (Some(folder), _) => folder.clone(),
+            (None, CertificateRole::Tenant(namespace)) => namespace.into(),
+            (None, role) => role.name().into(),
+        }
+    }
+}
+
+fn parse_role(text: &str) -> Result<CertificateRole, String> {
+    if let Some(namespace) = text.strip_prefix("namespace/") {
+        hearth_cluster::check_namespace_name(namespace)?;
+        return Ok(CertificateRole::Tenant(namespace.to_owned()));
+    }
+    match text {
+        "node" => Ok(CertificateRole::Node),
+        "operator" => Ok(CertificateRole::Operator),
+        "reader" => Ok(CertificateRole::Reader),
+        _ => Err("a role is node, operator, reader or namespace/NAME; without tenants, engines have namespace/default".into()),
+    }
+}
