@@ -11,6 +11,7 @@
 //! | `telemetry` | metrics, and the log event and the span of each request |
 //! | `peers` | connections to the block services of other nodes |
 //! | `pool` | the connection of `hearth-pool` to Raft, gRPC and the fabric |
+//! | `restart` | the restart of background work that a node can serve without |
 //!
 //! The router of a node is the crate `hearth-router-service`. The HTTP server, the log and the merging of settings are
 //! in `hearth-daemon`.
@@ -51,6 +52,7 @@ mod http;
 mod node;
 mod peers;
 mod pool;
+mod restart;
 mod telemetry;
 
 pub use node::process::main;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_chaos::hostile_clients::{HostileOptions, run, tenants};
+use hearth_chaos::hostile_clients::{HostileOptions, calls, run, tenants};
 
 use crate::MACHINE_LOCK;
 
@@ -13,6 +13,34 @@ async fn clients_are_served_during_and_after_every_attack() {
     run(&options, &mut |result| assert!(result.is_serving, "{result:#?}"))
         .await
         .expect("every process is ready and serves its clients after its attack");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_call_of_any_role_stops_a_node() {
+    let _machine = MACHINE_LOCK.lock().await;
+    let result = calls::run(16).await.expect("the node serves without a panic");
+
+    // The page is generated from the node's table, and another test keeps it current.
+    let page = include_str!("../../docs/reference/permissions.md");
+    for row in page.lines().filter(|line| line.starts_with("| `")) {
+        let floods = result.floods.iter().filter(|flood| row.starts_with(&format!("| `{}` ", flood.call)));
+        let reached = floods.filter(|flood| flood.reached > 0);
+        assert_eq!(reached.count(), row.matches("yes").count(), "the attack must reach the handler: {row}");
+    }
+
+    for flood in &result.floods {
+        assert!(flood.is_allowed || flood.reached == 0, "{flood:?}");
+        // Extreme values find nothing in a request that is refused for another reason.
+        let is_call_of_engines = flood.role == "namespace/default" && flood.is_allowed;
+        assert!(!is_call_of_engines || flood.accepted > 0, "the attack needs a valid request: {flood:?}");
+    }
+
+    // Nearly every report has a new layout. A tenant may commit 64 at once, and then 8 per second.
+    let mut floods = result.floods.iter();
+    let reports =
+        floods.find(|flood| flood.call.ends_with("/ReportEngine") && flood.role == "namespace/greedy");
+    let reports = reports.expect("a tenant reports engines");
+    assert!(reports.accepted as f64 <= 80.0 + 8.0 * reports.elapsed.as_secs_f64(), "{reports:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,19 +3,24 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hearth_chaos::hostile_clients::calls::{self, CallAttackResult};
 use hearth_chaos::hostile_clients::tenants::{self, CallCounts, QUOTA_BYTES, TenantResult};
 use hearth_chaos::hostile_clients::{AttackResult, HostileOptions, TrafficResult, run};
 
 use super::EXIT_VIOLATION;
 
+/// Requests that each role sends to each call, for each of `--seconds`.
+const FLOOD_REQUESTS_PER_SECOND: usize = 100;
+
 /// Attacks every port of a node, and the gateway, with idle connections, stalled requests, large messages and clients that
 /// do not read. Meanwhile it measures memory, health probes and normal traffic. Then a greedy tenant runs beside a modest one.
+/// Finally, every role sends extreme values and floods to every call in the table of permissions.
 #[derive(Debug, clap::Args)]
 pub(crate) struct HostileArguments {
     /// Seconds of each attack.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Only attacks whose name contains this text, or `tenants`.
+    /// Only attacks whose name contains this text, or `tenants`, or `calls`.
     #[arg(long)]
     only: Option<String>,
     /// Fails if a goal is missed: no failed probe or operation, at most 512 MiB more memory, and twice the latency.
@@ -36,6 +41,10 @@ pub(crate) async fn main(arguments: &HostileArguments) -> anyhow::Result<ExitCod
     if options.only.as_ref().is_none_or(|text| text == "tenants") {
         let result = tenants::run(options.duration).await?;
         print_tenant_table(&result, &mut missed_goals);
+    }
+    if options.only.as_ref().is_none_or(|text| text == "calls") {
+        let result = calls::run(arguments.seconds as usize * FLOOD_REQUESTS_PER_SECOND).await?;
+        print_call_table(&result, &mut missed_goals);
     }
 
     eprintln!("{} goals were missed", missed_goals.count);
@@ -95,6 +104,22 @@ fn print_tenant_table(result: &TenantResult, missed_goals: &mut MissedGoals) {
     for (figure, value) in rows {
         println!("| {figure} | {value} |");
     }
+}
+
+/// Prints the answers to the attack on each call as a Markdown table, and counts the missed goal of the normal traffic in
+/// `missed_goals`. Omits the roles that may not use a call.
+#[allow(clippy::print_stdout, reason = "the table is the output of the program")]
+fn print_call_table(result: &CallAttackResult, missed_goals: &mut MissedGoals) {
+    println!("\n| call | role | requests | accepted | seconds |\n|---|---|---|---|---|");
+    for flood in result.floods.iter().filter(|flood| flood.is_allowed) {
+        let seconds = flood.elapsed.as_secs_f64();
+        println!(
+            "| {} | {} | {} | {} | {seconds:.1} |",
+            flood.call, flood.role, flood.requests, flood.accepted
+        );
+    }
+    let succeeded = format!("{} of {}", result.operations - result.failed, result.operations);
+    println!("\nNormal operations that succeeded: {}", missed_goals.mark(succeeded, result.failed == 0));
 }
 
 fn format_calls(calls: CallCounts) -> String {

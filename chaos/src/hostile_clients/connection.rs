@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::MissedTickBehavior;
+use tokio_rustls::TlsConnector;
 
 /// Shortest time between two new connections of an attacker: 5,000 per second.
 const CONNECT_INTERVAL: Duration = Duration::from_micros(200);
@@ -47,6 +48,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 pub(super) enum ListenerAddress {
     /// A port on loopback, and the certificate for a TLS handshake.
     Tcp(u16, Option<Tls>),
+    /// A port on loopback, and the settings for a TLS handshake without a certificate.
+    Anonymous(u16, TlsConnector),
     /// The socket for shared memory.
     Unix(PathBuf),
 }
@@ -56,6 +59,10 @@ impl ListenerAddress {
     pub(super) async fn connect(&self) -> Option<Box<dyn ByteStream>> {
         match self {
             Self::Tcp(port, tls) => connect_tcp(*port, tls.as_ref()).await,
+            Self::Anonymous(port, connector) => {
+                let stream = connect_tcp(*port, None).await?;
+                Some(Box::new(connector.connect("hearth".try_into().ok()?, stream).await.ok()?))
+            }
             Self::Unix(path) => connect_unix(path).await,
         }
     }

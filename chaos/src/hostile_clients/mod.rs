@@ -3,6 +3,7 @@
 //! Attackers have the same address as the normal client, as behind a proxy. RDMA is not attacked.
 
 mod attacks;
+pub mod calls;
 mod connection;
 mod target;
 pub mod tenants;
@@ -194,7 +195,7 @@ fn attacked_address(target: &Target, attack: &Attack) -> ListenerAddress {
             ListenerAddress::Tcp(port, target.reader.clone())
         }
         ListenerAddress::Tcp(port, _) => ListenerAddress::Tcp(port, None),
-        ListenerAddress::Unix(_) => target.address.clone(),
+        ListenerAddress::Anonymous(..) | ListenerAddress::Unix(_) => target.address.clone(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -16,6 +17,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::{self, RootCertStore};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::ListenerAddress;
@@ -118,6 +123,15 @@ impl TargetNode {
         let folder = authority.issue_role("client", &format!("hearth://{role}"))?;
         let tls = Tls::read(folder.path())?;
         Ok(Some(tls))
+    }
+
+    /// Returns the settings of a TLS client that trusts the node, but has no certificate.
+    pub(super) fn anonymous_connector(&self) -> anyhow::Result<TlsConnector> {
+        let (authority, _) = self.certificates.as_ref().context("the node does not use TLS")?;
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes())?)?;
+        let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        Ok(Arc::new(config).into())
     }
 
     /// Returns the settings of a client that uses TCP and no shared memory. If the node uses TLS, the client has a new

@@ -130,7 +130,7 @@ pub async fn run(duration: Duration) -> anyhow::Result<TenantResult> {
 }
 
 /// Creates the namespaces of both tenants. Only the greedy one has a quota for its blocks.
-async fn create_namespaces(node: &TargetNode, operator: &Client) -> anyhow::Result<()> {
+pub(super) async fn create_namespaces(node: &TargetNode, operator: &Client) -> anyhow::Result<()> {
     for (name, quota_bytes) in [("modest", 0), ("greedy", QUOTA_BYTES)] {
         let spec = v1::NamespaceSpec {
             name: name.to_owned(),
@@ -162,7 +162,8 @@ async fn count_blocks(config: ClientConfig, chains: u64) -> anyhow::Result<u64> 
     Ok(count)
 }
 
-struct ModestTenant {
+/// A tenant that works normally.
+pub(super) struct ModestTenant {
     client: Client,
     operations: u64,
     /// Blocks that were requested and received since the start of the last measurement.
@@ -172,7 +173,7 @@ struct ModestTenant {
 
 impl ModestTenant {
     /// Creates the tenant's client, and puts its chains durably.
-    async fn start(config: ClientConfig) -> anyhow::Result<Self> {
+    pub(super) async fn start(config: ClientConfig) -> anyhow::Result<Self> {
         let client = Client::new(config)?;
         for seed in 0..MODEST_CHAINS {
             put_all(&client, &chain(seed, CHAIN_BLOCKS), BLOCK_BYTES, AckLevel::Durable).await?;
@@ -190,7 +191,7 @@ impl ModestTenant {
 
     /// Works like an engine: gets a known prefix, claims and puts the next block, and pins it for a moment. Returns whether
     /// all of that has succeeded. Every few operations it replaces its client, so that it also needs new connections.
-    async fn operate(&mut self) -> anyhow::Result<bool> {
+    pub(super) async fn operate(&mut self) -> anyhow::Result<bool> {
         self.operations += 1;
         if self.operations.is_multiple_of(OPERATIONS_PER_CLIENT) {
             self.client = Client::new(self.client.config().clone())?;

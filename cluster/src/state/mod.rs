@@ -21,6 +21,7 @@ use hearth_proto::{BlockId, GroupId, planted_bug, v1};
 use siphasher::sip::SipHasher13;
 
 pub use control::epochs::PurgeEpochs;
+pub(crate) use control::layouts::layout_bytes_max;
 pub use control::namespaces::check_namespace_name;
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
 pub(crate) use control::{Control, is_retired, is_serving};

@@ -87,10 +87,16 @@ impl Fleet {
 
     /// Learns speeds from the measurements in a worker's report, and records the worker's load and capacity. Returns which
     /// values were accepted. A worker beyond `ROUTER_WORKERS_MAX` gets no state, but its measurements still count for
-    /// its family and its links.
+    /// its family and its links. The number of families has the same limit.
     pub fn apply_report(&mut self, worker: WorkerRef, report: &WorkerReport, now_ms: u64) -> ReportOutcome {
-        let family_model =
-            self.families.entry(worker.family).or_insert(PrefillModel::new(PrefillCurve::PRIOR));
+        let mut prior_model = PrefillModel::new(PrefillCurve::PRIOR);
+        let is_full = self.families.len() >= ROUTER_WORKERS_MAX;
+        let family_model = match self.families.entry(worker.family) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            // Engines choose the names of their models, and each name is a family.
+            Entry::Vacant(_) if is_full => &mut prior_model,
+            Entry::Vacant(entry) => entry.insert(prior_model),
+        };
         // The report of a worker beyond the limit is checked and counted like any other, on a state that is not kept.
         let mut temporary_state = WorkerState::new(*family_model);
         let kept_state = find_or_add(&mut self.workers, worker, family_model.curve());

@@ -65,6 +65,8 @@ pub(crate) enum ApiError {
     ServedNames { names_max: usize },
     #[error("{what} may have {bytes_max} bytes; shorten it")]
     TooLarge { what: &'static str, bytes_max: usize },
+    #[error("{what} may be at most {max}, not {given}; correct it")]
+    OutOfRange { what: &'static str, given: u64, max: u64 },
     #[error("{ROUTER_PUBLISHERS_MAX} engines of this namespace are running, the maximum; stop one")]
     TooManyEngines,
     #[error(transparent)]

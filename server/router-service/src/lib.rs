@@ -14,8 +14,8 @@
 //!
 //! 1. creates a [`Routing`], and serves [`local_http_routes`] and [`Routing::http_routes`], the latter through
 //!    [`Routing::with_forwarding`];
-//! 2. after it has joined, serves [`Routing::add_grpc_services`] and spawns [`Routing::run`] with its [`Cluster`] and
-//!    an [`EvictionSource`];
+//! 2. after it has joined, serves [`Routing::add_grpc_services`] and calls [`Routing::connect`] with its [`Cluster`]
+//!    and an [`EvictionSource`], and then spawns [`Routing::run`];
 //! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each export of the metrics;
 //! 4. stops the router by cancelling the token of [`Routing::new`] and awaiting [`Routing::close`].
 //!
@@ -219,12 +219,16 @@ impl Routing {
         Self::new(usize::MAX, threads.handle().clone(), CancellationToken::new())
     }
 
-    /// Connects this node with its cluster. The returned future follows the registered engines whenever this node is
-    /// the router, until the node stops.
-    pub fn run(self, cluster: Cluster, evictions: Box<dyn EvictionSource>) -> BoxFuture<'static, ()> {
+    /// Connects this node with its cluster.
+    pub fn connect(&self, cluster: Cluster, evictions: Box<dyn EvictionSource>) {
         self.node.connect(cluster, evictions);
+    }
+
+    /// Follows the registered engines whenever this node is the router, until the node stops. The caller may run this
+    /// again after a panic.
+    pub fn run(&self) -> BoxFuture<'_, ()> {
         // An `async fn` would be compiled again in the caller's crate.
-        Box::pin(async move { self.registry.follow_registrations().await })
+        Box::pin(self.registry.follow_registrations())
     }
 
     /// Adds the gRPC services `Router`, `Engines` and `RouterNodes` to `routes`. They do not check the permissions of callers.

@@ -30,6 +30,7 @@ use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionServi
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::pool::PoolService;
 use crate::pool::drain::{HandoffCheck, ProgressTracker};
+use crate::restart::restart_after_panics;
 use crate::telemetry::metrics::transfers::TransferMetrics;
 use crate::telemetry::trace_calls;
 
@@ -123,9 +124,10 @@ impl Node {
     /// the router explains misses.
     fn spawn_router(&mut self) {
         let evictions = Box::new(StoreEvictions { store: self.store.clone() });
-        let routing = self.frontend.routing.clone().run(self.cluster.clone(), evictions);
+        let routing = self.frontend.routing.clone();
+        routing.connect(self.cluster.clone(), evictions);
         self.tasks.spawn(async move {
-            routing.await;
+            restart_after_panics("router", || routing.run()).await;
             Ok(())
         });
     }
@@ -135,13 +137,16 @@ impl Node {
         let health = Arc::clone(&self.frontend.health);
         let observer = Arc::clone(&self.observer);
         self.spawn_until_stopped(async move {
-            futures::future::join(health.follow_faults(), observer.run()).await;
+            let faults = restart_after_panics("times of faults", || health.follow_faults());
+            let findings = restart_after_panics("samples for findings", || observer.run());
+            futures::future::join(faults, findings).await;
         });
 
         let purger = Arc::clone(&self.purger);
         let cluster = self.cluster.clone();
         self.spawn_until_stopped(async move {
-            futures::future::join(purger.run(), watch_descriptors(cluster)).await;
+            let descriptors = restart_after_panics("check of descriptors", || watch_descriptors(&cluster));
+            futures::future::join(purger.run(), descriptors).await;
         });
     }
 
@@ -150,7 +155,7 @@ impl Node {
         let stop = self.stop.clone();
         self.frontend.console.set_cluster(Arc::clone(&view));
         let collect = async move {
-            stop.run_until_cancelled(view.run()).await;
+            stop.run_until_cancelled(restart_after_panics("view of the cluster", || view.run())).await;
             Ok(())
         };
         self.tasks.spawn_on(collect, self.threads.handlers.handle());
@@ -332,7 +337,7 @@ pub(super) async fn serve_probes(
 }
 
 /// Reports to the cluster whenever the gRPC port has no file descriptor for a new connection. Never returns.
-async fn watch_descriptors(cluster: Cluster) {
+async fn watch_descriptors(cluster: &Cluster) {
     loop {
         tokio::time::sleep(DESCRIPTOR_CHECK_INTERVAL).await;
         if !AcceptGuard::essential("gRPC").has_descriptor() {

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{LogIndex, NodeId, v1};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
 use v1::RefusalReason;
 
+use super::budgets::{BudgetExceeded, CommitBudgets};
 use super::removal::removal_risk;
 use super::versions::VersionCheck;
 use crate::error::ReadError;
@@ -28,6 +30,7 @@ pub(crate) struct ProposalGate {
     command_version: u32,
     /// Held from the check of an admission until its result, so that concurrent admissions do not exceed their limit.
     admission: Arc<Semaphore>,
+    budgets: Mutex<CommitBudgets>,
 }
 
 impl ProposalGate {
@@ -37,7 +40,14 @@ impl ProposalGate {
         reads: Arc<Reads>,
         command_version: u32,
     ) -> Self {
-        Self { control, groups, reads, command_version, admission: Arc::new(Semaphore::new(1)) }
+        Self {
+            control,
+            groups,
+            reads,
+            command_version,
+            admission: Arc::new(Semaphore::new(1)),
+            budgets: Mutex::default(),
+        }
     }
 
     /// Checks a command, and proposes it to a group on this node. A command that fails a check does not enter the log,
@@ -120,9 +130,30 @@ impl ProposalGate {
         Some(v1::CommandRefused { reason: RefusalReason::LastVoter.into(), detail })
     }
 
-    /// Proposes a command. The admission of a new node is refused while too many admitted nodes have not registered.
+    /// Charges the command of a client to the budget of its namespace, and waits until the budget allows the command.
+    async fn wait_for_budget(&self, group: &Group, command: &v1::Command) -> Result<(), BudgetExceeded> {
+        // Another node will receive the command, and charge it.
+        if !group.is_leader() {
+            return Ok(());
+        }
+        let wait = self.budgets.lock().charge(group.id(), command, Instant::now())?;
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        Ok(())
+    }
+
+    /// Proposes a command. The command of a client is delayed or refused if its namespace has used up its budget.
+    ///
+    /// The admission of a new node is refused while too many admitted nodes have not registered.
     /// Admissions are proposed one at a time, so that concurrent ones cannot exceed that limit.
     async fn propose_within_limits(&self, group: &Group, command: &v1::Command) -> ProposalResult {
+        if let Err(error) = self.wait_for_budget(group, command).await {
+            return refusal(v1::CommandRefused {
+                reason: RefusalReason::Limit.into(),
+                detail: error.to_string(),
+            });
+        }
         let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
         let permit = self.admission.clone().acquire_owned().await;
         if !self.control.read().may_admit(admit) {

@@ -2,6 +2,7 @@
 //!
 //! [`Proposer`] finds the leader. On the leader, [`ProposalGate`] refuses the commands that must not enter the log.
 
+mod budgets;
 mod gate;
 mod removal;
 mod resync_permits;

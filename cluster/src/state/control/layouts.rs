@@ -70,8 +70,7 @@ impl Layouts {
 
     /// Removes layouts of a namespace until its budget has `needed_bytes` free.
     fn make_space(&mut self, namespace: NamespaceId, needed_bytes: usize) {
-        let budget_bytes =
-            if namespace == NamespaceId::DEFAULT { DEFAULT_NAMESPACE_BYTES_MAX } else { TENANT_BYTES_MAX };
+        let budget_bytes = layout_bytes_max(namespace);
         while self.used_bytes(namespace) + needed_bytes > budget_bytes {
             let Some(oldest) = self.oldest_of_largest_model(namespace) else { return };
             self.0.remove(&(namespace, oldest));
@@ -127,6 +126,11 @@ impl Layouts {
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {
         self.0.keys().map(|(namespace, id)| RecordKey::Layout(*namespace, *id))
     }
+}
+
+/// Returns how many bytes of layouts the cluster keeps for a namespace.
+pub(crate) fn layout_bytes_max(namespace: NamespaceId) -> usize {
+    if namespace == NamespaceId::DEFAULT { DEFAULT_NAMESPACE_BYTES_MAX } else { TENANT_BYTES_MAX }
 }
 
 /// The size with which a layout counts against the budget of its namespace.

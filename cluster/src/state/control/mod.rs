@@ -3,7 +3,7 @@
 mod directory_size;
 mod engines;
 pub(crate) mod epochs;
-mod layouts;
+pub(super) mod layouts;
 mod membership;
 pub(super) mod namespaces;
 mod node_index;

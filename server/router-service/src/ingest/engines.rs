@@ -10,7 +10,7 @@ use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEng
 use hearth_proto::{ModelTag, NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
-use super::report_format::{RegistrationId, SharedLayout, model_tag_of};
+use super::report_format::{RegistrationId, SharedLayout, adapters_bytes, model_tag_of};
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
 /// Interval of the reports while a namespace has few engines. A new router knows all engines after this time.
@@ -23,6 +23,8 @@ const RUNNING_MS: u64 = 20_000;
 const REMEMBERED_MS: u64 = 3_600_000;
 /// Limit of the remembered engines of a namespace.
 const ENGINES_MAX: usize = ROUTER_PUBLISHERS_MAX;
+/// Limit of the memory for the adapters of all engines: 200 adapters on each of a thousand engines.
+const ALL_ADAPTERS_BYTES_MAX: usize = 64 << 20;
 /// Limit of the models of a namespace whose tokens are counted.
 const MODELS_MAX: usize = 1_024;
 /// Length of a period of [`RecentTokens`]. It spans the pauses between the turns of a conversation.
@@ -46,6 +48,8 @@ pub(crate) struct ReportingEngine {
     /// `None` until the engine knows its layout.
     pub(crate) layout: Option<RegistrationId>,
     pub(crate) adapters: Vec<EngineAdapter>,
+    /// The memory that `adapters` takes.
+    adapters_bytes: usize,
     pub(super) shared_layout: Option<SharedLayout>,
     pub(super) problems: Vec<EngineProblem>,
     /// Whether the process is a worker, or an adapter that is off. Placements ignore such a process.
@@ -176,13 +180,16 @@ impl EngineTable {
             recent_tokens.current.add(&new_tokens);
         }
 
+        // The router looks up only blocks of the default namespace.
+        let adapters =
+            if namespace == NamespaceId::DEFAULT { table.adapters_to_keep(report) } else { Vec::new() };
         let engine = ReportingEngine {
             models: report.models.clone(),
             worker: previous.as_ref().and_then(|engine| engine.worker.clone()),
             node: if report.node_id == 0 { None } else { Some(NodeId(report.node_id)) },
             layout,
-            // The router looks up only blocks of the default namespace.
-            adapters: if namespace == NamespaceId::DEFAULT { report.adapters.clone() } else { Vec::new() },
+            adapters_bytes: adapters_bytes(&adapters),
+            adapters,
             shared_layout: report.layout.as_ref().map(SharedLayout::of),
             problems: report.problems.clone(),
             has_only_problems: report.has_only_problems,
@@ -278,6 +285,26 @@ impl NamespaceEngines {
         let oldest_process = oldest_process.clone();
         self.engines.remove(&oldest_process);
         Ok(())
+    }
+
+    /// Returns the adapters of a report, or none if the adapters of all engines would then exceed their limit. Lookups
+    /// assume that an engine without adapters has those of the other engines.
+    fn adapters_to_keep(&self, report: &ReportEngineRequest) -> Vec<EngineAdapter> {
+        if report.adapters.is_empty() {
+            return Vec::new();
+        }
+        let others = self.engines.iter().filter(|(process, _)| **process != report.process);
+        let used_bytes: usize = others.map(|(_, engine)| engine.adapters_bytes).sum();
+        if used_bytes + adapters_bytes(&report.adapters) > ALL_ADAPTERS_BYTES_MAX {
+            return Vec::new();
+        }
+
+        let mut adapters = report.adapters.clone();
+        for adapter in &mut adapters {
+            // A decoded id refers to the buffer of its whole request, and would keep that buffer in memory.
+            adapter.id = adapter.id.to_vec().into();
+        }
+        adapters
     }
 
     /// Adds tokens to the total of a model, unless the model is new and the limit of models is reached.
@@ -441,5 +468,22 @@ mod tests {
         let recorded = table.record(DEFAULT, &report("new", 0), None, RUNNING_MS).unwrap();
         assert!(recorded.interval_ms > REPORT_INTERVAL_MS_MIN);
         assert_eq!(table.engines(DEFAULT).count(), ENGINES_MAX);
+    }
+
+    #[test]
+    fn adapters_of_all_engines_are_limited_in_bytes() {
+        let mut table = EngineTable::default();
+        for number in 0..400 {
+            let report = ReportEngineRequest {
+                process: number.to_string(),
+                models: vec!["m".into()],
+                adapters: vec![EngineAdapter::default(); 3_000],
+                ..Default::default()
+            };
+            table.record(NamespaceId::DEFAULT, &report, None, 0).expect("the engine is recorded");
+        }
+        let engines = table.engines(NamespaceId::DEFAULT);
+        let used_bytes: usize = engines.map(|engine| adapters_bytes(&engine.adapters)).sum();
+        assert!((ALL_ADAPTERS_BYTES_MAX / 2..=ALL_ADAPTERS_BYTES_MAX).contains(&used_bytes));
     }
 }

@@ -1,7 +1,9 @@
 //! The limits of an engine's report, and the id and the encoding of its layout.
 
-use hearth_proto::limits::{PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
-use hearth_proto::router::{EngineLayout, ReportEngineRequest};
+use hearth_proto::limits::{
+    BLOCK_BYTES_MAX, BLOCK_TOKENS_MAX, PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX,
+};
+use hearth_proto::router::{EngineAdapter, EngineLayout, PromptTokens, ReportEngineRequest};
 use hearth_proto::{ModelTag, v1};
 use hearth_router::stored::{LayoutError, StoredLayout};
 use prost::Message;
@@ -12,8 +14,12 @@ use crate::error::ApiError;
 const SERVED_NAMES_MAX: usize = 16;
 /// Limit of the encoded layout, which every lookup of its model decodes.
 const LAYOUT_BYTES_MAX: usize = 8 << 10;
-/// Limit of the encoded adapters of an engine.
-const ADAPTERS_BYTES_MAX: usize = 128 << 10;
+/// Limit of the memory for the adapters of an engine.
+const ADAPTERS_BYTES_MAX: usize = 256 << 10;
+/// Limit of one encoded adapter. A lookup hashes its name and its path again for each block of the prompt.
+const ADAPTER_BYTES_MAX: usize = 2 << 10;
+/// Limit of each total of an engine: a million tokens per second for eight years.
+const TOTAL_MAX: u64 = 1 << 48;
 /// Limit of the memory for the problems of an engine.
 const PROBLEMS_BYTES_MAX: usize = 8 << 10;
 
@@ -55,8 +61,14 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
             bytes_max: PARTITION_NAME_BYTES_MAX,
         });
     }
-    let adapters_bytes: usize = report.adapters.iter().map(Message::encoded_len).sum();
-    if adapters_bytes > ADAPTERS_BYTES_MAX {
+    check_totals(&report.tokens.unwrap_or_default())?;
+    if report.adapters.iter().any(|adapter| adapter.encoded_len() > ADAPTER_BYTES_MAX) {
+        return Err(ApiError::TooLarge {
+            what: "the name and the path of an adapter",
+            bytes_max: ADAPTER_BYTES_MAX,
+        });
+    }
+    if adapters_bytes(&report.adapters) > ADAPTERS_BYTES_MAX {
         return Err(ApiError::TooLarge { what: "the list of adapters", bytes_max: ADAPTERS_BYTES_MAX });
     }
     let problems_bytes: usize =
@@ -73,12 +85,57 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
     Ok(())
 }
 
+/// Returns the memory that a list of adapters takes. An empty adapter has no encoded bytes, but takes memory too.
+pub(super) fn adapters_bytes(adapters: &[EngineAdapter]) -> usize {
+    adapters.iter().map(|adapter| size_of_val(adapter) + adapter.encoded_len()).sum()
+}
+
+/// Checks that an engine can have counted these totals.
+fn check_totals(tokens: &PromptTokens) -> Result<(), ApiError> {
+    // The pattern names every field, so that a new one cannot stay unchecked.
+    let PromptTokens {
+        engine,
+        hearth,
+        computed,
+        saved_ms,
+        not_stored,
+        unusable,
+        cheaper_to_compute,
+        late_or_failed,
+        not_allowed,
+    } = *tokens;
+    for total in [
+        engine,
+        hearth,
+        computed,
+        saved_ms,
+        not_stored,
+        unusable,
+        cheaper_to_compute,
+        late_or_failed,
+        not_allowed,
+    ] {
+        check_range("a total in `tokens`", total, TOTAL_MAX)?;
+    }
+    Ok(())
+}
+
+fn check_range(what: &'static str, given: u64, max: u64) -> Result<(), ApiError> {
+    if given > max {
+        return Err(ApiError::OutOfRange { what, given, max });
+    }
+    Ok(())
+}
+
 /// Checks that a layout is valid, and within the limits. A layout whose hashes the router cannot compute is valid too.
 fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
     check_served_names(&layout.models)?;
     if layout.encoded_len() > LAYOUT_BYTES_MAX {
         return Err(ApiError::TooLarge { what: "a layout", bytes_max: LAYOUT_BYTES_MAX });
     }
+    // Lookups use these two sizes even if the hashes of the layout are unknown.
+    check_range("`block_tokens`", layout.block_tokens.into(), BLOCK_TOKENS_MAX.into())?;
+    check_range("`token_bytes`", layout.token_bytes, BLOCK_BYTES_MAX as u64)?;
     if layout.model_tag.len() != size_of::<ModelTag>() {
         return Err(LayoutError::Invalid("model tag").into());
     }

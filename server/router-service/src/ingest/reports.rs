@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hearth_cluster::Cluster;
-use hearth_proto::limits::ROUTER_MEASURES_MAX;
+use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, ROUTER_MEASURES_MAX};
 use hearth_proto::router::{
     self, ReportEngineRequest, ReportEngineResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
     ServedModel, SharingState,
@@ -320,9 +320,10 @@ fn namespace_names(cluster: &Cluster) -> BTreeMap<NamespaceId, String> {
     names
 }
 
-/// Counts the bytes that a worker loaded.
+/// Counts the bytes that a worker loaded. Ignores a transfer that is larger than the longest chain of the largest blocks.
 fn count_loads(transfers: &[router::TransferMeasure]) {
-    for transfer in transfers {
+    let bytes_max = CHAIN_BLOCKS_MAX as u64 * BLOCK_BYTES_MAX as u64;
+    for transfer in transfers.iter().filter(|transfer| transfer.bytes <= bytes_max) {
         let transport = match transfer.transport() {
             router::Transport::Unspecified => "unknown",
             router::Transport::Shm => "shm",

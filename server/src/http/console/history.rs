@@ -109,7 +109,9 @@ fn sample(metrics: &str) -> CounterValues {
             Some(label_value) => format!("{}:{label_value}", line.name),
             None => line.name.to_owned(),
         };
-        *values.entry(key).or_default() += line.value;
+        // Engines report the values of some counters, and enough reports can bring a counter to any value.
+        let sum = values.entry(key).or_default();
+        *sum = sum.saturating_add(line.value);
     }
     values
 }
@@ -164,6 +166,12 @@ mod tests {
     fn name_of_a_model_cannot_forge_a_label() {
         let metrics = r#"hearth_router_prompt_tokens_total{model="a\",source=\"x\"} 9\n",source="hearth"} 7"#;
         assert_eq!(json!(sample(metrics)), json!({ "hearth_router_prompt_tokens_total:hearth": 7 }));
+    }
+
+    #[test]
+    fn sum_of_the_largest_counters_does_not_overflow() {
+        let metrics = format!("hearth_lookup_misses_total {}\n", u64::MAX).repeat(2);
+        assert_eq!(sample(&metrics)["hearth_lookup_misses_total"], u64::MAX);
     }
 
     #[test]

@@ -31,6 +31,7 @@ use self::history::{CounterHistory, SAMPLE_INTERVAL};
 use self::router_status::RouterStatus;
 use super::{HttpState, offload};
 use crate::findings::{self, NOT_READY, ROUTER_SILENT};
+use crate::restart::restart_after_panics;
 
 /// Time for which all viewers receive the same status, so that the cost does not grow with their number.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
@@ -76,11 +77,15 @@ impl Console {
     }
 
     /// Samples the node's counters for the charts, and drops the router's expired examples of misses, until the future
-    /// is dropped.
+    /// is dropped. A panic does not end this work.
     pub(crate) async fn record_history(state: HttpState) {
+        restart_after_panics("history of the console", || Self::record_samples(&state)).await;
+    }
+
+    async fn record_samples(state: &HttpState) {
         loop {
             let taken_at = Instant::now();
-            let metrics = metrics_text(&state).await;
+            let metrics = metrics_text(state).await;
             state.console.inner.history.lock().record(taken_at, &metrics);
             // An example may contain a prompt, which must not stay in memory for long, even if the console has no
             // viewers.
