@@ -189,6 +189,9 @@ def shared_tokens(request: Request) -> int:
 
     The number falls if another request uses the hash of one of its items as a name.
     """
+    # In a prompt that mixes tokens and embeddings, vLLM does not hash which of the two each position uses.
+    if request.prompt_is_token_ids is not None:
+        return 0
     features = request.mm_features
     if not features:
         return ALL_TOKENS

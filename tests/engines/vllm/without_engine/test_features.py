@@ -358,8 +358,8 @@ def test_every_method_of_a_worker_is_classified():
 
 FIELDS = {
     "vLLM's hashes of blocks cover it": """
-        block_hasher block_hashes cache_salt lora_request mm_features prompt_embeds prompt_is_token_ids prompt_token_ids
-        resumable""",
+        block_hasher block_hashes cache_salt lora_request mm_features prompt_embeds prompt_token_ids resumable""",
+    "a request that has it is not shared": "prompt_is_token_ids",
     "vLLM declares that the request must be computed if it needs results for each token": """
         late_chunking_params late_interaction_params prompt_logprob_start prompt_logprob_token_ids prompt_logprobs
         returned_token_ids skip_reading_prefix_cache step_tag_id task""",

@@ -5,6 +5,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import torch
 from test_features import new_request
 from test_tier import REQUESTS, asked, chunks, memory
 from vllm.config import ECTransferConfig
@@ -55,6 +56,13 @@ def test_a_prompt_is_shared_up_to_the_first_item_that_may_have_a_name(digest: st
     frontend, identifiers = FrontendMedia(), [digest, digest[::-1]]
     frontend.record_hashes(names, {"image": identifiers})
     assert shared_tokens(request_of(frontend, *identifiers)) == shared
+
+
+def test_prompts_that_differ_only_in_their_use_of_embeddings_are_not_shared():
+    masks = ([True] * 64, [True] * 32 + [False] * 32)
+    one, other = (new_request([0] * 64, prompt_embeds=torch.zeros(64, 8), prompt_is_token_ids=mask) for mask in masks)
+    assert one.block_hashes and one.block_hashes == other.block_hashes, "vLLM now hashes the mask, so such prompts can be shared"
+    assert shared_tokens(one) == shared_tokens(other) == 0
 
 
 def test_a_hash_that_a_caller_sends_is_a_name(digest: str):
