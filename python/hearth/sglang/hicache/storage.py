@@ -325,7 +325,9 @@ class HearthHiCache(HiCacheStorage):
 
     def clear(self) -> None:
         """Not supported, because other engines use the pages too. SGLang logs the exception."""
-        raise NotImplementedError("pages in Hearth are for all engines of the cluster; they are evicted when necessary")
+        raise NotImplementedError(
+            "Hearth has removed nothing, because other engines use the pages too; run `hearth purge --model`"
+        )
 
     @guarded
     def get_stats(self) -> StorageMetrics:
