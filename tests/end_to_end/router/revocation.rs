@@ -1,15 +1,15 @@
 //! `hearth purge --model` takes back what engines have stored (INV-REVOKE). The suites of the engines test their part.
 
 use hearth_client::{Chain, Client};
-use hearth_harness::TIMEOUT;
 use hearth_harness::blocks::{get_all, put_all};
+use hearth_harness::{FakeClock, NodeOptions, TIMEOUT};
 use hearth_proto::AckLevel;
 use hearth_proto::router::{EngineLayout, GetEpochsRequest, ReportEngineRequest};
 use serde_json::{Value, json};
 
 use super::stored::{engine_layout, engine_layout_in, report_of, segments_of};
 use super::tokens;
-use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
+use crate::support::{hearth, hearth_ok, start_nodes, start_nodes_with, wait_until};
 
 const SEGMENT_BYTES: usize = 4_096;
 
@@ -124,4 +124,23 @@ async fn a_node_that_has_missed_a_purge_is_named_and_serves_nothing_of_it_after_
     cluster.nodes[2].launch().expect("the node starts");
     wait_until("the node serves again", async || is_served(&client, &other).await).await;
     assert!(!is_served(&client, &engine_layout(1)).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_age_of_a_purge_does_not_depend_on_the_clock_of_a_node() {
+    let Some(clock) = FakeClock::find() else {
+        hearth_seeds::report_skip("wrong clocks, which need libfaketime");
+        return;
+    };
+    let cluster = start_nodes_with(1, NodeOptions { clock: Some(clock), ..NodeOptions::default() }).await;
+    let client = cluster.client(0).await.expect("it answers");
+    report(&client, report_of("engine", Some(engine_layout(1)))).await;
+    hearth_ok(&cluster.nodes[0].control_address(), &["purge", "--model=m"]);
+
+    cluster.nodes[0].set_clock(3_600_000).expect("the clock can be changed");
+
+    let epochs = client.engines().epochs(GetEpochsRequest::default(), Some(TIMEOUT)).await;
+    let epochs = epochs.expect("it answers").expect("the caller has no epochs");
+    let age_seconds = (epochs.now_ms / 1_000).abs_diff(epochs.latest.into());
+    assert!(age_seconds < 1_800, "the purge seems {age_seconds} s old");
 }

@@ -99,7 +99,7 @@ impl Engines for EnginesApi {
             cluster_formed_at_ms,
             latest: epochs.latest,
             spared: spared.collect(),
-            now_ms: unix_ms(),
+            now_ms: cluster.time_ms(),
         };
         Ok(Response::new(GetEpochsResponse { epochs: Some(epochs) }))
     }
