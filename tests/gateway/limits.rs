@@ -71,12 +71,34 @@ async fn an_abandoned_prompt_uses_the_tokens_of_the_waiting_requests() {
     let keys = tempfile::tempdir().expect("a temporary folder");
     let settings = tenant(&keys, "a", "tokens_per_minute = 100\nconcurrent_requests = 1");
     let fixture = Fixture::start_with(1, &settings, answer).await;
+    let first = send(&fixture, "a", "Wait");
+    until_counts(&fixture, (1, 0)).await;
     let abandoned = send(&fixture, "a", &"Wait ".repeat(1_000));
-    until(async || !fixture.engines[0].requests().is_empty()).await;
-    let waiting = send(&fixture, "a", "Well?");
     until_counts(&fixture, (1, 1)).await;
+    let waiting = send(&fixture, "a", "Well?");
+    until_counts(&fixture, (1, 2)).await;
+
+    first.abort();
+    until(async || fixture.engines[0].requests().len() == 2).await;
     abandoned.abort();
+
     assert_eq!(waiting.await.expect("no panic"), Some(StatusCode::TOO_MANY_REQUESTS));
+}
+
+#[tokio::test]
+async fn a_flood_of_concurrent_prompts_spends_the_tokens_once_and_spares_other_tenants() {
+    let keys = tempfile::tempdir().expect("a temporary folder");
+    let tenants = tenant(&keys, "a", "tokens_per_minute = 100") + &tenant(&keys, "b", "");
+    let fixture = Fixture::start_with(1, &tenants, answer).await;
+
+    let flood: Vec<_> =
+        (0..20).map(|number| send(&fixture, "a", &format!("{number} {}", "Wait ".repeat(1_000)))).collect();
+    assert_eq!(status(&fixture, "b").await, Some(StatusCode::OK));
+
+    until(async || flood.iter().filter(|request| request.is_finished()).count() == flood.len() - 1).await;
+    for refused in flood.into_iter().filter(tokio::task::JoinHandle::is_finished) {
+        assert_eq!(refused.await.expect("no panic"), Some(StatusCode::TOO_MANY_REQUESTS));
+    }
 }
 
 #[tokio::test]

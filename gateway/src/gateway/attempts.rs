@@ -117,7 +117,7 @@ impl Attempts {
     /// prefix of its prompt. The turn and the registration of the prompt are stored in `self`, so a later attempt does
     /// not wait for them again. The turn is released while no engine is usable.
     ///
-    /// Fails if no engine or no turn is available by the `deadline`, or if the tenant has reached a limit.
+    /// Fails if no engine or no turn is available by the `deadline`, or if too many of the tenant's requests wait.
     async fn wait_for_engine(
         &mut self,
         prepared: &EngineRequest,
@@ -140,8 +140,6 @@ impl Attempts {
 
             if self.turn.is_none() {
                 self.turn = Some(placement.enter(tenant, &request, deadline).await?);
-                // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
-                tenant.check_tokens()?;
             }
             if self.prefill.is_none() {
                 self.prefill = Some(placement.begin_prefill(&request, deadline).await);
@@ -172,7 +170,7 @@ impl Attempts {
         let Self { served, filter, prefill, .. } = self;
         tracing::Span::current().record("hearth.engine", &placed.rank.engine.name);
         let tokens = placed.computed_tokens.unwrap_or(prepared.prompt.tokens.len());
-        let mut usage = UnfinishedUsage { tenant: Arc::clone(&prepared.tenant), tokens };
+        let mut usage = UnfinishedUsage::begin(&prepared.tenant, tokens)?;
         let session = prepared.session.clone();
         let is_streamed = prepared.request.is_streamed;
 

@@ -366,11 +366,22 @@ fn continue_trace(client_trace: Option<TraceParent>) -> TraceParent {
 /// The tokens that a request has used so far. Its tenant is charged for them even if the client disconnects.
 struct UnfinishedUsage {
     tenant: Arc<Tenant>,
+    /// The tokens that were charged before the request was sent.
+    estimate: usize,
     tokens: usize,
+}
+
+impl UnfinishedUsage {
+    /// Charges the `estimate` of a prompt at once, so that concurrent requests cannot all spend the same balance. Fails if
+    /// the tenant has reached its limit of tokens.
+    fn begin(tenant: &Arc<Tenant>, estimate: usize) -> Result<Self, ApiError> {
+        tenant.take_tokens(estimate)?;
+        Ok(Self { tenant: Arc::clone(tenant), estimate, tokens: estimate })
+    }
 }
 
 impl Drop for UnfinishedUsage {
     fn drop(&mut self) {
-        self.tenant.charge(self.tokens);
+        self.tenant.settle_tokens(self.estimate, self.tokens);
     }
 }

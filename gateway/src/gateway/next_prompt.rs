@@ -39,7 +39,7 @@ impl Gateway {
                 // The served request is charged already, also if the engine reports no usage for this one.
                 answer.usage = Default::default();
                 OutputReader::default().read_usage(&body, &mut answer);
-                prepared.tenant.charge(answer.usage.computed_tokens());
+                prepared.tenant.settle_tokens(0, answer.usage.computed_tokens());
             }
             Err(error) => tracing::debug!(%error, "the next prompt was not computed in advance"),
         }

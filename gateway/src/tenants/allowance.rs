@@ -53,11 +53,11 @@ impl Allowance {
         Ok(())
     }
 
-    /// Subtracts an amount that was used already, even if the balance becomes negative. Does nothing before the first
-    /// [`take`](Self::take), and thus for a tenant without a limit.
-    pub(super) fn charge(&self, amount: usize) {
+    /// Returns an amount that was `taken`, and subtracts the one that was `used`, even if the balance becomes negative.
+    /// Does nothing before the first [`take`](Self::take), and thus for a tenant without a limit.
+    pub(super) fn settle(&self, taken: usize, used: usize) {
         if let Some(balance) = self.balance.lock().as_mut() {
-            balance.amount -= amount as f64;
+            balance.amount += taken as f64 - used as f64;
         }
     }
 }
@@ -78,7 +78,7 @@ mod tests {
         assert_eq!(allowance.take_at(31, 60, at(1)), Ok(()));
         assert!(allowance.take_at(1, 60, at(30)).is_err(), "30 more than allowed were used");
         assert_eq!(allowance.take_at(1, 60, at(32)), Ok(()));
-        allowance.charge(10);
+        allowance.settle(5, 15);
         assert!(allowance.take_at(1, 60, at(40)).is_err());
         assert_eq!(allowance.take_at(60, 60, at(1_000)), Ok(()));
         assert!(allowance.take_at(1, 60, at(1_000)).is_err(), "unused minutes are not saved");

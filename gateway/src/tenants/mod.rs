@@ -288,17 +288,17 @@ impl Tenant {
     /// # Errors
     /// [`ErrorKind::RateLimited`]
     pub fn admit(&self) -> Result<(), ApiError> {
-        self.check_tokens()?;
+        // Taking zero tokens only checks the balance.
+        self.take_tokens(0)?;
         self.take("requests", &self.usage.requests, 1, self.settings.requests_per_minute)
     }
 
-    /// Checks that the tenant has not reached its limit of tokens per minute.
+    /// Charges the `tokens` that an engine is about to compute, unless the tenant has reached its limit per minute.
     ///
     /// # Errors
     /// [`ErrorKind::RateLimited`]
-    pub fn check_tokens(&self) -> Result<(), ApiError> {
-        // Taking zero tokens only checks the balance. `charge` subtracts the tokens once their number is known.
-        self.take("tokens", &self.usage.tokens, 0, self.settings.tokens_per_minute)
+    pub fn take_tokens(&self, tokens: usize) -> Result<(), ApiError> {
+        self.take("tokens", &self.usage.tokens, tokens, self.settings.tokens_per_minute)
     }
 
     /// Subtracts an `amount` from an allowance, if the tenant has a `limit` for it. `unit` names the amount in messages.
@@ -320,10 +320,10 @@ impl Tenant {
         Ok(())
     }
 
-    /// Charges the `tokens` that engines have computed for a request to the tenant's limit per minute. The call never
-    /// fails; a tenant that exceeds its limit has its next requests refused.
-    pub fn charge(&self, tokens: usize) {
-        self.usage.tokens.charge(tokens);
+    /// Replaces an `estimate` of [`take_tokens`](Self::take_tokens) by the tokens that engines have `computed`. The call
+    /// never fails; a tenant that exceeds its limit has its next requests refused.
+    pub fn settle_tokens(&self, estimate: usize, computed: usize) {
+        self.usage.tokens.settle(estimate, computed);
     }
 }
 
