@@ -22,7 +22,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How far a request has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallOutcome {
-    /// The caller has no permission, the call does not exist, or the connection has failed.
+    /// The caller has no permission, the call does not exist, the URL is too long, or the connection has failed.
     NotReached,
     /// The handler has returned an error.
     Refused,
@@ -66,6 +66,8 @@ impl HostileCaller {
         let grpc_code = Status::from_header_map(response.headers()).map(|status| status.code());
         let outcome = match (response.status(), grpc_code) {
             (StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED, _) => CallOutcome::NotReached,
+            // The HTTP server refuses a long URL before it checks the permission.
+            (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, _) => CallOutcome::NotReached,
             (_, Some(Code::PermissionDenied | Code::Unimplemented)) => CallOutcome::NotReached,
             (status, None | Some(Code::Ok)) if status.is_success() => CallOutcome::Accepted,
             _ => CallOutcome::Refused,

@@ -269,6 +269,8 @@ impl NormalTraffic {
         let total = self.operations;
         let report = ReportEngineRequest {
             process: "normal".into(),
+            // With a name, the engine is a worker for the placements of the attackers.
+            instance: "normal".into(),
             models: vec![MODEL.into()],
             tokens: Some(PromptTokens {
                 engine: total,
