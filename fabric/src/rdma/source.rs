@@ -402,6 +402,7 @@ mod tests {
             link_layer: LinkLayer::Ethernet,
             rate_gbit_per_s: None,
             ip_addresses: Vec::new(),
+            rail: Default::default(),
         });
         for (text, matching, expected) in [
             ("mlx5_1", NameMatching::Exact, "mlx5_1"),

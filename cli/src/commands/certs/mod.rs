@@ -29,10 +29,10 @@ pub(crate) fn certs(format: OutputFormat, command: CertsCommand) -> anyhow::Resu
             print_expiry(format, &authority.join(AUTHORITY_FILE), expires_at)?;
         }
         CertsCommand::Issue(args) => {
-            print_certificate(format, &args, &issue(&args).map_err(CertsError::for_exit)?)?
+            print_certificate(format, &args, &issue(&args).map_err(CertsError::for_exit)?)?;
         }
         CertsCommand::Renew(args) => {
-            print_certificate(format, &args, &renew(&args).map_err(CertsError::for_exit)?)?
+            print_certificate(format, &args, &renew(&args).map_err(CertsError::for_exit)?)?;
         }
         CertsCommand::Trust { authorities, folders } => {
             trust(&authorities, &folders).map_err(CertsError::for_exit)?;
