@@ -358,10 +358,10 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             limits:
-              memory: 34856Mi
+              memory: 38504Mi
             requests:
               cpu: "2"
-              memory: 34856Mi
+              memory: 38504Mi
           volumeMounts:
             - {name: data, mountPath: /var/lib/hearth, subPath: hearth-hearth}
             - {name: socket, mountPath: /run/hearth}
@@ -433,6 +433,7 @@ spec:
             # A voter keeps its address, so that the other nodes and the clients find it after a restart.
             - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.hearth.svc.cluster.local"}
             - {name: HEARTH_EXPECT, value: "3"}
+            - {name: HEARTH_RDMA_LISTEN, value: "off"}
             - {name: HEARTH_DIRECTORY_MEMORY, value: "2Gi"}
             - {name: HEARTH_JOIN, value: "hearth-voter-0.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-1.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-2.hearth-voters.hearth.svc.cluster.local:7400"}
             - {name: HEARTH_CONFIG, value: /etc/hearth/config/hearthd.toml}
