@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use hearth_proto::{BlockId, GroupId, NamespaceId, v1};
 
+use crate::config::ClusterConfig;
 use crate::node::{ControlState, Leaders, NodeParts};
 use crate::state::PurgeEpochs;
 
@@ -50,6 +51,7 @@ impl PurgePlan {
 /// The purges of the cluster, and how far this node's store has executed them.
 #[derive(Debug)]
 pub(crate) struct Purges {
+    config: Arc<ClusterConfig>,
     control: Arc<ControlState>,
     leaders: Arc<Leaders>,
     /// The last purge whose blocks have left this node's store.
@@ -59,6 +61,7 @@ pub(crate) struct Purges {
 impl Purges {
     pub(crate) fn new(parts: &NodeParts) -> Self {
         Self {
+            config: parts.config.clone(),
             control: parts.control.clone(),
             leaders: parts.leaders.clone(),
             removed_purge_id: AtomicU64::new(0),
@@ -88,6 +91,18 @@ impl Purges {
 
     pub(crate) fn is_revoked(&self, id: &BlockId) -> bool {
         self.control.read().epochs().find(id.namespace).is_some_and(|epochs| epochs.revokes(&id.key))
+    }
+
+    /// Whether a block is revoked, or could have been revoked while this node was down. The control state has all
+    /// purges of that time once it has the registration of this process, which follows them in the log.
+    pub(crate) fn may_be_revoked(&self, id: &BlockId) -> bool {
+        if id.key.model_and_epoch().is_none() {
+            return false;
+        }
+        let own_boot_id = &self.config.boot_id[..];
+        let has_caught_up =
+            self.control.read().node(self.config.node_id).is_some_and(|own| own.boot_id == own_boot_id);
+        !has_caught_up || self.is_revoked(id)
     }
 
     /// Records that the blocks of all purges up to this one have left this node's store.

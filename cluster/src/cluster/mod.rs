@@ -235,6 +235,12 @@ impl Cluster {
         self.0.purges.is_revoked(id)
     }
 
+    /// Whether a block [is revoked](Self::is_revoked), or is an engine's block and this node has not yet learnt of the
+    /// purges from before its start. Such a block must not be served (INV-REVOKE).
+    pub fn may_be_revoked(&self, id: &BlockId) -> bool {
+        self.0.purges.may_be_revoked(id)
+    }
+
     /// The purge epochs of a namespace, according to this node's copy of the control state.
     pub fn purge_epochs(&self, namespace: NamespaceId) -> Arc<PurgeEpochs> {
         self.0.purges.epochs(namespace)

@@ -285,9 +285,9 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
-    /// Whether a block counts as missing because it is revoked or too old. The store removes it a little later (INV-REVOKE).
+    /// Whether a block counts as missing because it may be revoked, or is too old (INV-REVOKE).
     fn is_withheld(&self, id: &BlockId) -> bool {
-        self.cluster.is_revoked(id) || self.purger.expiry.has_expired(id)
+        self.cluster.may_be_revoked(id) || self.purger.expiry.has_expired(id)
     }
 
     /// Records a successful get, and returns its answer. The get's duration is measured until the returned lease is

@@ -1,8 +1,11 @@
 //! `hearth purge --model` takes back what engines have stored (INV-REVOKE). The suites of the engines test their part.
 
+use std::time::Instant;
+
 use hearth_client::{Chain, Client};
-use hearth_harness::blocks::{get_all, put_all};
-use hearth_harness::{FakeClock, NodeOptions, TIMEOUT};
+use hearth_fabric::{Connection, ConnectionOptions, TierBits, Transport};
+use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::{FakeClock, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
 use hearth_proto::router::{EngineLayout, GetEpochsRequest, ReportEngineRequest};
 use serde_json::{Value, json};
@@ -45,8 +48,12 @@ async fn a_purge_covers_forgotten_and_unregistered_weights_and_spares_other_mode
     // Version 0 is never registered. The long traits make the table of layouts forget the first of the others.
     for version in 1..50 {
         let traits = json!({ "padding": "x".repeat(90 << 10) }).to_string();
-        report(&client, ReportEngineRequest { traits, ..report_of("trained", Some(engine_layout(version))) })
-            .await;
+        let request = ReportEngineRequest { traits, ..report_of("trained", Some(engine_layout(version))) };
+        // Together they exceed the namespace's budget. An engine repeats a refused report too.
+        wait_until("the layout is registered", async || {
+            client.engines().report(request.clone(), Some(TIMEOUT)).await.is_ok()
+        })
+        .await;
     }
     assert!(client.engines().layouts("m").await.expect("it answers").len() < 49);
     for version in 0..50 {
@@ -143,4 +150,35 @@ async fn the_age_of_a_purge_does_not_depend_on_the_clock_of_a_node() {
     let epochs = epochs.expect("it answers").expect("the caller has no epochs");
     let age_seconds = (epochs.now_ms / 1_000).abs_diff(epochs.latest.into());
     assert!(age_seconds < 1_800, "the purge seems {age_seconds} s old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_node_serves_no_block_of_an_engine_before_it_has_caught_up() {
+    let mut cluster = start_nodes(3).await;
+    let (of_engine, other) = (prompt_in(&engine_layout(1)), chain(1, 1));
+    for blocks in [&of_engine, &other] {
+        cluster.put_on(2, blocks, SEGMENT_BYTES, AckLevel::Durable).await.expect("stored");
+    }
+    for node in &mut cluster.nodes {
+        node.kill().expect("the node runs");
+    }
+
+    // Alone, the node cannot know whether there was a purge.
+    cluster.nodes[2].launch().expect("the node starts");
+    let has_block = async |cluster: &TestCluster, blocks: &Chain| {
+        let deadline = Instant::now() + TIMEOUT;
+        let address = format!("127.0.0.1:{}", cluster.nodes[2].data_port);
+        let Ok(connection) = Connection::tcp(&address, ConnectionOptions::default(), deadline).await else {
+            return false;
+        };
+        connection
+            .contains(blocks.keys().to_vec(), deadline)
+            .await
+            .is_ok_and(|tiers| tiers[0] != TierBits::NONE)
+    };
+    wait_until("the node serves other blocks", async || has_block(&cluster, &other).await).await;
+    assert!(!has_block(&cluster, &of_engine).await);
+
+    cluster.nodes[0].launch().expect("the node starts");
+    wait_until("the node serves the engine's block", async || has_block(&cluster, &of_engine).await).await;
 }

@@ -24,8 +24,8 @@ const PIN_BYTES_PER_SECOND: usize = 1 << 20;
 const CLAIM_BYTES_PER_SECOND: usize = 16 << 20;
 /// A full budget of pins or claims holds the bytes of this many seconds.
 const BURST_SECONDS: usize = 16;
-/// Longest wait of a command for its budget. A client that sends one command after the other is therefore slowed down,
-/// and only a client with many concurrent commands is refused.
+/// Longest wait of a command for its budget. A client that sends one command of the usual size after the other is therefore
+/// slowed down. Only a client with many concurrent commands, or with very large ones, is refused.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The budgets in all groups that this node leads.
