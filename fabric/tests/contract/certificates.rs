@@ -2,8 +2,11 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use hearth_fabric::{BlockBuf, Connection, ConnectionOptions, ConnectionTimeouts, GetItem, TransportKind};
+use hearth_fabric::{
+    BlockBuf, Connection, ConnectionOptions, ConnectionTimeouts, GetItem, Transport, TransportKind,
+};
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_tls::{NODE_DNS_NAME, Tls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
@@ -45,6 +48,15 @@ impl<T: TestServer> TestServer for WithTls<T> {
 
 /// Creates an authority, and a certificate of it for each role.
 fn certificates<const N: usize>(uris: [&str; N]) -> [Tls; N] {
+    certificate_folders(uris).map(|folder| read_tls(&folder))
+}
+
+fn read_tls(folder: &TempDir) -> Tls {
+    Tls::read(folder.path()).expect("all files exist")
+}
+
+/// Creates an authority, and a folder with a certificate of it for each role.
+fn certificate_folders<const N: usize>(uris: [&str; N]) -> [TempDir; N] {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority =
@@ -61,7 +73,7 @@ fn certificates<const N: usize>(uris: [&str; N]) -> [Tls; N] {
         {
             std::fs::write(folder.path().join(name), pem).expect("the folder is writable");
         }
-        Tls::read(folder.path()).expect("all files exist")
+        folder
     })
 }
 
@@ -187,4 +199,27 @@ async fn record_client(relay: &TcpListener, address: &str) -> Vec<u8> {
     };
     let (recorded, _ended) = tokio::join!(record, tokio::io::copy(&mut from_server, &mut to_client));
     recorded
+}
+
+/// INV-CALLER
+#[tokio::test]
+async fn an_idle_client_leaves_a_node_whose_authority_it_no_longer_trusts() {
+    let [node, client] = certificate_folders([NODE, TENANT]);
+    let service = Arc::new(MemoryService::default());
+    service.tls.get_or_init(|| read_tls(&node));
+    let server = Tcp::start(service, ConnectionTimeouts::default()).await;
+    let connection = server.connect_as(Some(read_tls(&client))).await;
+
+    let [replacement] = certificate_folders([TENANT]);
+    for name in ["ca.crt", "tls.crt", "tls.key"] {
+        std::fs::copy(replacement.path().join(name), client.path().join(name))
+            .expect("the folder is writable");
+    }
+
+    let closed = async {
+        while !connection.is_closed() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(25), closed).await.expect("the client ends the connection");
 }

@@ -18,6 +18,7 @@ use super::put_job::{OutgoingBlock, PutJob};
 use super::state::{ClientCommand, SharedState};
 use crate::buffer::TransitMemory;
 use crate::connection::frame_reader::FrameReader;
+use crate::connection::io::tls::MaybeTlsOutput;
 use crate::connection::{ConnectionError, ReadHalf, WriteBatch, WriteHalf};
 use crate::copy_crc32;
 use crate::drivers::counters::count_cpu_bytes;
@@ -280,7 +281,7 @@ fn receive_leased_block(
 /// long a write may make no progress.
 pub(super) async fn run_writer(
     state: Arc<SharedState>,
-    socket: impl WriteHalf,
+    socket: MaybeTlsOutput<impl WriteHalf>,
     mut commands: mpsc::Receiver<ClientCommand>,
     stall: Duration,
 ) {
@@ -299,6 +300,7 @@ pub(super) async fn run_writer(
         biased;
         () = state.ended.cancelled() => return,
         result = writer.run(&socket, &mut commands) => result,
+        error = socket.wait_for_revocation() => Err(error.into()),
     };
     if let Err(error) = result {
         tracing::debug!(error = &error as &dyn std::error::Error, "fabric connection ended");

@@ -10,6 +10,7 @@
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hearth_tls::{Connection as TlsConnection, NodeCertificate, PeerCertificate, Tls};
 use parking_lot::Mutex;
@@ -18,6 +19,8 @@ use super::{ReadHalf, WriteHalf};
 
 /// Encrypted bytes that a TLS connection reads from its socket at once.
 const TLS_READ_BYTES: usize = 64 << 10;
+/// Interval at which a client verifies the node's certificate while it sends nothing.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The two halves of a transport's stream, with TLS if the cluster uses it.
 pub(in crate::connection) struct MaybeTlsStream<I, O: WriteHalf> {
@@ -238,6 +241,22 @@ impl Encryption {
             flush(&mut connection, socket)?;
         }
         Ok(std::mem::take(&mut self.unreported_bytes))
+    }
+}
+
+impl<O: WriteHalf> MaybeTlsOutput<O> {
+    /// Returns an error once the node's certificate has expired or lost its authority. A node's RDMA device can read this
+    /// end's memory without any request, so the check before each write is not enough (INV-CALLER).
+    pub(in crate::connection) async fn wait_for_revocation(&self) -> io::Error {
+        let Some(encryption) = &self.encryption else { return std::future::pending().await };
+        loop {
+            tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+            if let Some(node) = &mut encryption.lock().node
+                && let Err(error) = node.verify()
+            {
+                return error;
+            }
+        }
     }
 }
 
