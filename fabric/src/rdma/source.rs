@@ -130,8 +130,12 @@ impl RdmaDevices {
     /// selected device that is not slow contributes one address, with the port of `wildcard`: the GID of an InfiniBand
     /// port, or else an IP address, preferably of the wildcard's family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
+        let mut nics = match self {
+            // Blocks travel unencrypted, so a node never falls back to a device that its operator has left out.
+            Self::Names(names) => names.select_nics(&RdmaPort::all()),
+            _ => self.nics(),
+        };
         // Each NIC is represented by its first address, so the preferred ones move to the front.
-        let mut nics = self.nics();
         nics.retain(|nic| !nic.addresses.is_empty());
         for nic in &mut nics {
             nic.addresses.sort_by_key(|address| !is_preferred(address, wildcard));

@@ -135,6 +135,11 @@ async fn a_node_that_cannot_use_its_nics_serves_over_tcp_and_names_the_fix() {
     }
     for (host, settings, fix) in [
         (HostKind::RoceRails.describe(1), settings_of_guide().replace(PERMISSION, ""), PERMISSION),
+        (
+            HostKind::RoceRails.describe(1),
+            format!("rdma_devices = \"mlx4_9\"\n{}", settings_of_guide()),
+            "--rdma-devices",
+        ),
         (without_module, settings_of_guide(), "modprobe rdma_ucm"),
         (without_locked_memory, settings_of_guide(), "ulimit -l"),
     ] {
