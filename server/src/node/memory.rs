@@ -10,7 +10,7 @@ use std::time::Duration;
 use hearth_fabric::bounce_bytes_max;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_store::NumaNode;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{DumpableBehavior, Resource, Rlimit, getrlimit, set_dumpable_behavior, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use crate::config::{ARENA_BYTES_MIN, Config};
@@ -49,6 +49,8 @@ pub(crate) fn permit_locking() {
     if sets.permitted.contains(CapabilitySet::IPC_LOCK) {
         sets.effective |= CapabilitySet::IPC_LOCK;
         let _unchanged = set_capabilities(None, sets);
+        // A file capability hands the files in /proc/self to root, which would keep the node from setting its OOM score.
+        let _unchanged = set_dumpable_behavior(DumpableBehavior::Dumpable);
     }
 }
 

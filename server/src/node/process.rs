@@ -54,8 +54,8 @@ pub fn main() -> ExitCode {
 fn run(config: Config) -> anyhow::Result<()> {
     let _telemetry = Telemetry::start("hearthd", config.log_format, &config.log_level);
     raise_open_file_limit();
-    memory::prefer_for_oom_kill();
     memory::permit_locking();
+    memory::prefer_for_oom_kill();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("hearthd")
