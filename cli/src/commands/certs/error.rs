@@ -32,7 +32,7 @@ pub(super) enum CertsError {
     OtherRole { folder: PathBuf, found: String, wanted: String },
     #[error(
         "the folder {0} does not trust this authority: name the right one with --authority, or first add it to all \
-         folders with `hearth certs trust`"
+         folders with `hearth certs trust`. If its own authority is gone, create a new folder with `hearth certs issue`"
     )]
     UntrustedAuthority(PathBuf),
     #[error(
