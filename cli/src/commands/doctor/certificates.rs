@@ -64,8 +64,8 @@ impl CertificateFacts {
             return Finding::error(
                 "certificates",
                 format!("the certificate in {dir} (role {role}) is not that of a node"),
-                "issue one with `hearth certs issue node`. If HEARTH_TLS_DIR names the certificate of a client, \
-                 unset it and pass --tls-dir instead",
+                "issue one with `hearth certs issue node`, or another one with DNS:hearth and URI:hearth://node. If \
+                 HEARTH_TLS_DIR names the certificate of a client, unset it and pass --tls-dir instead",
             );
         }
 
