@@ -325,9 +325,7 @@ class HearthHiCache(HiCacheStorage):
 
     def clear(self) -> None:
         """Not supported, because other engines use the pages too. SGLang logs the exception."""
-        raise NotImplementedError(
-            "Hearth has removed nothing, because other engines use the pages too; run `hearth purge --model`"
-        )
+        raise NotImplementedError("nothing was removed: pages in Hearth are for all engines; run `hearth purge --model`")
 
     @guarded
     def get_stats(self) -> StorageMetrics:
