@@ -93,16 +93,10 @@ impl Purges {
         self.control.read().epochs().find(id.namespace).is_some_and(|epochs| epochs.revokes(&id.key))
     }
 
-    /// Whether a block is revoked, or could have been revoked while this node was down. The control state has all
-    /// purges of that time once it has the registration of this process, which follows them in the log.
-    pub(crate) fn may_be_revoked(&self, id: &BlockId) -> bool {
-        if id.key.model_and_epoch().is_none() {
-            return false;
-        }
+    /// Whether the control state has the registration of this process, which follows all earlier purges in the log.
+    pub(crate) fn has_caught_up(&self) -> bool {
         let own_boot_id = &self.config.boot_id[..];
-        let has_caught_up =
-            self.control.read().node(self.config.node_id).is_some_and(|own| own.boot_id == own_boot_id);
-        !has_caught_up || self.is_revoked(id)
+        self.control.read().node(self.config.node_id).is_some_and(|own| own.boot_id == own_boot_id)
     }
 
     /// Records that the blocks of all purges up to this one have left this node's store.

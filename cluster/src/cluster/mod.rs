@@ -235,10 +235,10 @@ impl Cluster {
         self.0.purges.is_revoked(id)
     }
 
-    /// Whether a block [is revoked](Self::is_revoked), or is an engine's block and this node has not yet learnt of the
-    /// purges from before its start. Such a block must not be served (INV-REVOKE).
-    pub fn may_be_revoked(&self, id: &BlockId) -> bool {
-        self.0.purges.may_be_revoked(id)
+    /// Whether this node has learnt of all purges from before its start. Until then, any block of an engine may be
+    /// revoked, and must not be served (INV-REVOKE).
+    pub fn knows_earlier_purges(&self) -> bool {
+        self.0.purges.has_caught_up()
     }
 
     /// The purge epochs of a namespace, according to this node's copy of the control state.

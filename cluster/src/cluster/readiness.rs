@@ -78,10 +78,7 @@ impl Readiness {
         // The role is read before the control state is locked, because that lock must not be taken twice.
         let role = self.roles.current();
         let control = self.control.read();
-        // Until the record names this process, the node may have missed purges, and withholds the blocks of engines.
-        let own_record =
-            control.node(self.config.node_id).filter(|own| own.boot_id == self.config.boot_id[..]);
-        let Some(own_record) = own_record else {
+        let Some(own_record) = control.node(self.config.node_id) else {
             return Some("the metadata of the cluster has not arrived yet".into());
         };
 

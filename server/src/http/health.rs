@@ -75,7 +75,11 @@ impl NodeHealth {
         if let Some(failure) = parts.cluster.failure() {
             return Some(format!("the metadata plane of this node has failed: {failure}"));
         }
-        parts.cluster.not_ready_reason()
+        let reason = parts.cluster.not_ready_reason();
+        if reason.is_none() && !parts.cluster.knows_earlier_purges() {
+            return Some("the metadata of the cluster has not arrived yet".into());
+        }
+        reason
     }
 
     /// Returns the port of the gRPC services, once the cluster lists this node.

@@ -287,7 +287,8 @@ impl BlockService for StoreService {
 impl StoreService {
     /// Whether a block counts as missing because it may be revoked, or is too old (INV-REVOKE).
     fn is_withheld(&self, id: &BlockId) -> bool {
-        self.cluster.may_be_revoked(id) || self.purger.expiry.has_expired(id)
+        let is_in_doubt = id.key.model_and_epoch().is_some() && !self.cluster.knows_earlier_purges();
+        is_in_doubt || self.cluster.is_revoked(id) || self.purger.expiry.has_expired(id)
     }
 
     /// Records a successful get, and returns its answer. The get's duration is measured until the returned lease is
