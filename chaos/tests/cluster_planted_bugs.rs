@@ -14,7 +14,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("OldFolderAccepted", 7),
     ("RestartedNodeReady", 15),
     ("NonSeedForms", 38),
-    ("CallingMembersIgnored", 182),
+    ("CallingMembersIgnored", 22),
     ("OlderClusterIgnored", 6),
     ("NamesakeRemoved", 18),
     ("StrangerTakesPrecedence", 2),
