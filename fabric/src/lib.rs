@@ -60,6 +60,16 @@ mod shm;
 mod topology;
 mod transport;
 
+// The tests of hostile RDMA peers need both the private types and the block store of the other tests.
+#[cfg(test)]
+extern crate self as hearth_fabric;
+#[cfg(test)]
+#[path = "../tests/support/authority.rs"]
+mod authority;
+#[cfg(test)]
+#[path = "../tests/support/mod.rs"]
+mod support;
+
 // The macro that plants a bug looks for the list of bugs at `crate::planted_bugs`.
 use gpu::planted_bugs;
 
@@ -79,12 +89,10 @@ pub use gpu::{
 pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 pub use rdma::{
     DeviceNames, ParseDevicesError, RdmaClass, RdmaDevices, RdmaListener, RdmaRoute, RdmaRoutes, VerbsError,
-    has_rdma_device, measure_rdma_writes, split_rdma_addresses,
+    has_rdma_device, measure_rdma_writes, rdma_message_bytes_max, split_rdma_addresses,
 };
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
-pub use shm::{
-    Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, bounce_bytes_max, default_socket_dir, socket_path,
-};
+pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};
 pub use topology::{Locality, Proximity};
 pub use transport::{
     BlockMetadata, GetCompletion, GetItem, GetStream, PeerInfo, PutAck, PutCompletion, PutItem, PutStream,

@@ -49,9 +49,9 @@
 {{- if eq .role "voter" }}
   {{- $advised = add $advised (include "hearth.mebibytes" $values.directoryMemory) }}
 {{- else }}
-  {{- /* As `MemoryPlan::margin_bytes`: page tables, the bounce buffers of tenants, and the threads of each processor. */}}
-  {{- $bounceBuffers := min 64 (max 2 (div $arena 1024)) }}
-  {{- $advised = add $advised (div $arena 512) (mul $bounceBuffers 64) (mul .pod.cpus 8) }}
+  {{- /* As `MemoryPlan::margin_bytes`: page tables, the messages of RDMA connections, and the threads of each processor. */}}
+  {{- $rdmaMessages := min 2560 (max 128 (div $arena 16)) }}
+  {{- $advised = add $advised (div $arena 512) $rdmaMessages (mul .pod.cpus 8) }}
 {{- end }}
 {{- if and .pod.rdmaResource (not (hasKey $limits (toString .pod.rdmaResource))) }}
   {{- $_ := set $limits .pod.rdmaResource 1 }}

@@ -31,6 +31,17 @@ pub enum ConnectError {
     /// The node belongs to another cluster than [`ConnectionOptions`](crate::ConnectionOptions) requires.
     #[error("the node belongs to another cluster than the client requires")]
     WrongCluster,
+    /// The node is not the peer of the RDMA connection: another host passes the bytes on. That host has gained no access.
+    #[error(
+        "the RDMA connection goes {own_ends}, but the node sees {node_view}; find the host that relays it, or that \
+         translates its addresses"
+    )]
+    Relayed {
+        /// The connection as the client sees it.
+        own_ends: hearth_proto::frame::RdmaEnds,
+        /// The connection as the node describes it.
+        node_view: String,
+    },
     /// The peer does not follow the protocol, or the connection ended during the handshake.
     #[error("the handshake failed")]
     Handshake(#[source] ConnectionError),
@@ -39,7 +50,7 @@ pub enum ConnectError {
 impl Classified for ConnectError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Unreachable(_) | Self::NoRdma(_) => ErrorKind::Reroute,
+            Self::Unreachable(_) | Self::NoRdma(_) | Self::Relayed { .. } => ErrorKind::Reroute,
             Self::DeadlineExceeded => ErrorKind::Retry,
             Self::Refused { reason, .. } => reason.kind(),
             Self::WrongCluster => ErrorKind::Stop,

@@ -32,6 +32,15 @@ const DEPTHS: QueueDepths = QueueDepths {
     send: RDMA_MESSAGES + SIGNALS + 2 * CONNECTION_BLOCKS_IN_FLIGHT_MAX,
 };
 
+/// Memory that each end of a connection locks for its messages.
+pub(crate) const CHANNEL_BYTES: usize = (RDMA_MESSAGES + DEPTHS.receive) * RDMA_MESSAGE_BYTES;
+
+/// Returns how much memory the connections that a node has accepted may lock for their messages: 1/16 of `arena_bytes`,
+/// but enough for about 200 connections, and at most as much as [`hearth_proto::limits::CONNECTIONS_MAX`] need.
+pub fn rdma_message_bytes_max(arena_bytes: u64) -> u64 {
+    (arena_bytes / 16).clamp(128 << 20, 2_560 << 20)
+}
+
 /// Why a channel is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ChannelError {

@@ -11,6 +11,8 @@ mod connect;
 mod credit;
 mod device;
 mod handshake;
+#[cfg(test)]
+mod hostile_tests;
 mod routes;
 mod source;
 #[cfg(test)]
@@ -19,7 +21,8 @@ mod transfers;
 
 pub use crate::drivers::verbs::{VerbsError, has_rdma_device};
 pub use bare::measure_rdma_writes;
-pub(crate) use channel::RdmaChannel;
+pub use channel::rdma_message_bytes_max;
+pub(crate) use channel::{CHANNEL_BYTES, RdmaChannel};
 pub use class::RdmaClass;
 pub use connect::RdmaListener;
 pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect, resolve};

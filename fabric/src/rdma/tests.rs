@@ -26,18 +26,18 @@ use crate::transport::GetItem;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-fn server() -> SocketAddr {
+pub(super) fn server() -> SocketAddr {
     "10.8.0.2:7401".parse().expect("this is an address")
 }
 
-fn client_address() -> SocketAddr {
+pub(super) fn client_address() -> SocketAddr {
     "10.8.0.1:0".parse().expect("this is an address")
 }
 
 /// The memory of all clients.
 static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
 
-async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
+pub(super) async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
     let id = resolve(address, Some(client_address()), RdmaClass::default()).await?;
     connect(id, MEMORY.device_at(client_address())?.domain(), CLUSTER).await
 }

@@ -7,7 +7,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hearth_proto::frame::{BlockStatus, RemoteMemory};
+use hearth_proto::frame::{BlockStatus, RdmaEnds, RemoteMemory};
 use tokio::sync::oneshot;
 
 use super::channel::RdmaChannel;
@@ -252,6 +252,11 @@ pub(crate) struct RdmaTransfers {
 impl RdmaTransfers {
     pub(crate) fn new(channel: &Arc<RdmaChannel>) -> Self {
         Self { channel: Arc::clone(channel) }
+    }
+
+    /// Returns the addresses of both ends of the connection.
+    pub(crate) fn ends(&self) -> Option<RdmaEnds> {
+        self.channel.pair().ends()
     }
 
     /// Starts to write `payload` to the client's memory, and drops it when the write has ended. Frames that are written

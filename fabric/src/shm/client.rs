@@ -12,7 +12,7 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 
 use super::confinement::{CloseOnFork, ForkLock};
-use super::handshake;
+use super::handshake::{self, NodeMemory};
 use super::lease::{LeaseReturns, LeasedBytes};
 use super::mapping::Mapping;
 use super::staging::StagingMemory;
@@ -45,8 +45,16 @@ impl ShmRequest {
     /// with `WouldBlock` if the descriptor has not arrived.
     fn try_map_arena(&self, arenas: &ArenaMappings) -> io::Result<Arc<Mapping>> {
         let _fork_lock = ForkLock::acquire();
-        let arena = handshake::try_receive_memory(&self.stream)?;
-        arenas.map(&arena)
+        match handshake::try_receive_node_memory(&self.stream)? {
+            NodeMemory::Arena(arena) => arenas.map(&arena),
+            NodeMemory::BounceBuffer(buffer) => {
+                let mapping = Arc::new(Mapping::read_only(buffer.as_fd())?);
+                // No call waits for the pages. The node sends blocks through the socket until their pages exist.
+                let allocating = Arc::clone(&mapping);
+                tokio::task::spawn_blocking(move || allocating.allocate_pages());
+                Ok(mapping)
+            }
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 //!   ├─ preface: magic, NUMA node ──────────►│
 //!   │◄──────── TLS, Hello, HelloAck ───────►│
 //!   ├─ magic, descriptor of its staging ───►│
-//!   │◄─ magic, descriptor of the leases ────┤
+//!   │◄─ magic, its arena or bounce buffer ──┤
 //! ```
 //!
 //! A descriptor follows the authentication of its receiver. Its sender has waited for the previous message, so that no read
@@ -19,13 +19,23 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
 };
-use tokio::io::{AsyncReadExt, Interest};
+use tokio::io::Interest;
 use tokio::net::UnixStream;
+
+use super::client_socket::ClientSocket;
 
 /// Identifies version 1 of the shared memory. No other version is accepted.
 const MAGIC: [u8; 8] = *b"HRTHshm\x01";
+/// Takes the place of [`MAGIC`] in the message with a bounce buffer.
+const BOUNCE_MAGIC: [u8; 8] = *b"HRTHbnc\x01";
 /// The NUMA node in the preface of a client whose host has only one.
 const NO_NUMA_NODE: u32 = u32::MAX;
+
+/// The memory in which a node leases blocks to a client.
+pub(super) enum NodeMemory {
+    Arena(OwnedFd),
+    BounceBuffer(OwnedFd),
+}
 
 /// Sends the first bytes of a client. `numa_node` is where the node is to serve the connection.
 pub(crate) async fn send_preface(stream: &UnixStream, numa_node: Option<u32>) -> io::Result<()> {
@@ -37,20 +47,36 @@ pub(crate) async fn send_preface(stream: &UnixStream, numa_node: Option<u32>) ->
 }
 
 /// Receives the first bytes of a client, and returns its NUMA node if its host has several.
-pub(crate) async fn receive_preface(stream: &mut UnixStream) -> io::Result<Option<u32>> {
-    let mut magic = [0; MAGIC.len()];
-    stream.read_exact(&mut magic).await?;
+pub(crate) async fn receive_preface(socket: &ClientSocket) -> io::Result<Option<u32>> {
+    let mut preface = [0; MAGIC.len() + size_of::<u32>()];
+    let mut len = 0;
+    while len < preface.len() {
+        match socket.try_read(&mut preface[len..]) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(count) => len += count,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.readable().await?,
+            Err(error) => return Err(error),
+        }
+    }
+
+    let [magic @ .., b0, b1, b2, b3] = preface;
     if magic != MAGIC {
         return Err(no_memory());
     }
-    let numa_node = stream.read_u32_le().await?;
+    let numa_node = u32::from_le_bytes([b0, b1, b2, b3]);
     Ok(if numa_node == NO_NUMA_NODE { None } else { Some(numa_node) })
 }
 
-/// Sends the descriptor of this end's shared memory to the other end.
+/// Sends the descriptor of a client's staging memory, or of a node's arena, to the other end.
 pub(super) async fn send_memory(stream: &UnixStream, memory: BorrowedFd<'_>) -> io::Result<()> {
     let sent_bytes = stream.async_io(Interest::WRITABLE, || try_send(stream, &MAGIC, memory)).await?;
     check_whole(sent_bytes, &MAGIC)
+}
+
+/// Sends the descriptor of a bounce buffer to a tenant.
+pub(super) async fn send_bounce_buffer(stream: &UnixStream, memory: BorrowedFd<'_>) -> io::Result<()> {
+    let sent_bytes = stream.async_io(Interest::WRITABLE, || try_send(stream, &BOUNCE_MAGIC, memory)).await?;
+    check_whole(sent_bytes, &BOUNCE_MAGIC)
 }
 
 /// Verifies that a message was not split, which an empty socket does not do to a few bytes.
@@ -73,25 +99,60 @@ fn try_send(stream: &UnixStream, message: &[u8], memory: BorrowedFd<'_>) -> io::
     Ok(sendmsg(stream, &[IoSlice::new(message)], &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives the descriptor of the other end's memory.
-pub(super) async fn receive_memory(stream: &UnixStream) -> io::Result<OwnedFd> {
-    stream.async_io(Interest::READABLE, || try_receive_memory(stream)).await
+/// Receives the descriptor of a client's staging memory.
+///
+/// *Errors*: `InvalidData` unless the client sends exactly one descriptor, of shared memory. Reading or closing any other
+/// file might never end.
+pub(super) async fn receive_client_memory(socket: &ClientSocket) -> io::Result<OwnedFd> {
+    loop {
+        match try_receive_client_memory(socket) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.readable().await?,
+            result => return result,
+        }
+    }
 }
 
-/// Receives the descriptor of the other end's memory without waiting. Fails with `WouldBlock` if it has not arrived.
-pub(super) fn try_receive_memory(stream: &UnixStream) -> io::Result<OwnedFd> {
+fn try_receive_client_memory(socket: &ClientSocket) -> io::Result<OwnedFd> {
+    let mut magic = [0; MAGIC.len()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let peeked = socket.try_peek(&mut magic, &mut control);
+    let mut descriptors = take_descriptors(&mut control);
+
+    // Only shared memory has seals.
+    let is_memory = matches!(&descriptors[..], [memory] if rustix::fs::fcntl_get_seals(memory).is_ok());
+    if peeked.is_ok() && magic == MAGIC && is_memory {
+        socket.consume(&mut magic)?;
+        return Ok(descriptors.remove(0));
+    }
+    for descriptor in descriptors {
+        socket.closer().close(descriptor);
+    }
+    peeked?;
+    Err(no_memory())
+}
+
+/// Receives the descriptor of an authenticated node without waiting. Fails with `WouldBlock` if it has not arrived.
+pub(super) fn try_receive_node_memory(stream: &UnixStream) -> io::Result<NodeMemory> {
     let mut magic = [0; MAGIC.len()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     recvmsg(stream, &mut [IoSliceMut::new(&mut magic)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let memory = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-        _ => None,
-    });
-    match memory {
-        Some(memory) if magic == MAGIC => Ok(memory),
+    match (magic, take_descriptors(&mut control).pop()) {
+        (MAGIC, Some(memory)) => Ok(NodeMemory::Arena(memory)),
+        (BOUNCE_MAGIC, Some(memory)) => Ok(NodeMemory::BounceBuffer(memory)),
         _ => Err(no_memory()),
     }
+}
+
+fn take_descriptors(control: &mut RecvAncillaryBuffer<'_>) -> Vec<OwnedFd> {
+    let mut descriptors = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(received) = message {
+            descriptors.extend(received);
+        }
+    }
+    descriptors
 }
 
 fn no_memory() -> io::Error {

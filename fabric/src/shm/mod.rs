@@ -9,10 +9,11 @@
 //! slot would have to be removed from the client's page table before others read it, which costs more than the copy.
 //!
 //! A tenant never receives the arena (INV-TENANT). It maps a [`bounce`] buffer of its own instead, into which the node copies
-//! each block, and cannot tell the two apart.
+//! each block, and reads both in the same way.
 
 mod bounce;
 mod client;
+mod client_socket;
 mod confinement;
 pub(crate) mod handshake;
 mod lease;
@@ -21,8 +22,8 @@ mod server;
 mod socket;
 mod staging;
 
-pub use bounce::bounce_bytes_max;
 pub(crate) use client::{ArenaMappings, ShmClient, ShmRequest};
+pub(crate) use client_socket::{ClientListener, ClientSocket};
 pub(crate) use confinement::confine_pages;
 pub(crate) use lease::{LeaseReturns, LeasedBytes};
 pub use server::Arena;

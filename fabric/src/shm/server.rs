@@ -13,11 +13,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use hearth_proto::NamespaceId;
 use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
-use tokio::net::UnixStream;
 
-use super::bounce::{BounceBuffer, BounceQuota, BouncedBlock};
+use super::bounce::{BounceBuffer, BouncedBlock};
+use super::client_socket::ClientSocket;
 use super::handshake;
 use super::mapping::{Mapping, check_sealed};
 use crate::copy_crc32;
@@ -44,25 +43,17 @@ pub struct Arena<'a> {
 }
 
 /// The limits that all clients of a listener share.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct ShmQuotas {
     /// Bytes of the arena that clients have leased.
     leases: Arc<ByteQuota>,
     /// Bytes of the clients' staging memory that the node reads through mappings.
     mappings: Arc<ByteQuota>,
-    bounce_buffers: Arc<BounceQuota>,
-}
-
-impl ShmQuotas {
-    pub(crate) fn new(arena_bytes: usize) -> Self {
-        let bounce_buffers = Arc::new(BounceQuota::new(arena_bytes));
-        Self { leases: Arc::default(), mappings: Arc::default(), bounce_buffers }
-    }
 }
 
 /// The socket of a client with which the node has shared no memory yet.
 pub(crate) struct ShmOffer {
-    stream: Arc<UnixStream>,
+    stream: Arc<ClientSocket>,
     quotas: ShmQuotas,
 }
 
@@ -73,7 +64,7 @@ pub(crate) struct ShmServer<L> {
 }
 
 impl ShmOffer {
-    pub(crate) fn new(stream: Arc<UnixStream>, quotas: ShmQuotas) -> Self {
+    pub(crate) fn new(stream: Arc<ClientSocket>, quotas: ShmQuotas) -> Self {
         Self { stream, quotas }
     }
 
@@ -84,7 +75,7 @@ impl ShmOffer {
     pub(crate) async fn share_arena<L>(self, arena: Arena<'_>) -> io::Result<ShmServer<L>> {
         // The arena must be sealed, so that the client cannot shrink it.
         check_sealed(arena.memfd)?;
-        let client_memory = handshake::receive_memory(&self.stream).await?;
+        let client_memory = handshake::receive_client_memory(&self.stream).await?;
         let mapping = Mapping::from_client(client_memory.as_fd())?;
         handshake::send_memory(&self.stream, arena.memfd).await?;
 
@@ -102,17 +93,15 @@ impl ShmOffer {
     ///
     /// # Errors
     /// The buffer cannot be created, or the tenant sends something other than shared memory, such as a pipe.
-    pub(crate) async fn share_bounce_buffer<L>(self, namespace: NamespaceId) -> io::Result<ShmServer<L>> {
-        let client_memory = handshake::receive_memory(&self.stream).await?;
-        // Only shared memory has seals. A read from any other file might never end.
-        rustix::fs::fcntl_get_seals(&client_memory)?;
-        let buffer = BounceBuffer::new(self.quotas.bounce_buffers, namespace)?;
-        handshake::send_memory(&self.stream, buffer.memfd()).await?;
+    pub(crate) async fn share_bounce_buffer<L>(self) -> io::Result<ShmServer<L>> {
+        let client_memory = handshake::receive_client_memory(&self.stream).await?;
+        let buffer = BounceBuffer::new()?;
+        handshake::send_bounce_buffer(&self.stream, buffer.memfd()).await?;
 
         // A read through a mapping would allocate the pages that the tenant has not written. They would count as memory of
         // the node even after the connection has ended.
         let client_staging = ClientStaging::new(client_memory, None, self.quotas.mappings, 0);
-        Ok(ShmServer { client_staging, leases: ClientLeases::new(LeasedMemory::Bounce(Arc::new(buffer))) })
+        Ok(ShmServer { client_staging, leases: ClientLeases::new(LeasedMemory::Bounce(buffer)) })
     }
 }
 
@@ -224,7 +213,7 @@ enum LeasedMemory {
         addresses: Range<usize>,
         quota: Arc<ByteQuota>,
     },
-    Bounce(Arc<BounceBuffer>),
+    Bounce(BounceBuffer),
 }
 
 /// A lease as the client is notified of it.
@@ -267,7 +256,7 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
 
         let bytes = lease.as_ref();
         let mut granted = GrantedLease { lease_id: self.next_id, offset: 0, copied_bytes: 0 };
-        let block = match &self.memory {
+        let block = match &mut self.memory {
             LeasedMemory::Arena { addresses, quota } => {
                 let Some(offset) = offset_in(addresses, bytes) else { return Err(lease) };
                 let leased_bytes_max = addresses.len() / LEASED_ARENA_DIVISOR;
@@ -297,14 +286,6 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
         match &self.memory {
             LeasedMemory::Arena { .. } => None,
             LeasedMemory::Bounce(buffer) => buffer.wait_for_space_until(len, now),
-        }
-    }
-
-    /// Returns the bounce buffer of a tenant; `None` for a client that maps the arena.
-    pub(crate) fn bounce_buffer(&self) -> Option<Arc<BounceBuffer>> {
-        match &self.memory {
-            LeasedMemory::Arena { .. } => None,
-            LeasedMemory::Bounce(buffer) => Some(Arc::clone(buffer)),
         }
     }
 

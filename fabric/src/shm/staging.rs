@@ -5,6 +5,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 
+use rustix::fs::SealFlags;
+
 use super::confinement::{CloseOnFork, ForkLock};
 use super::mapping::Mapping;
 use crate::drivers::cuda::{Context, GpuError, PinnedPages};
@@ -30,8 +32,17 @@ pub struct StagingBuf {
 
 impl StagingMemory {
     pub(crate) fn new(len: usize) -> io::Result<Arc<Self>> {
+        Self::with_seals(len, SealFlags::empty())
+    }
+
+    /// Creates memory in which a process with its descriptor can neither write nor free pages.
+    pub(super) fn read_only_for_peers(len: usize) -> io::Result<Arc<Self>> {
+        Self::with_seals(len, SealFlags::FUTURE_WRITE)
+    }
+
+    fn with_seals(len: usize, seals: SealFlags) -> io::Result<Arc<Self>> {
         let fork_lock = ForkLock::acquire();
-        let (mapping, memfd) = Mapping::create("hearth-staging", len)?;
+        let (mapping, memfd) = Mapping::create("hearth-staging", len, seals)?;
         Ok(Arc::new(Self {
             pinned: OnceLock::new(),
             mapping,

@@ -7,13 +7,12 @@ use std::time::Duration;
 use hearth_fabric::{
     BlockBuf, Connection, ConnectionOptions, ConnectionTimeouts, GetItem, Transport, TransportKind,
 };
-use hearth_proto::limits::BLOCK_BYTES_MAX;
-use hearth_tls::{NODE_DNS_NAME, Tls};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
-use tempfile::TempDir;
+use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
+use hearth_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::authority::{certificate_folders, certificates, read_tls};
 use crate::shm_transport::Shm;
 use crate::support::*;
 use crate::{TIMEOUTS, Tcp, TestServer};
@@ -46,37 +45,6 @@ impl<T: TestServer> TestServer for WithTls<T> {
     }
 }
 
-/// Creates an authority, and a certificate of it for each role.
-fn certificates<const N: usize>(uris: [&str; N]) -> [Tls; N] {
-    certificate_folders(uris).map(|folder| read_tls(&folder))
-}
-
-fn read_tls(folder: &TempDir) -> Tls {
-    Tls::read(folder.path()).expect("all files exist")
-}
-
-/// Creates an authority, and a folder with a certificate of it for each role.
-fn certificate_folders<const N: usize>(uris: [&str; N]) -> [TempDir; N] {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority =
-        CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("an authority");
-
-    uris.map(|uri| {
-        let mut params = CertificateParams::new([NODE_DNS_NAME.to_owned()]).expect("a DNS name");
-        params.subject_alt_names.push(SanType::URI(uri.try_into().expect("ascii")));
-        let key = KeyPair::generate().expect("a key");
-        let own = params.signed_by(&key, &authority).expect("a certificate");
-        let folder = TempDir::new().expect("there is a temporary folder");
-        for (name, pem) in
-            [("ca.crt", authority.pem()), ("tls.crt", own.pem()), ("tls.key", key.serialize_pem())]
-        {
-            std::fs::write(folder.path().join(name), pem).expect("the folder is writable");
-        }
-        folder
-    })
-}
-
 /// Starts a server with TLS, and returns it with its service and the certificates of a tenant.
 async fn start_for_tenant<T: TestServer>() -> (Arc<MemoryService>, T, Tls) {
     let [node, tenant] = certificates([NODE, TENANT]);
@@ -90,7 +58,8 @@ fn in_place(number: u32) -> Vec<GetItem> {
 }
 
 /// Returns the path in `/proc` under which this process has the file of the mapping that contains `bytes` open.
-fn file_of_mapping(bytes: &[u8]) -> std::path::PathBuf {
+/// `None` if the bytes are not in a bounce buffer.
+fn file_of_mapping(bytes: &[u8]) -> Option<std::path::PathBuf> {
     let maps = std::fs::read_to_string("/proc/self/maps").expect("a process can read its own mappings");
     let contains_bytes = |line: &&str| {
         let mut bounds =
@@ -99,7 +68,9 @@ fn file_of_mapping(bytes: &[u8]) -> std::path::PathBuf {
         addresses.contains(&bytes.as_ptr().addr())
     };
     let mapping = maps.lines().find(contains_bytes).expect("the bytes are mapped");
-    assert!(mapping.contains("memfd:hearth-staging"), "the block is not in a bounce buffer: {mapping}");
+    if !mapping.contains("memfd:hearth-staging") {
+        return None;
+    }
     let inode: u64 = mapping.split_whitespace().nth(4).expect("an inode").parse().expect("a number");
 
     let mut open_files = std::fs::read_dir("/proc/self/fd").expect("a process has descriptors").flatten();
@@ -109,12 +80,25 @@ fn file_of_mapping(bytes: &[u8]) -> std::path::PathBuf {
     let file = open_files.find(|file| {
         is_memfd(file.path()) && std::fs::metadata(file.path()).is_ok_and(|file| file.ino() == inode)
     });
-    file.expect("the server has the file open").path()
+    Some(file.expect("the server has the file open").path())
 }
 
-/// INV-TENANT, INV-LEAK
+/// Gets a block until it arrives in the bounce buffer, whose pages a new client allocates in the background.
+async fn wait_for_bounce_buffer(connection: &Connection, number: u32) {
+    in_time(async {
+        loop {
+            let got = get_all(connection, in_place(number), test_deadline()).await;
+            if file_of_mapping(got[0].buffer.as_slice()).is_some() {
+                return;
+            }
+        }
+    })
+    .await;
+}
+
+/// INV-TENANT
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_maps_only_the_blocks_that_it_has_read_and_keeps_no_memory_of_the_node() {
+async fn a_tenant_maps_only_the_blocks_that_it_has_read() {
     let (service, server, tenant) = start_for_tenant::<Shm>().await;
     let len = 100_000;
     service.store(key(1), payload(1, len));
@@ -122,20 +106,17 @@ async fn a_tenant_maps_only_the_blocks_that_it_has_read_and_keeps_no_memory_of_t
     let connection = server.connect_as(Some(tenant)).await;
     assert_eq!(connection.transport_kind(), TransportKind::Shm);
 
+    wait_for_bounce_buffer(&connection, 2).await;
+
     let got = get_all(&connection, in_place(2), test_deadline()).await;
     assert!(got[0].buffer.as_slice() == payload(2, len), "{:?}", got[0].result);
     service.leased.reaches(0).await;
-    let path = file_of_mapping(got[0].buffer.as_slice());
-    let mut expected = payload(2, len).to_vec();
-    expected.resize(BLOCK_BYTES_MAX, 0);
-    assert!(std::fs::read(&path).expect("the file is readable") == expected);
-
-    // A hostile tenant keeps the descriptor.
-    let kept = std::fs::File::open(path).expect("the file is readable");
-    connection.close().await;
-    server.shut_down();
-    in_time(server.ended()).await;
-    assert_eq!(kept.metadata().expect("it is open").blocks(), 0);
+    let path = file_of_mapping(got[0].buffer.as_slice()).expect("the block is in a bounce buffer");
+    let content = std::fs::read(&path).expect("the file is readable");
+    let zeros = vec![0; len];
+    for range in content.chunks_exact(len.next_multiple_of(SECTOR_BYTES)) {
+        assert!(range[..len] == payload(2, len) || range[..len] == zeros);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,8 @@
 //! Contract tests: the behaviour of every transport of the fabric, and the treatment of peers that violate the protocol
 //! ([`peers`]). A transport is added with a [`TestServer`] and one line of [`contract!`].
 
+#[path = "../support/authority.rs"]
+mod authority;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -2,6 +2,7 @@
 
 use super::error::FrameError;
 use super::fields::{FieldReader, put_count, put_retention};
+use super::rdma::RdmaEnds;
 use super::status::BlockStatus;
 use crate::block::BlockKey;
 use crate::error::{Classified, ErrorKind};
@@ -49,21 +50,27 @@ pub struct HelloAck {
     pub incarnation: Incarnation,
     /// The cluster of the node.
     pub cluster_id: ClusterId,
+    /// The RDMA connection as the node sees it; `None` on other transports.
+    pub rdma_ends: Option<RdmaEnds>,
 }
 
 impl HelloAck {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.version.to_le_bytes());
-        out.extend_from_slice(&[0, 0]);
+        out.extend_from_slice(&[u8::from(self.rdma_ends.is_some()), 0]);
         out.extend_from_slice(&self.block_bytes_max.to_le_bytes());
         out.extend_from_slice(&self.node_id.0.to_le_bytes());
         out.extend_from_slice(&self.incarnation.0.to_le_bytes());
         out.extend_from_slice(&self.cluster_id.0);
+        if let Some(ends) = &self.rdma_ends {
+            ends.write(out);
+        }
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let version = fields.u16("version")?;
-        fields.zeros::<2>()?;
+        let is_rdma = fields.bool("is_rdma")?;
+        fields.zeros::<1>()?;
         let block_bytes_max = fields.u32("block_bytes_max")?;
         if block_bytes_max as usize > BLOCK_BYTES_MAX {
             return Err(fields.invalid("block_bytes_max"));
@@ -71,7 +78,8 @@ impl HelloAck {
         let node_id = NodeId(fields.u64("node_id")?);
         let incarnation = Incarnation(fields.u64("incarnation")?);
         let cluster_id = ClusterId(fields.array("cluster_id")?);
-        Ok(Self { version, block_bytes_max, node_id, incarnation, cluster_id })
+        let rdma_ends = if is_rdma { Some(RdmaEnds::read(fields)?) } else { None };
+        Ok(Self { version, block_bytes_max, node_id, incarnation, cluster_id, rdma_ends })
     }
 }
 

@@ -105,7 +105,7 @@ impl FrameKind {
         // A body with a list has fields of a fixed length, followed by up to `CHAIN_BLOCKS_MAX` elements of equal length.
         match self {
             Self::Hello => (20, 20),
-            Self::HelloAck => (40, 40),
+            Self::HelloAck => (40, 74),
             Self::Get => (16, 16 + 36 * CHAIN_BLOCKS_MAX),
             Self::GetBlock => (64, 64),
             Self::PutBlock => (60, 60),

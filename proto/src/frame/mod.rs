@@ -36,7 +36,7 @@ pub use control::{
 pub use error::FrameError;
 pub use header::Header;
 pub use kind::FrameKind;
-pub use rdma::{FetchBlock, FetchCopy, GetInto, PlacedBlock, RemoteMemory};
+pub use rdma::{FetchBlock, FetchCopy, GetInto, PlacedBlock, RdmaEnds, RemoteMemory};
 pub use shared_memory::{LeasedBlock, OfferBlock, ReturnLeases};
 pub use status::BlockStatus;
 

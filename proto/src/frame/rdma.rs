@@ -1,8 +1,59 @@
 //! Bodies for blocks that RDMA devices transfer. They name the positions of blocks in the client's memory.
 
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+
 use super::blocks::{CopyHead, Get, GetBlock, PutBlock};
 use super::error::FrameError;
 use super::fields::{FieldReader, is_valid_block_len};
+
+/// The addresses of both ends of an RDMA connection. An IPv4 address is mapped to IPv6, and a GID is kept as it is.
+///
+/// The node states them inside TLS, and the client compares them with its own before it exposes memory. A host that relays
+/// the handshake between the two has a connection of its own to each, so the addresses differ (INV-CALLER).
+///
+/// *Source*: RFC 5056, "On the Use of Channel Bindings to Secure Channels".
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RdmaEnds {
+    /// The address of the client's device.
+    pub client: Ipv6Addr,
+    /// The address of the node's device.
+    pub node: Ipv6Addr,
+    /// The port at which the node listens.
+    pub node_port: u16,
+}
+
+impl RdmaEnds {
+    /// Returns the ends of a connection from the address `client` to the listener at `node`.
+    pub fn new(client: IpAddr, node: SocketAddr) -> Self {
+        let to_ipv6 = |address| match address {
+            IpAddr::V4(address) => address.to_ipv6_mapped(),
+            IpAddr::V6(address) => address,
+        };
+        Self { client: to_ipv6(client), node: to_ipv6(node.ip()), node_port: node.port() }
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.client.octets());
+        out.extend_from_slice(&self.node.octets());
+        out.extend_from_slice(&self.node_port.to_le_bytes());
+    }
+
+    pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
+        Ok(Self {
+            client: fields.array::<16>("client")?.into(),
+            node: fields.array::<16>("node")?.into(),
+            node_port: fields.u16("node_port")?,
+        })
+    }
+}
+
+impl fmt::Display for RdmaEnds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let node = SocketAddr::new(self.node.to_canonical(), self.node_port);
+        write!(f, "from {} to {node}", self.client.to_canonical())
+    }
+}
 
 /// A part of the client's memory that the node's device may access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -7,7 +7,7 @@ use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearth_fabric::bounce_bytes_max;
+use hearth_fabric::rdma_message_bytes_max;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_store::NumaNode;
 use rustix::process::{DumpableBehavior, Resource, Rlimit, getrlimit, set_dumpable_behavior, setrlimit};
@@ -133,8 +133,9 @@ impl MemoryPlan {
     /// Returns the memory that a node with `cpu_count` processors may use under load in addition to [`Self::total_bytes`].
     /// A memory limit should leave this margin, although the node starts without it.
     pub fn margin_bytes(&self, cpu_count: u64) -> u64 {
-        let bounce_bytes = bounce_bytes_max(usize::try_from(self.arena_bytes).unwrap_or(usize::MAX)) as u64;
-        self.arena_bytes / PAGE_TABLE_DIVISOR + bounce_bytes + cpu_count * CPU_BYTES
+        self.arena_bytes / PAGE_TABLE_DIVISOR
+            + rdma_message_bytes_max(self.arena_bytes)
+            + cpu_count * CPU_BYTES
     }
 
     /// Returns how much of the planned memory counts against the limit of `system`: all of it, or only the part besides

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use hearth_daemon::open_files::OPEN_FILES_MIN;
+use hearth_fabric::rdma_message_bytes_max;
 use hearth_server::config::Config;
 use hearth_store::DiskDriver;
 use rustix::io::Errno;
@@ -87,11 +88,13 @@ impl ProcessFacts {
         // every registration, although the pages are the same.
         let addresses = config.rdma_addresses(config.data_listen.port()).unwrap_or_default();
         let registrations = 2 * addresses.len() as u64;
-        let needed_bytes = config.host_capacity_bytes.saturating_mul(registrations);
-        if needed_bytes == 0 {
+        if registrations == 0 {
             return Finding::skipped("locked-memory", "the node does not use RDMA");
         }
 
+        let arena_bytes = config.host_capacity_bytes;
+        let needed_bytes =
+            arena_bytes.saturating_mul(registrations).saturating_add(rdma_message_bytes_max(arena_bytes));
         let needed = format_bytes(needed_bytes);
         if self.locked_bytes >= needed_bytes {
             return Finding::ok("locked-memory", format!("the node may lock {needed}"));
@@ -188,7 +191,7 @@ mod tests {
         let good = || ProcessFacts {
             node_pid: None,
             open_files: OPEN_FILES_MIN,
-            locked_bytes: 2 << 30,
+            locked_bytes: 3 << 30,
             io_uring: Ok(()),
             is_io_uring_disabled: false,
         };
@@ -197,8 +200,8 @@ mod tests {
             (good(), "", Level::Ok, "created a ring"),
             (ProcessFacts { open_files: 1_024, ..good() }, "", Level::Warning, "LimitNOFILE"),
             (good(), "--host-capacity 2GiB", Level::Skipped, "does not use RDMA"),
-            (good(), "--rdma-listen 10.0.0.1:7403", Level::Ok, "may lock 2.0 GiB"),
-            (good(), "--rdma-listen 10.0.0.1:7403,10.0.1.1:7403", Level::Warning, "needs 4.0 GiB"),
+            (good(), "--rdma-listen 10.0.0.1:7403", Level::Ok, "may lock 2.1 GiB"),
+            (good(), "--rdma-listen 10.0.0.1:7403,10.0.1.1:7403", Level::Warning, "needs 4.1 GiB"),
             (refused(), "", Level::Warning, "seccomp"),
             (ProcessFacts { is_io_uring_disabled: true, ..refused() }, "", Level::Warning, "sysctl"),
             (refused(), "--disk-driver io-uring", Level::Error, "refuses a ring"),

@@ -9,6 +9,7 @@ mod tasks;
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -191,6 +192,9 @@ impl Connection {
                 TransportKind::Shm
             }
             PendingMemory::Rdma { channel, device } => {
+                if options.tls.is_some() {
+                    check_not_relayed(&channel, &ack)?;
+                }
                 let exposed = ExposedMemory::new(&channel, device, options.is_loopback);
                 exposed_memory = Some(exposed.map_err(ConnectError::NoRdma)?);
                 locality = channel.locality();
@@ -347,6 +351,19 @@ async fn handshake(
         return Err(ConnectError::WrongCluster);
     }
     Ok(ack)
+}
+
+/// Verifies that the authenticated node is at the other end of the queue pair itself.
+fn check_not_relayed(channel: &RdmaChannel, ack: &HelloAck) -> Result<(), ConnectError> {
+    let own_ends = channel.pair().ends().ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?;
+    if ack.rdma_ends == Some(own_ends) {
+        return Ok(());
+    }
+    let node_view = match ack.rdma_ends {
+        Some(ends) => format!("one {ends}"),
+        None => "another transport".to_owned(),
+    };
+    Err(ConnectError::Relayed { own_ends, node_view })
 }
 
 /// Explains the error of a handshake if the node at `address` has refused the client's certificate. That refusal arrives

@@ -31,9 +31,6 @@ use reader::ServerConnection;
 
 /// Maximum number of refused connections to which the server is sending the reason at a time.
 const REFUSALS_MAX: usize = 32;
-/// Maximum number of tasks that serve connections. It exceeds the number of slots, because evicted connections need a
-/// moment to end.
-const CONNECTION_TASKS_MAX: usize = 2 * CONNECTIONS_MAX;
 
 /// Accepts clients and establishes a byte stream with each of them.
 pub(crate) trait Acceptor<S: BlockService>: Send + Sync + 'static {
@@ -44,6 +41,11 @@ pub(crate) trait Acceptor<S: BlockService>: Send + Sync + 'static {
 
     /// Returns the owner against whose limits a new connection counts, as far as the owner is known before the handshake.
     fn owner(stream: &Self::Stream) -> ConnectionOwner;
+
+    /// Returns how many connections the listener serves at a time.
+    fn connections_max(&self) -> usize {
+        CONNECTIONS_MAX
+    }
 
     /// Waits for the next client.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
@@ -102,7 +104,9 @@ pub(crate) async fn serve<S: BlockService, A: Acceptor<S>>(
     timeouts: ConnectionTimeouts,
 ) {
     let acceptor = Arc::new(acceptor);
-    let slots = ConnectionSlots::new(CONNECTIONS_MAX, service.receive_bytes_max());
+    let slots = ConnectionSlots::new(acceptor.connections_max(), service.receive_bytes_max());
+    // There are more tasks than slots, because evicted connections need a moment to end.
+    let task_count_max = 2 * acceptor.connections_max();
     let mut connections = JoinSet::new();
     let mut refusals = JoinSet::new();
     loop {
@@ -122,8 +126,7 @@ pub(crate) async fn serve<S: BlockService, A: Acceptor<S>>(
             }
         };
 
-        let slot =
-            if connections.len() < CONNECTION_TASKS_MAX { slots.take(A::owner(&stream)) } else { None };
+        let slot = if connections.len() < task_count_max { slots.take(A::owner(&stream)) } else { None };
         if let Some(slot) = slot {
             let acceptor = Arc::clone(&acceptor);
             let service = Arc::clone(&service);

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::Either;
 use hearth_proto::frame::{
     BlockStatus, Body, CopyBlock, CopyHead, FetchBlock, FetchCopy, Get, GetInto, Goodbye, GoodbyeReason,
-    Header, Hello, HelloAck, KeysRequest, OfferBlock, PutBlock, PutEntry, PutStored, ReceivedBytes,
+    Header, Hello, HelloAck, KeysRequest, OfferBlock, PutBlock, PutEntry, PutStored, RdmaEnds, ReceivedBytes,
     RemoteMemory, RemoveReply, Retain, ReturnLeases, negotiate,
 };
 use hearth_proto::limits::{
@@ -83,7 +83,8 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
     async fn perform_handshake(&mut self) -> Result<Option<ShmServer<S::Lease>>, ConnectionError> {
         let (_, body) = self.reader.read_frame(Some(self.timeouts.handshake)).await?;
         let Body::Hello(hello) = body else { return Err(ConnectionError::Unexpected) };
-        let ack = answer_hello(&hello, &*self.service).map_err(ConnectionError::Refused)?;
+        let rdma_ends = self.rdma.as_ref().and_then(RdmaTransfers::ends);
+        let ack = answer_hello(&hello, &*self.service, rdma_ends).map_err(ConnectionError::Refused)?;
 
         let mut batch = WriteBatch::<&[u8]>::new();
         batch.push(0, &Body::HelloAck(ack), None);
@@ -91,7 +92,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
 
         let Some(offer) = self.shm.take() else { return Ok(None) };
         let shm = match self.caller.tenant() {
-            Some(_) => offer.share_bounce_buffer(self.namespace).await?,
+            Some(_) => offer.share_bounce_buffer().await?,
             None => {
                 let arena = self.service.arena().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
                 offer.share_arena(arena).await?
@@ -103,7 +104,6 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
     /// Starts the writer task, reads requests until there is a reason to stop, and ends the connection.
     async fn serve_requests(self, admission: Admission, shm: Option<ShmServer<S::Lease>>) {
         let Self { reader, output, service, caller, namespace, rdma, shutdown, timeouts, .. } = self;
-        let bounce_buffer = shm.as_ref().and_then(|shm| shm.leases.bounce_buffer());
         let (client_staging, leases) = match shm {
             Some(shm) => (Some(shm.client_staging), Some(shm.leases)),
             None => (None, None),
@@ -152,11 +152,6 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         drop(admission);
 
         request_reader.close(stop_reason, &mut writer_task, &writer_ended).await;
-        if let Some(bounce_buffer) = bounce_buffer {
-            // The writer task may still be copying a block into the buffer.
-            writer_task.shutdown().await;
-            bounce_buffer.free_pages();
-        }
     }
 }
 
@@ -178,7 +173,11 @@ async fn keep_leases_until_closed<L: AsRef<[u8]>>(
 }
 
 /// Returns the acknowledgement of a hello, or the reason why the client is refused.
-fn answer_hello<S: BlockService>(hello: &Hello, service: &S) -> Result<HelloAck, Goodbye> {
+fn answer_hello<S: BlockService>(
+    hello: &Hello,
+    service: &S,
+    rdma_ends: Option<RdmaEnds>,
+) -> Result<HelloAck, Goodbye> {
     let info = service.peer_info();
     let Some(version) = negotiate(hello.version_min, hello.version_max) else {
         return Err(Goodbye::new(GoodbyeReason::WrongVersion, "no common version of the protocol"));
@@ -195,6 +194,7 @@ fn answer_hello<S: BlockService>(hello: &Hello, service: &S) -> Result<HelloAck,
         node_id: info.node_id,
         incarnation: info.incarnation,
         cluster_id: info.cluster_id,
+        rdma_ends,
     })
 }
 

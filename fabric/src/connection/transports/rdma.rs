@@ -6,7 +6,9 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_proto::limits::CONNECTIONS_MAX;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -18,8 +20,8 @@ use crate::connection::{
 };
 use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
 use crate::rdma::{
-    ConnectionRequest, RdmaChannel, RdmaConnectError, RdmaDevices, RdmaListener, RdmaTransfers, connect,
-    resolve,
+    CHANNEL_BYTES, ConnectionRequest, RdmaChannel, RdmaConnectError, RdmaDevices, RdmaListener,
+    RdmaTransfers, connect, rdma_message_bytes_max, resolve,
 };
 use crate::service::BlockService;
 use crate::shm::Arena;
@@ -35,7 +37,15 @@ pub async fn serve_rdma<S: BlockService>(
     timeouts: ConnectionTimeouts,
 ) {
     let channels = TaskTracker::new();
-    let acceptor = RdmaAcceptor { listener, guard: AcceptGuard::new("RDMA"), channels: channels.clone() };
+    let arena_bytes = service.arena().map_or(0, |arena| arena.len as u64);
+    let channel_count_max = rdma_message_bytes_max(arena_bytes) as usize / CHANNEL_BYTES;
+    let acceptor = RdmaAcceptor {
+        listener,
+        guard: AcceptGuard::new("RDMA"),
+        channels: channels.clone(),
+        channel_count_max,
+        channel_permits: Arc::new(Semaphore::new(channel_count_max)),
+    };
     serve(acceptor, service, shutdown, timeouts).await;
     // The tasks of the channels outlive their connections, until the devices have released all memory.
     channels.close();
@@ -47,6 +57,9 @@ struct RdmaAcceptor {
     guard: AcceptGuard,
     /// The tasks that run the channels of accepted connections.
     channels: TaskTracker,
+    channel_count_max: usize,
+    /// A channel holds a permit for as long as it has locked memory, also before its handshake and while it closes.
+    channel_permits: Arc<Semaphore>,
 }
 
 impl RdmaAcceptor {
@@ -77,6 +90,11 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         }
     }
 
+    fn connections_max(&self) -> usize {
+        // The rest is for evicted connections, which need a moment to close, so that a new one need not wait.
+        CONNECTIONS_MAX.min(self.channel_count_max - self.channel_count_max / 8)
+    }
+
     async fn accept(&self) -> io::Result<ConnectionRequest> {
         loop {
             let request = self.listener.next().await?;
@@ -96,6 +114,7 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         service: &S,
     ) -> io::Result<AcceptedStream<RdmaReadHalf, RdmaWriteHalf>> {
         let peer = request.peer_address().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let permit = Arc::clone(&self.channel_permits).acquire_owned().await.map_err(io::Error::other)?;
         let accepting = request.accept(service.peer_info().cluster_id, |id| self.domain(id, service));
         let channel = accepting.await.map_err(io::Error::other)?;
         let (input, output) = split(&channel);
@@ -106,7 +125,11 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         let numa_node = channel.locality().numa_node_number();
         let runtime = numa_node.and_then(|number| service.runtime_on(number));
         let channel_runtime = runtime.clone().unwrap_or_else(Handle::current);
-        self.channels.spawn_on(channel.run(), &channel_runtime);
+        let running = async move {
+            channel.run().await;
+            drop(permit);
+        };
+        self.channels.spawn_on(running, &channel_runtime);
 
         let facilities = TransportFacilities { shm: None, rdma, runtime };
         Ok(AcceptedStream { input, output, address: Some(peer), facilities })

@@ -1,14 +1,15 @@
 //! Connections within a host: frames over a Unix socket, and blocks in [shared memory](crate::shm).
 
+use std::borrow::Borrow;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::Shutdown;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -19,7 +20,7 @@ use crate::connection::{
     WriteHalf,
 };
 use crate::service::BlockService;
-use crate::shm::{ShmOffer, ShmQuotas, ShmRequest, handshake};
+use crate::shm::{ClientListener, ClientSocket, ShmOffer, ShmQuotas, ShmRequest, handshake};
 use crate::topology::{Locality, NumaNode};
 
 /// Serves blocks to processes on this host until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
@@ -33,50 +34,56 @@ pub async fn serve_shm<S: BlockService>(
     shutdown: CancellationToken,
     timeouts: ConnectionTimeouts,
 ) {
-    let arena_bytes = service.arena().map_or(0, |arena| arena.len);
-    let quotas = ShmQuotas::new(arena_bytes);
-    let acceptor = ShmAcceptor { listener, guard: AcceptGuard::new("shared memory"), quotas };
+    let listener = match ClientListener::new(listener) {
+        Ok(listener) => listener,
+        Err(error) => {
+            tracing::error!(%error, "fabric: a thread cannot be started, so clients on this host use the network");
+            return shutdown.cancelled().await;
+        }
+    };
+    let acceptor =
+        ShmAcceptor { listener, guard: AcceptGuard::new("shared memory"), quotas: ShmQuotas::default() };
     serve(acceptor, service, shutdown, timeouts).await;
 }
 
 struct ShmAcceptor {
-    listener: UnixListener,
+    listener: ClientListener,
     guard: AcceptGuard,
     quotas: ShmQuotas,
 }
 
 impl<S: BlockService> Acceptor<S> for ShmAcceptor {
-    type Stream = UnixStream;
-    type ReadHalf = UnixReadHalf;
-    type WriteHalf = UnixWriteHalf;
+    type Stream = ClientSocket;
+    type ReadHalf = Arc<ClientSocket>;
+    type WriteHalf = UnixWriteHalf<ClientSocket>;
 
-    fn owner(_: &UnixStream) -> ConnectionOwner {
+    fn owner(_: &ClientSocket) -> ConnectionOwner {
         ConnectionOwner::Host
     }
 
-    async fn accept(&self) -> io::Result<UnixStream> {
+    async fn accept(&self) -> io::Result<ClientSocket> {
         loop {
-            let accepted = self.listener.accept().await;
-            if let Some((stream, _)) = self.guard.admit(accepted).await {
-                return Ok(stream);
+            let accepted = self.listener.accept().await.map(|socket| (socket, ()));
+            if let Some((socket, ())) = self.guard.admit(accepted).await {
+                return Ok(socket);
             }
         }
     }
 
     async fn open(
         &self,
-        mut stream: UnixStream,
+        mut socket: ClientSocket,
         service: &S,
-    ) -> io::Result<AcceptedStream<UnixReadHalf, UnixWriteHalf>> {
-        let numa_node = handshake::receive_preface(&mut stream).await?;
+    ) -> io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf>> {
+        let numa_node = handshake::receive_preface(&socket).await?;
         let runtime = numa_node.and_then(|number| service.runtime_on(number));
-        // A socket is registered with the runtime in which it is created. It is created again here, so that the runtime
-        // that serves the connection also waits for its socket.
-        let stream = {
-            let _runtime = runtime.as_ref().map(Handle::enter);
-            Arc::new(UnixStream::from_std(stream.into_std()?)?)
-        };
+        // The runtime that serves the connection also waits for its socket.
+        if let Some(runtime) = &runtime {
+            let _entered = runtime.enter();
+            socket = socket.move_to_current_runtime()?;
+        }
 
+        let stream = Arc::new(socket);
         let (input, output) = split(&stream);
         let shm = Some(ShmOffer::new(stream, self.quotas.clone()));
         let facilities = TransportFacilities { shm, rdma: None, runtime };
@@ -110,37 +117,48 @@ impl Connection {
     }
 }
 
-/// The half that is read. The halves of tokio would not do, because the exchange of descriptors needs the socket too.
-struct UnixReadHalf(Arc<UnixStream>);
-
-/// The half that is written. Dropping it ends the stream.
-struct UnixWriteHalf(Arc<UnixStream>);
-
-fn split(stream: &Arc<UnixStream>) -> (UnixReadHalf, UnixWriteHalf) {
-    (UnixReadHalf(Arc::clone(stream)), UnixWriteHalf(Arc::clone(stream)))
+/// Returns the two halves of a socket. Those of tokio would not do, because the exchange of descriptors needs the socket too.
+fn split<T: AsFd>(socket: &Arc<T>) -> (Arc<T>, UnixWriteHalf<T>) {
+    (Arc::clone(socket), UnixWriteHalf(Arc::clone(socket)))
 }
 
-impl ReadHalf for UnixReadHalf {
+impl ReadHalf for Arc<UnixStream> {
     fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        self.0.try_read_vectored(buffers)
+        UnixStream::try_read_vectored(self, buffers)
     }
 
     async fn readable(&self) -> io::Result<()> {
-        self.0.readable().await
+        UnixStream::readable(self).await
     }
 }
 
-impl WriteHalf for UnixWriteHalf {
+impl ReadHalf for Arc<ClientSocket> {
+    fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
+        match buffers.iter_mut().find(|buffer| !buffer.is_empty()) {
+            Some(buffer) => ClientSocket::try_read(self, buffer),
+            None => Ok(0),
+        }
+    }
+
+    async fn readable(&self) -> io::Result<()> {
+        UnixStream::readable(self).await
+    }
+}
+
+/// The half that is written. Dropping it ends the stream.
+struct UnixWriteHalf<T: AsFd>(Arc<T>);
+
+impl<T: AsFd + Borrow<UnixStream> + Send + Sync + 'static> WriteHalf for UnixWriteHalf<T> {
     fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(bytes)
+        T::borrow(&self.0).try_write_vectored(bytes)
     }
 
     async fn writable(&self) -> io::Result<()> {
-        self.0.writable().await
+        T::borrow(&self.0).writable().await
     }
 }
 
-impl Drop for UnixWriteHalf {
+impl<T: AsFd> Drop for UnixWriteHalf<T> {
     fn drop(&mut self) {
         // The call fails only if the connection has ended already.
         let _has_ended = SockRef::from(&*self.0).shutdown(Shutdown::Write);

@@ -6,7 +6,7 @@ use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
 use std::sync::{Arc, Weak};
 
-use hearth_proto::frame::RemoteMemory;
+use hearth_proto::frame::{RdmaEnds, RemoteMemory};
 use parking_lot::Mutex;
 use rdma_mummy_sys as sys;
 use sys::{
@@ -213,6 +213,16 @@ impl QueuePair {
 
     pub(crate) fn domain(&self) -> &Arc<ProtectionDomain> {
         &self.domain
+    }
+
+    /// Returns the addresses of both ends; `None` before the connection manager knows them.
+    pub(crate) fn ends(&self) -> Option<RdmaEnds> {
+        let local = self.id.local_address()?;
+        let peer = self.id.peer_address()?;
+        match self.end {
+            ConnectionEnd::Connecting => Some(RdmaEnds::new(local.ip(), peer)),
+            ConnectionEnd::Accepting => Some(RdmaEnds::new(peer.ip(), local)),
+        }
     }
 
     /// Requests the connection from the peer. An event reports the answer.

@@ -12,7 +12,8 @@ use crate::shm::{LeaseReturns, LeasedBytes};
 /// An arena of which two pages may be leased.
 fn arena() -> Arc<Mapping> {
     let len = 2 * LEASED_ARENA_DIVISOR * SECTOR_BYTES;
-    let (memory, _memfd) = Mapping::create("test-arena", len).expect("there is memory");
+    let (memory, _memfd) =
+        Mapping::create("test-arena", len, rustix::fs::SealFlags::empty()).expect("there is memory");
     Arc::new(memory)
 }
 

@@ -66,6 +66,7 @@ pub(crate) fn hello_ack(cluster_id: ClusterId) -> Body {
 
 pub(crate) fn hello_ack_of(version: u16, cluster_id: ClusterId) -> Body {
     Body::HelloAck(HelloAck {
+        rdma_ends: None,
         version,
         block_bytes_max: BLOCK_BYTES_MAX as u32,
         node_id: NodeId(1),

@@ -1,9 +1,9 @@
 //! Peers on the same host that state wrong ranges of shared memory, or do not read.
 
 use std::fs::File;
-use std::io::IoSlice;
+use std::io::{IoSlice, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,12 +32,15 @@ const NO_NUMA_NODE: [u8; 4] = u32::MAX.to_le_bytes();
 
 /// Sends the descriptor of this end's memory.
 fn send_memory(stream: &UnixStream, memory: impl AsFd) {
-    let memory = [memory.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    send_descriptors(stream, &MAGIC, &[memory.as_fd()], SendFlags::empty());
+}
+
+fn send_descriptors(stream: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>], flags: SendFlags) {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    assert!(control.push(SendAncillaryMessage::ScmRights(&memory)), "one descriptor fits");
-    let sent = sendmsg(stream, &[IoSlice::new(&MAGIC)], &mut control, SendFlags::NOSIGNAL);
-    assert_eq!(sent, Ok(MAGIC.len()));
+    assert!(control.push(SendAncillaryMessage::ScmRights(descriptors)), "the descriptors fit");
+    let sent = sendmsg(stream, &[IoSlice::new(bytes)], &mut control, flags | SendFlags::NOSIGNAL);
+    assert_eq!(sent, Ok(bytes.len()));
 }
 
 /// Receives the magic bytes, and discards the descriptor that may come with them.
@@ -113,6 +116,94 @@ async fn a_silent_client_receives_no_memory_and_is_cut_off() {
         let mut received = Vec::new();
         in_time(stream.read_to_end(&mut received)).await.expect("the server closes the connection");
         assert!(!received.starts_with(&MAGIC), "{received:?}");
+    }
+    server.finish().await;
+}
+
+/// Returns a socket whose last `close` blocks until the second socket, its peer, is dropped.
+fn lingering_socket() -> [std::net::TcpStream; 2] {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback can be bound");
+    let mut socket =
+        std::net::TcpStream::connect(listener.local_addr().expect("it is bound")).expect("it listens");
+    let (peer, _) = listener.accept().expect("a client has connected");
+    socket.set_nonblocking(true).expect("it is a socket");
+    while socket.write(&[0; 1 << 16]).is_ok() {}
+    rustix::net::sockopt::set_socket_linger(&socket, Some(2 * TEST_TIMEOUT)).expect("it is a socket");
+    [socket, peer]
+}
+
+fn connect_without_waiting(path: &std::path::Path) -> std::io::Result<socket2::Socket> {
+    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    socket.connect(&socket2::SockAddr::unix(path)?)?;
+    Ok(socket)
+}
+
+/// The server shares the only thread of the test. It therefore holds the last reference to each socket, and would stop the
+/// test if it closed one.
+#[tokio::test]
+async fn descriptors_that_do_not_close_block_no_connection() {
+    let server = Server::start(short_timeouts());
+    let memory = client_memory(&[0], SealFlags::SHRINK);
+    let preface = [&MAGIC[..], &NO_NUMA_NODE].concat();
+    let request = frame(1, &get(0..1, 1_000), &[]);
+    let began = std::time::Instant::now();
+    let mut peers = Vec::new();
+
+    for case in ["preface", "unread", "staging", "behind staging", "request", "out of band"] {
+        let mut raw = match case {
+            "request" | "out of band" => server.connect_and_handshake(&memory).await,
+            _ => RawPeer(in_time(UnixStream::connect(server.socket())).await.expect("the server listens")),
+        };
+        if case.ends_with("staging") {
+            raw.send(&preface).await;
+            raw.perform_handshake().await;
+        }
+
+        let [socket, peer] = lingering_socket();
+        let (slow, plain) = (socket.as_fd(), SendFlags::empty());
+        match case {
+            "preface" => send_descriptors(&raw.0, &preface, &[slow], plain),
+            "unread" => {
+                send_descriptors(&raw.0, &[0; 100], &[], plain);
+                send_descriptors(&raw.0, &[0], &[slow], plain);
+            }
+            "staging" => send_descriptors(&raw.0, &MAGIC, &[slow], plain),
+            "behind staging" => {
+                send_descriptors(&raw.0, &MAGIC, &[[memory.as_fd(); 7].as_slice(), &[slow]].concat(), plain)
+            }
+            "request" => send_descriptors(&raw.0, &request, &[slow], plain),
+            _ => {
+                // A kernel without out-of-band bytes for Unix sockets refuses the flag.
+                let has_flag = rustix::net::send(&raw.0, &request[..1], SendFlags::OOB).is_ok();
+                send_descriptors(
+                    &raw.0,
+                    &request[1..2],
+                    &[slow],
+                    if has_flag { SendFlags::OOB } else { plain },
+                );
+                send_descriptors(&raw.0, &request[2..], &[], plain);
+            }
+        }
+        drop(socket);
+        peers.push(peer);
+        let _reset = in_time(raw.0.read_to_end(&mut Vec::new())).await;
+        assert!(began.elapsed() < 2 * TEST_TIMEOUT, "{case}: the server has waited for the socket");
+    }
+    server.connect_and_handshake(&memory).await;
+
+    // A flood fills the queue of descriptors. Clients are then refused at once, so that they can use the network.
+    in_time(async {
+        while let Ok(stream) = connect_without_waiting(&server.socket()) {
+            send_descriptors(&stream, &preface, &[memory.as_fd()], SendFlags::empty());
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    drop(peers);
+    while in_time(UnixStream::connect(server.socket())).await.is_err() {
+        assert!(began.elapsed() < 2 * TEST_TIMEOUT, "the server does not recover");
+        tokio::task::yield_now().await;
     }
     server.finish().await;
 }

@@ -65,6 +65,7 @@ fn samples() -> Vec<(Body, u32)> {
                 node_id: NodeId(3),
                 incarnation: Incarnation(9),
                 cluster_id: ClusterId([0xc2; 16]),
+                rdma_ends: Some(RdmaEnds::new([10, 0, 0, 2].into(), ([10, 0, 0, 1], 7403).into())),
             }),
             0,
         ),
@@ -461,12 +462,26 @@ fn any_small() -> impl Strategy<Value = Body> {
                 Body::Hello(Hello { version_min, version_max, cluster_id })
             }
         ),
-        (any::<u16>(), 0..=BLOCK_BYTES_MAX as u32, any::<u64>(), any::<u64>(), cluster_id).prop_map(
-            |(version, block_bytes_max, node, incarnation, cluster_id)| {
+        (
+            any::<u16>(),
+            0..=BLOCK_BYTES_MAX as u32,
+            any::<u64>(),
+            any::<u64>(),
+            cluster_id,
+            any::<Option<(std::net::IpAddr, std::net::SocketAddr)>>()
+        )
+            .prop_map(|(version, block_bytes_max, node, incarnation, cluster_id, addresses)| {
+                let rdma_ends = addresses.map(|(client, node)| RdmaEnds::new(client, node));
                 let (node_id, incarnation) = (NodeId(node), Incarnation(incarnation));
-                Body::HelloAck(HelloAck { version, block_bytes_max, node_id, incarnation, cluster_id })
-            }
-        ),
+                Body::HelloAck(HelloAck {
+                    version,
+                    block_bytes_max,
+                    node_id,
+                    incarnation,
+                    cluster_id,
+                    rdma_ends,
+                })
+            }),
         (any::<u32>(), 0..Urgency::ALL.len(), any::<u64>(), proptest::collection::vec(entry, 0..20))
             .prop_map(|(deadline_ms, urgency, incarnation, entries)| {
                 let (urgency, incarnation) = (Urgency::ALL[urgency], Incarnation(incarnation));
