@@ -10,10 +10,5 @@ settings:
   rdma_unencrypted: true
 
 networkPolicy:
-  clients:
-    - podSelector: {}
-    # The storage nodes call the voters from the addresses of their hosts. You can narrow these to the network of your hosts.
-    - ipBlock: {cidr: 10.0.0.0/8}
-    - ipBlock: {cidr: 172.16.0.0/12}
-    - ipBlock: {cidr: 192.168.0.0/16}
-    - ipBlock: {cidr: "fc00::/7"}
+  # The storage nodes call the voters from the addresses of their hosts. Narrow these ranges to the network of your hosts.
+  hostCidrs: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]

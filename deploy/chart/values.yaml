@@ -162,12 +162,14 @@ tls:
   engineNamespaces: [default]
 
 # Limits connections to voters and storage nodes, if the cluster's network plugin enforces policies. The pods of the chart
-# may always connect. Both lists have the format of `from` in a NetworkPolicy.
+# may always connect. `clients` and `httpClients` have the format of `from` in a NetworkPolicy.
 networkPolicy:
   enabled: true
   # Engines and other clients, for all ports. Default: all pods of this namespace. Pods with hostNetwork need an ipBlock.
   clients:
     - podSelector: {}
+  # The address ranges of the hosts, from which storage nodes with hostNetwork call the voters.
+  hostCidrs: []
   # Prometheus and request routers, for the HTTP port only.
   httpClients:
     - namespaceSelector:

@@ -1,7 +1,7 @@
 {{- $policy := .Values.networkPolicy }}
 {{- if $policy.enabled }}
-{{- if and .Values.storage.hostNetwork (not (contains "\"ipBlock\"" (toJson $policy.clients))) }}
-  {{- fail "with storage.hostNetwork, the NetworkPolicy would separate storage nodes from voters; add an ipBlock with the hosts' addresses to networkPolicy.clients, or set networkPolicy.enabled=false" }}
+{{- if and .Values.storage.hostNetwork (not $policy.hostCidrs) }}
+  {{- fail "with storage.hostNetwork, the NetworkPolicy would separate storage nodes from voters; name the hosts' addresses in networkPolicy.hostCidrs, or set networkPolicy.enabled=false" }}
 {{- end }}
 # Limits connections to the nodes. Kubernetes always admits the probes of the kubelet.
 apiVersion: networking.k8s.io/v1
@@ -21,6 +21,9 @@ spec:
             matchLabels: {app.kubernetes.io/name: hearth}
         {{- range $policy.clients }}
         - {{ toJson . }}
+        {{- end }}
+        {{- range $policy.hostCidrs }}
+        - ipBlock: {cidr: {{ quote . }}}
         {{- end }}
     {{- /* A rule with an empty list would admit every source. */}}
     {{- with $policy.httpClients }}

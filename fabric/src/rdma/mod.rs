@@ -11,8 +11,6 @@ mod connect;
 mod credit;
 mod device;
 mod handshake;
-#[cfg(test)]
-mod hostile_tests;
 mod routes;
 mod source;
 #[cfg(test)]

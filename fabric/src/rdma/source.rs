@@ -156,6 +156,20 @@ impl RdmaDevices {
         addresses.iter().map(|address| SocketAddr::new(address.ip, wildcard.port())).collect()
     }
 
+    /// Returns the names of the selected devices that are up and not slow, but have none of the `addresses`.
+    pub fn unused_devices(&self, addresses: &[SocketAddr]) -> Vec<String> {
+        let ports = RdmaPort::all();
+        let mut selected: Vec<&RdmaPort> = match self {
+            Self::Off | Self::Addresses(_) => return Vec::new(),
+            Self::Auto => ports.iter().collect(),
+            Self::Names(names) => names.select(&ports),
+        };
+        selected.retain(|port| port.rate_gbit_per_s.is_some() && port.link_layer != LinkLayer::Efa);
+        retain_fast(&mut selected, |port| port.rate_gbit_per_s);
+        selected.retain(|port| !addresses.iter().any(|address| port.has_address(address.ip())));
+        selected.iter().map(|port| port.device_name.clone()).collect()
+    }
+
     /// Returns the NICs of this host that this setting selects. If a list of names selects no usable NIC, the result is
     /// that of `Auto`.
     fn nics(&self) -> Vec<LocalNic> {

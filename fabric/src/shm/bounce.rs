@@ -4,15 +4,19 @@
 //! own, apart from the tenant's staging memory, so that a late copy cannot reach memory of an engine.
 //!
 //! A page counts as memory of the process that has touched it first, for as long as any process holds it. The tenant
-//! therefore allocates the pages, and the node writes only to pages that exist. A seal keeps the tenant from freeing them.
-//! Bounce buffers thus cost a node no memory, and need no quota (INV-LEAK).
+//! therefore fills the pages, and then seals the buffer, after which it cannot free them. The node writes only to pages that
+//! have the tenant's mark, because the kernel may drop a page of zeros. Bounce buffers thus cost a node no memory, and need no
+//! quota (INV-LEAK).
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::BLOCK_BYTES_MAX;
+use rustix::fs::{SealFlags, fcntl_add_seals, fcntl_get_seals};
+use rustix::param::page_size;
 
 use super::staging::{StagingBuf, StagingMemory};
 
@@ -21,6 +25,19 @@ const BUFFER_BYTES: usize = BLOCK_BYTES_MAX;
 /// How long after the previous copy a block waits for space. A client that reads returns a lease within milliseconds. One
 /// that keeps its blocks in place receives further blocks through the socket.
 const SPACE_WAIT: Duration = Duration::from_millis(50);
+/// The byte with which a tenant fills its buffer.
+const MARK: u8 = 1;
+/// Bytes that one system call marks or checks.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Allocates the pages of a new bounce buffer in the tenant, and seals the buffer. The call blocks the thread.
+pub(super) fn mark_pages(buffer: BorrowedFd<'_>) -> io::Result<()> {
+    let marks = vec![MARK; CHUNK_BYTES];
+    for offset in (0..BUFFER_BYTES as u64).step_by(CHUNK_BYTES) {
+        rustix::io::pwrite(buffer, &marks, offset)?;
+    }
+    Ok(fcntl_add_seals(buffer, SealFlags::FUTURE_WRITE)?)
+}
 
 /// The bounce buffer of one connection.
 pub(super) struct BounceBuffer {
@@ -40,7 +57,7 @@ pub(super) struct BouncedBlock {
 
 impl BounceBuffer {
     pub(super) fn new() -> io::Result<Self> {
-        let memory = StagingMemory::read_only_for_peers(BUFFER_BYTES)?;
+        let memory = StagingMemory::open_to_seals(BUFFER_BYTES)?;
         Ok(Self { memory, allocated_bytes: 0, copied_at: None })
     }
 
@@ -54,9 +71,9 @@ impl BounceBuffer {
     pub(super) fn copy(&mut self, block: &[u8]) -> Option<BouncedBlock> {
         let mut space = self.memory.try_allocate(block.len())?;
         let offset = self.memory.offset_of(space.as_ref()).expect("the space is a part of the buffer");
-        let end = offset + block.len();
+        let end = (offset + block.len()).next_multiple_of(CHUNK_BYTES);
         if end > self.allocated_bytes {
-            if !self.memory.mapping().has_pages(self.allocated_bytes..end) {
+            if !self.has_marks(self.allocated_bytes..end) {
                 return None;
             }
             self.allocated_bytes = end;
@@ -65,6 +82,25 @@ impl BounceBuffer {
         space.as_mut().copy_from_slice(block);
         self.copied_at = Some(Instant::now());
         Some(BouncedBlock { offset, _space: space })
+    }
+
+    /// Whether the tenant has sealed the buffer, and has marked each page in these whole chunks.
+    fn has_marks(&self, offsets: Range<usize>) -> bool {
+        // The seal is read first, because the tenant could free a page between the two checks otherwise.
+        let is_sealed =
+            fcntl_get_seals(self.memfd()).is_ok_and(|seals| seals.contains(SealFlags::FUTURE_WRITE));
+        if !is_sealed {
+            return false;
+        }
+        let mut chunk = vec![0; CHUNK_BYTES];
+        for offset in offsets.step_by(CHUNK_BYTES) {
+            // Unlike a read of the mapping, this call allocates no page.
+            let is_read = rustix::io::pread(self.memfd(), &mut chunk[..], offset as u64) == Ok(CHUNK_BYTES);
+            if !is_read || !chunk.iter().step_by(page_size()).all(|byte| *byte == MARK) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns until when a block of `len` bytes should wait for space; `None` if it fits, or has waited long enough.
@@ -83,21 +119,32 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use crate::shm::mapping::Mapping;
-
-    /// Does what a tenant does with a new buffer.
-    fn allocate_pages(buffer: &BounceBuffer) {
-        Mapping::read_only(buffer.memfd()).expect("the buffer is sealed").allocate_pages();
-    }
 
     /// INV-LEAK
     #[test]
     fn a_tenant_cannot_make_the_node_allocate_pages() {
         let mut buffer = BounceBuffer::new().expect("there is memory");
-        assert!(buffer.copy(b"block").is_none());
-        assert_eq!(fstat(buffer.memfd()).expect("it is open").st_blocks, 0);
+        rustix::io::pwrite(buffer.memfd(), &[MARK; CHUNK_BYTES], 0).expect("it is not sealed");
+        assert!(buffer.copy(b"block").is_none(), "the tenant could still free the page");
+        fcntl_add_seals(buffer.memfd(), SealFlags::FUTURE_WRITE).expect("it is open to seals");
+        assert!(buffer.copy(&[7; CHUNK_BYTES + 1]).is_none());
+        assert!(
+            fstat(buffer.memfd()).expect("it is open").st_blocks <= 4_096,
+            "at most the tenant's huge page"
+        );
+        // Reading allocates pages of zeros, which the tenant could drop again.
+        assert!(
+            buffer
+                .memory
+                .mapping()
+                .bytes(0, 2 * CHUNK_BYTES)
+                .expect("it is mapped")
+                .ends_with(&[0; CHUNK_BYTES])
+        );
+        assert!(buffer.copy(&[7; CHUNK_BYTES + 1]).is_none());
 
-        allocate_pages(&buffer);
+        let mut buffer = BounceBuffer::new().expect("there is memory");
+        mark_pages(buffer.memfd()).expect("there is memory");
         assert!(buffer.copy(&vec![7; BUFFER_BYTES]).is_some());
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         assert_eq!(fallocate(buffer.memfd(), hole, 0, BUFFER_BYTES as u64), Err(Errno::PERM));
@@ -107,7 +154,7 @@ mod tests {
     #[test]
     fn a_block_waits_for_space_only_while_the_tenant_makes_progress() {
         let mut buffer = BounceBuffer::new().expect("there is memory");
-        allocate_pages(&buffer);
+        mark_pages(buffer.memfd()).expect("there is memory");
         let before = Instant::now();
         let first = buffer.copy(b"block").expect("the buffer is empty");
         assert_eq!(buffer.wait_for_space_until(100, before), None);

@@ -11,6 +11,7 @@ use rustix::fs::fstat;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
+use super::bounce;
 use super::confinement::{CloseOnFork, ForkLock};
 use super::handshake::{self, NodeMemory};
 use super::lease::{LeaseReturns, LeasedBytes};
@@ -44,14 +45,19 @@ impl ShmRequest {
     /// Receives the descriptor of a node's arena, maps the arena and closes the descriptor, while no thread can fork. Fails
     /// with `WouldBlock` if the descriptor has not arrived.
     fn try_map_arena(&self, arenas: &ArenaMappings) -> io::Result<Arc<Mapping>> {
-        let _fork_lock = ForkLock::acquire();
+        let fork_lock = ForkLock::acquire();
         match handshake::try_receive_node_memory(&self.stream)? {
             NodeMemory::Arena(arena) => arenas.map(&arena),
             NodeMemory::BounceBuffer(buffer) => {
                 let mapping = Arc::new(Mapping::read_only(buffer.as_fd())?);
-                // No call waits for the pages. The node sends blocks through the socket until their pages exist.
-                let allocating = Arc::clone(&mapping);
-                tokio::task::spawn_blocking(move || allocating.allocate_pages());
+                let close_on_fork = fork_lock.close_on_fork(buffer.as_fd());
+                // No call waits for the pages. The node sends blocks through the socket until they exist.
+                tokio::task::spawn_blocking(move || {
+                    if let Err(error) = bounce::mark_pages(buffer.as_fd()) {
+                        tracing::warn!(%error, "blocks of the node on this host pass through its socket, which is slower");
+                    }
+                    drop(close_on_fork);
+                });
                 Ok(mapping)
             }
         }

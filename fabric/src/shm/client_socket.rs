@@ -1,56 +1,25 @@
 //! The node's end of a Unix socket, which the descriptors of a hostile client cannot block.
 //!
 //! A client can attach descriptors to any bytes. The thread that reads these bytes, or closes the socket with them, also
-//! closes the descriptors. That can take for ever: a TCP socket with `SO_LINGER` waits for its peer, and a file of FUSE for
-//! its daemon. The node therefore inspects all bytes with `MSG_PEEK` before it reads them, which closes nothing, and leaves
-//! everything suspect to the thread of a [`Closer`].
+//! closes the descriptors, which can take for ever. The node therefore inspects all bytes with `MSG_PEEK` before it reads
+//! them, which closes nothing, and leaves everything suspect to the [`Closer`].
 //!
-//! *Source*: unix(7), socket(7).
+//! *Source*: unix(7).
 
-use std::any::Any;
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
 
 use rustix::net::{
     RecvAncillaryBuffer, RecvFlags, ReturnFlags, Shutdown, listen, recv, recvmsg, shutdown, sockopt,
 };
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::watch;
 
-/// Descriptors that may wait for a blocked [`Closer`] before the listener pauses. Each open connection can add a few more.
+use super::closer::Closer;
+
+/// Descriptors that may wait for the [`Closer`] before the listener pauses. Each open connection can add a few more.
 const UNCLOSED_COUNT_MAX: usize = 256;
-
-/// A thread that closes descriptors. It ends after the last clone of this handle was dropped.
-#[derive(Clone)]
-pub(super) struct Closer {
-    /// [`ClientListener::accept`] bounds this queue.
-    queue: mpsc::Sender<Box<dyn Any + Send>>,
-    unclosed_count: watch::Sender<usize>,
-}
-
-impl Closer {
-    fn start() -> io::Result<Self> {
-        let (queue, descriptors) = mpsc::channel();
-        let closer = Self { queue, unclosed_count: watch::Sender::new(0) };
-        let unclosed_count = closer.unclosed_count.clone();
-        std::thread::Builder::new().name("hearth-close".to_owned()).spawn(move || {
-            for descriptor in descriptors {
-                drop(descriptor);
-                unclosed_count.send_modify(|count| *count -= 1);
-            }
-        })?;
-        Ok(closer)
-    }
-
-    /// Closes `descriptor` without waiting.
-    pub(super) fn close(&self, descriptor: impl AsFd + Send + 'static) {
-        self.unclosed_count.send_modify(|count| *count += 1);
-        self.queue.send(Box::new(descriptor)).expect("the thread runs as long as a handle exists");
-    }
-}
 
 /// A connected or listening socket in which descriptors of clients may wait. Dropping it ends the connection at once, and
 /// never blocks.
@@ -82,27 +51,37 @@ impl ClientListener {
         Ok(Self { socket: ClientSocket::new(listener, Closer::start()?), is_paused: AtomicBool::new(false) })
     }
 
-    /// Waits for the next client. While too many descriptors are left to close, clients are refused, and use the network.
+    /// Waits for the next client, and keeps the [`Closer`] going meanwhile.
     pub(crate) async fn accept(&self) -> io::Result<ClientSocket> {
-        let mut unclosed_count = self.socket.closer.unclosed_count.subscribe();
-        if *unclosed_count.borrow() >= UNCLOSED_COUNT_MAX && !self.is_paused.swap(true, Ordering::Relaxed) {
+        let closer = &self.socket.closer;
+        loop {
+            let is_paused = closer.unclosed_count() >= UNCLOSED_COUNT_MAX;
+            self.set_paused(is_paused)?;
+            tokio::select! {
+                () = closer.interrupt_slow_close() => {}
+                accepted = self.socket.accept(), if !is_paused => {
+                    let socket = ClientSocket::new(accepted?.0, closer.clone());
+                    // `MSG_PEEK` would skip an out-of-band byte, but a read would close its descriptors.
+                    sockopt::set_socket_oobinline(&socket, true)?;
+                    return Ok(socket);
+                }
+            }
+        }
+    }
+
+    /// Shortens the backlog during a pause. The kernel then refuses clients at once, so that they use the network.
+    fn set_paused(&self, is_paused: bool) -> io::Result<()> {
+        let was_paused = self.is_paused.swap(is_paused, Ordering::Relaxed);
+        if is_paused && !was_paused {
             tracing::warn!(
-                "fabric: new clients on this host use the network, because a process has sent descriptors that do not \
+                "fabric: new clients on this host use the network, because a process sends descriptors that are slow to \
                  close to the socket; stop that process"
             );
-            // An accepted connection could add to the descriptors. With a full backlog, the kernel refuses it at once.
             listen(&self.socket, 0)?;
-        }
-        let _sender_exists = unclosed_count.wait_for(|count| *count < UNCLOSED_COUNT_MAX).await.is_ok();
-        if self.is_paused.swap(false, Ordering::Relaxed) {
+        } else if was_paused && !is_paused {
             listen(&self.socket, i32::MAX)?;
         }
-
-        let (stream, _) = self.socket.accept().await?;
-        let socket = ClientSocket::new(stream, self.socket.closer.clone());
-        // `MSG_PEEK` would skip an out-of-band byte, but a read would close its descriptors.
-        sockopt::set_socket_oobinline(&socket, true)?;
-        Ok(socket)
+        Ok(())
     }
 }
 

@@ -23,6 +23,7 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 
 use super::client_socket::ClientSocket;
+use super::closer::ClientFile;
 
 /// Identifies version 1 of the shared memory. No other version is accepted.
 const MAGIC: [u8; 8] = *b"HRTHshm\x01";
@@ -103,7 +104,7 @@ fn try_send(stream: &UnixStream, message: &[u8], memory: BorrowedFd<'_>) -> io::
 ///
 /// *Errors*: `InvalidData` unless the client sends exactly one descriptor, of shared memory. Reading or closing any other
 /// file might never end.
-pub(super) async fn receive_client_memory(socket: &ClientSocket) -> io::Result<OwnedFd> {
+pub(super) async fn receive_client_memory(socket: &ClientSocket) -> io::Result<ClientFile> {
     loop {
         match try_receive_client_memory(socket) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.readable().await?,
@@ -112,24 +113,23 @@ pub(super) async fn receive_client_memory(socket: &ClientSocket) -> io::Result<O
     }
 }
 
-fn try_receive_client_memory(socket: &ClientSocket) -> io::Result<OwnedFd> {
+fn try_receive_client_memory(socket: &ClientSocket) -> io::Result<ClientFile> {
     let mut magic = [0; MAGIC.len()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let peeked = socket.try_peek(&mut magic, &mut control);
-    let mut descriptors = take_descriptors(&mut control);
+    let descriptors = take_descriptors(&mut control).into_iter();
+    let mut files: Vec<_> =
+        descriptors.map(|descriptor| ClientFile::new(descriptor, socket.closer())).collect();
+    peeked?;
 
     // Only shared memory has seals.
-    let is_memory = matches!(&descriptors[..], [memory] if rustix::fs::fcntl_get_seals(memory).is_ok());
-    if peeked.is_ok() && magic == MAGIC && is_memory {
-        socket.consume(&mut magic)?;
-        return Ok(descriptors.remove(0));
+    let is_memory = matches!(&files[..], [memory] if rustix::fs::fcntl_get_seals(memory).is_ok());
+    if magic != MAGIC || !is_memory {
+        return Err(no_memory());
     }
-    for descriptor in descriptors {
-        socket.closer().close(descriptor);
-    }
-    peeked?;
-    Err(no_memory())
+    socket.consume(&mut magic)?;
+    Ok(files.remove(0))
 }
 
 /// Receives the descriptor of an authenticated node without waiting. Fails with `WouldBlock` if it has not arrived.

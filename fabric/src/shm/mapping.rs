@@ -11,7 +11,6 @@ use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, fstatfs, ftruncate, memfd_create,
 };
 use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
-use rustix::param::page_size;
 
 use super::confinement::confine_pages;
 
@@ -48,13 +47,13 @@ pub(super) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
 impl Mapping {
     /// Creates `len` bytes of shared memory, and returns a writable mapping and the descriptor to send to another
     /// process. The memory is filled with zeros, and its pages are allocated when they are first used. `seals` are added to
-    /// those that fix its size, and do not affect the returned mapping.
+    /// those that fix its size.
     pub(super) fn create(name: &str, len: usize, seals: SealFlags) -> io::Result<(Self, OwnedFd)> {
         let memory = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         ftruncate(&memory, len as u64)?;
         let mapping = Self::map(memory.as_fd(), len, ProtFlags::READ | ProtFlags::WRITE)?;
         // The other process maps only sealed memory: see `Mapping::from_client`.
-        fcntl_add_seals(&memory, seals | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
+        fcntl_add_seals(&memory, seals | SealFlags::SHRINK | SealFlags::GROW)?;
         Ok((mapping, memory))
     }
 
@@ -130,28 +129,6 @@ impl Mapping {
 
     pub(super) fn len(&self) -> usize {
         self.len
-    }
-
-    /// Allocates the pages that do not exist yet, which then count as memory of this process. The call blocks the thread.
-    pub(super) fn allocate_pages(&self) {
-        for offset in (0..self.len).step_by(page_size()) {
-            // SAFETY: `read_volatile` needs a mapped address. It lies in the mapping, which the other process cannot shrink.
-            unsafe { self.base.as_ptr().wrapping_add(offset).read_volatile() };
-        }
-    }
-
-    /// Whether all pages with the bytes at `offsets` are in memory, whichever process has allocated them.
-    ///
-    /// *Source*: mincore(2).
-    pub(super) fn has_pages(&self, offsets: Range<usize>) -> bool {
-        assert!(offsets.end <= self.len);
-        let start = offsets.start - offsets.start % page_size();
-        let len = offsets.end - start;
-        let mut states = vec![0_u8; len.div_ceil(page_size())];
-        let address = self.base.as_ptr().wrapping_add(start);
-        // SAFETY: `mincore` needs a mapped range that begins at a page, and writes one byte for each of its pages.
-        let answer = unsafe { libc::mincore(address.cast(), len, states.as_mut_ptr()) };
-        answer == 0 && states.iter().all(|state| state & 1 == 1)
     }
 
     /// Returns the offset of `bytes` in the mapping, if they lie in it.

@@ -14,6 +14,7 @@
 mod bounce;
 mod client;
 mod client_socket;
+mod closer;
 mod confinement;
 pub(crate) mod handshake;
 mod lease;

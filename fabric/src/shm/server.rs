@@ -8,7 +8,7 @@ mod offer_tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -107,10 +107,11 @@ impl ShmOffer {
 
 /// Staging memory of a client, from which the payloads of puts are read.
 pub(crate) struct ClientStaging {
-    memory: OwnedFd,
     /// `None` for a tenant, and if the client could shrink the memory: a system call would then fail, but reading a
     /// mapping would end this process.
     mapping: Option<Mapping>,
+    /// It follows the mapping, so that closing it frees the pages, and unmapping them does not.
+    memory: Box<dyn AsFd + Send + Sync>,
     /// The mapping is read only within a quota for all clients, because pages that a client never wrote would be allocated
     /// for this process. The first put takes the share, so that connections for gets take none.
     share: OnceLock<Option<QuotaShare>>,
@@ -120,8 +121,13 @@ pub(crate) struct ClientStaging {
 }
 
 impl ClientStaging {
-    fn new(memory: OwnedFd, mapping: Option<Mapping>, quota: Arc<ByteQuota>, quota_bytes: usize) -> Self {
-        Self { memory, mapping, share: OnceLock::new(), quota, quota_bytes }
+    fn new(
+        memory: impl AsFd + Send + Sync + 'static,
+        mapping: Option<Mapping>,
+        quota: Arc<ByteQuota>,
+        quota_bytes: usize,
+    ) -> Self {
+        Self { mapping, memory: Box::new(memory), share: OnceLock::new(), quota, quota_bytes }
     }
 
     /// Fills `target` with the bytes at `offset` in the client's staging memory. Returns their crc32 if they were copied

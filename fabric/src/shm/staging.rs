@@ -32,12 +32,12 @@ pub struct StagingBuf {
 
 impl StagingMemory {
     pub(crate) fn new(len: usize) -> io::Result<Arc<Self>> {
-        Self::with_seals(len, SealFlags::empty())
+        Self::with_seals(len, SealFlags::SEAL)
     }
 
-    /// Creates memory in which a process with its descriptor can neither write nor free pages.
-    pub(super) fn read_only_for_peers(len: usize) -> io::Result<Arc<Self>> {
-        Self::with_seals(len, SealFlags::FUTURE_WRITE)
+    /// Creates memory to which a process with its descriptor can add seals.
+    pub(super) fn open_to_seals(len: usize) -> io::Result<Arc<Self>> {
+        Self::with_seals(len, SealFlags::empty())
     }
 
     fn with_seals(len: usize, seals: SealFlags) -> io::Result<Arc<Self>> {

@@ -9,8 +9,8 @@ use hearth_fabric::{
 };
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
 use hearth_tls::Tls;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use crate::authority::{certificate_folders, certificates, read_tls};
 use crate::shm_transport::Shm;
@@ -113,9 +113,9 @@ async fn a_tenant_maps_only_the_blocks_that_it_has_read() {
     service.leased.reaches(0).await;
     let path = file_of_mapping(got[0].buffer.as_slice()).expect("the block is in a bounce buffer");
     let content = std::fs::read(&path).expect("the file is readable");
-    let zeros = vec![0; len];
+    let unused = vec![1; len];
     for range in content.chunks_exact(len.next_multiple_of(SECTOR_BYTES)) {
-        assert!(range[..len] == payload(2, len) || range[..len] == zeros);
+        assert!(range[..len] == payload(2, len) || range[..len] == unused);
     }
 }
 
@@ -145,6 +145,32 @@ async fn a_tenant_transfers_more_than_its_bounce_buffer_holds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replayed_handshake_receives_no_memory() {
+    let (_service, server, tenant) = start_for_tenant::<Shm>().await;
+    let folder = tempfile::TempDir::new().expect("there is a temporary folder");
+    let relay_path = folder.path().join("relay");
+    let relay = UnixListener::bind(&relay_path).expect("the folder is empty");
+    let options = ConnectionOptions { tls: Some(tenant), ..ConnectionOptions::default() };
+    let record = async {
+        let (client, _) = relay.accept().await.expect("a client connects");
+        record_client(client, UnixStream::connect(server.socket()).await.expect("the server listens")).await
+    };
+    // The relay passes no descriptors on, so the connection ends after the handshakes.
+    let connect = Connection::shm(&relay_path, options, test_deadline());
+    let (_ended, recorded) = in_time(async { tokio::join!(connect, record) }).await;
+    assert!(
+        recorded[1..].windows(7).any(|bytes| bytes == b"HRTHshm"),
+        "the client has completed the handshakes"
+    );
+
+    let mut replay = UnixStream::connect(server.socket()).await.expect("the server listens");
+    replay.write_all(&recorded).await.expect("the socket has space");
+    let mut received = Vec::new();
+    let _reset = in_time(replay.read_to_end(&mut received)).await;
+    assert!(!received.windows(4).any(|bytes| bytes == b"HRTH"), "the server has sent memory");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replayed_connection_stores_nothing() {
     let (service, server, tenant) = start_for_tenant::<Tcp>().await;
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("loopback can be bound");
@@ -156,7 +182,11 @@ async fn a_replayed_connection_stores_nothing() {
         put_all(&connection, put_items([1], 100), test_deadline()).await[0].result.expect("there is space");
         connection.close().await;
     };
-    let ((), recorded) = in_time(async { tokio::join!(put, record_client(&relay, &server.addr)) }).await;
+    let record = async {
+        let (client, _) = relay.accept().await.expect("a client connects");
+        record_client(client, TcpStream::connect(&server.addr).await.expect("the server listens")).await
+    };
+    let ((), recorded) = in_time(async { tokio::join!(put, record) }).await;
     assert_eq!(service.reservations.load(std::sync::atomic::Ordering::Relaxed), 1);
 
     let mut replay = TcpStream::connect(&server.addr).await.expect("the server listens");
@@ -165,12 +195,10 @@ async fn a_replayed_connection_stores_nothing() {
     assert_eq!(service.reservations.load(std::sync::atomic::Ordering::Relaxed), 1);
 }
 
-/// Relays one connection to the server at `address`, and returns all bytes of its client.
-async fn record_client(relay: &TcpListener, address: &str) -> Vec<u8> {
-    let (mut client, _) = relay.accept().await.expect("a client connects");
-    let mut server = TcpStream::connect(address).await.expect("the server listens");
-    let (mut from_client, mut to_client) = client.split();
-    let (mut from_server, mut to_server) = server.split();
+/// Relays one connection to a server, and returns all bytes of its client.
+async fn record_client<S: AsyncRead + AsyncWrite>(client: S, server: S) -> Vec<u8> {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_server, mut to_server) = tokio::io::split(server);
     let record = async {
         let mut recorded = Vec::new();
         while let Ok(len @ 1..) = from_client.read_buf(&mut recorded).await {
@@ -178,7 +206,11 @@ async fn record_client(relay: &TcpListener, address: &str) -> Vec<u8> {
         }
         recorded
     };
-    let (recorded, _ended) = tokio::join!(record, tokio::io::copy(&mut from_server, &mut to_client));
+    let answer = async {
+        let _ended = tokio::io::copy(&mut from_server, &mut to_client).await;
+        to_client.shutdown().await
+    };
+    let (recorded, _ended) = tokio::join!(record, answer);
     recorded
 }
 

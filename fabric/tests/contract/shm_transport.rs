@@ -22,6 +22,12 @@ pub(crate) struct Shm {
     server: tokio::task::JoinHandle<()>,
 }
 
+impl Shm {
+    pub(crate) fn socket(&self) -> std::path::PathBuf {
+        self.folder.path().join("socket")
+    }
+}
+
 impl TestServer for Shm {
     const LEASES_MAX: usize = CONNECTION_LEASES_MAX;
 
@@ -35,9 +41,7 @@ impl TestServer for Shm {
 
     async fn connect_as(&self, tls: Option<Tls>) -> Connection {
         let options = ConnectionOptions { cluster: Some(CLUSTER), tls, ..ConnectionOptions::default() };
-        Connection::shm(&self.folder.path().join("socket"), options, test_deadline())
-            .await
-            .expect("the server is there")
+        Connection::shm(&self.socket(), options, test_deadline()).await.expect("the server is there")
     }
 
     fn shut_down(&self) {

@@ -7,7 +7,7 @@ use super::blocks::{CopyHead, Get, GetBlock, PutBlock};
 use super::error::FrameError;
 use super::fields::{FieldReader, is_valid_block_len};
 
-/// The addresses of both ends of an RDMA connection. An IPv4 address is mapped to IPv6, and a GID is kept as it is.
+/// The GIDs of both ends of an RDMA connection. With RoCE, a GID is an IP address, mapped to IPv6.
 ///
 /// The node states them inside TLS, and the client compares them with its own before it exposes memory. A host that relays
 /// the handshake between the two has a connection of its own to each, so the addresses differ (INV-CALLER).

@@ -49,6 +49,18 @@ impl Config {
         Ok(addresses)
     }
 
+    /// Returns the devices among which the node chooses by itself; `None` if the operator has named its addresses.
+    pub(crate) fn chosen_rdma_devices(&self) -> Option<&RdmaDevices> {
+        let is_choosing = match &self.rdma_listen {
+            RdmaListen::Auto => true,
+            RdmaListen::Off => false,
+            RdmaListen::Addresses(addresses) => {
+                matches!(addresses[..], [address] if address.ip().is_unspecified())
+            }
+        };
+        if is_choosing { Some(&self.rdma_devices) } else { None }
+    }
+
     /// Whether the node looks for NICs by itself: it serves other hosts, and this host has an RDMA device.
     fn finds_nics(&self) -> bool {
         !self.data_listen.ip().is_loopback() && self.rdma_devices != RdmaDevices::Off && has_rdma_device()

@@ -294,7 +294,7 @@ pub(super) const CERTIFICATE_EXPIRING: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "A certificate expires soon",
-    fix: "issue a new certificate, and replace `tls.crt` and `tls.key` in `--tls-dir`; no restart is needed",
+    fix: "run `hearth certs renew` or your own issuer, and replace the changed files in `--tls-dir`; no restart is needed",
 };
 
 pub(super) const ENGINE_EVENTS_DISCONNECTED: FindingKind = FindingKind {

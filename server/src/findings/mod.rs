@@ -15,6 +15,7 @@
 mod catalog;
 mod engines;
 mod observer;
+mod rdma;
 mod rules;
 mod summary;
 mod wear;
@@ -28,6 +29,7 @@ use serde_json::{Value, json};
 pub(crate) use self::catalog::KINDS;
 pub(crate) use self::catalog::{NOT_READY, ROUTER_SILENT};
 pub(crate) use self::observer::{NodeObserver, describe_metrics};
+pub(crate) use self::rdma::RdmaUse;
 pub use self::summary::{StatusAnswer, summarize};
 pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;
 

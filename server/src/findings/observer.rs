@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::catalog::{FindingScope, KINDS};
 use super::engines;
+use super::rdma::RdmaUse;
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
 use crate::pool::{Pool, ReplicationCounters};
@@ -37,8 +38,7 @@ pub(crate) struct NodeObserver {
     pool: Arc<Pool>,
     routing: Routing,
     write_budget_bytes: Option<u64>,
-    /// Why RDMA devices were left unused when the node started.
-    rdma_problems: Vec<String>,
+    rdma_use: Arc<RdmaUse>,
     started_at: Instant,
     samples: Mutex<RecentSamples>,
 }
@@ -53,6 +53,7 @@ struct RecentSamples {
     /// When `corrupt_blocks` has last grown.
     corrupted_at: Option<Instant>,
     disconnected_engines: Vec<String>,
+    rdma_problems: Vec<String>,
 }
 
 impl NodeObserver {
@@ -63,8 +64,9 @@ impl NodeObserver {
         pool: Arc<Pool>,
         routing: Routing,
         write_budget_bytes: Option<u64>,
-        rdma_problems: Vec<String>,
+        rdma_use: RdmaUse,
     ) -> Self {
+        let samples = RecentSamples { rdma_problems: rdma_use.problems(), ..RecentSamples::default() };
         Self {
             cluster,
             store,
@@ -72,9 +74,9 @@ impl NodeObserver {
             pool,
             routing,
             write_budget_bytes,
-            rdma_problems,
+            rdma_use: Arc::new(rdma_use),
             started_at: Instant::now(),
-            samples: Mutex::default(),
+            samples: Mutex::new(samples),
         }
     }
 
@@ -84,6 +86,10 @@ impl NodeObserver {
         loop {
             let disconnected_engines = self.routing.disconnected_engines().await;
             self.record_sample(disconnected_engines);
+            let rdma_use = Arc::clone(&self.rdma_use);
+            if let Ok(problems) = tokio::task::spawn_blocking(move || rdma_use.problems()).await {
+                self.samples.lock().rdma_problems = problems;
+            }
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
@@ -172,6 +178,7 @@ impl NodeObserver {
         let is_corruption_recent = samples.corrupted_at.is_some_and(|at| at.elapsed() < CORRUPTION_LIFETIME);
         let corrupt_blocks = if is_corruption_recent { stats.corrupt_blocks } else { 0 };
         let disconnected_engines = samples.disconnected_engines.clone();
+        let rdma_problems = samples.rdma_problems.clone();
         // The lock is released here, because `wear` below takes it too.
         drop(samples);
 
@@ -190,7 +197,7 @@ impl NodeObserver {
             wear: self.wear(&stats),
             under_replicated_blocks: self.replication.under_replicated_blocks.value(),
             slow_nodes: slow_nodes.collect(),
-            rdma_problems: self.rdma_problems.clone(),
+            rdma_problems,
             certificate_problem: cluster.tls().and_then(Tls::problem),
             certificate_validity: cluster.tls().map(remaining_validity),
             disconnected_engines,

@@ -40,7 +40,7 @@ use self::listeners::{BlockListeners, Listeners};
 pub use self::memory::{MemoryPlan, MemoryShortage, SystemMemory};
 use self::store_adapters::{DirectoryCopies, StoreKeeper, StoreSource};
 use crate::config::Config;
-use crate::findings::NodeObserver;
+use crate::findings::{NodeObserver, RdmaUse};
 use crate::peers::OwnRails;
 use crate::pool::drain::PutAdmission;
 use crate::pool::purge::{DISK_TIER_FOLDER, Purger, read_mark};
@@ -223,7 +223,11 @@ impl Node {
             Arc::clone(&pool),
             frontend.routing.clone(),
             config.write_budget_bytes,
-            std::mem::take(&mut listeners.blocks.rdma_problems.0),
+            RdmaUse::new(
+                &config,
+                std::mem::take(&mut listeners.blocks.rdma_problems.0),
+                addresses.rdma.as_deref(),
+            ),
         ));
         frontend.health.set_open(&store, &cluster, pool.counters(), &pool, &observer);
         frontend.access.set_cluster(&cluster);

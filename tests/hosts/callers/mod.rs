@@ -153,3 +153,21 @@ async fn a_node_that_cannot_use_its_nics_serves_over_tcp_and_names_the_fix() {
         assert!(report.bytes_by_path.keys().eq(["tcp"]), "{report:?}");
     }
 }
+
+#[tokio::test]
+async fn a_nic_whose_link_comes_up_after_the_start_is_a_finding() {
+    let fabric = FakeFabric::default();
+    let host = fabric.add_host("node", HostKind::H100InfiniBand.describe(1));
+    host.set_link("mlx5_3", false);
+    let node = start_with_settings(&host, &settings_of_guide()).await;
+    assert_eq!(unused_rdma(&node).await, None);
+
+    host.set_link("mlx5_3", true);
+    let is_reported = async || unused_rdma(&node).await.is_some();
+    let timeout = hearth_proto::limits::RDMA_PORTS_AGE_MAX + TIMEOUT;
+    hearth_harness::TestCluster::wait_until("the node reports the NIC", timeout, is_reported)
+        .await
+        .expect("a finding");
+    let facts = unused_rdma(&node).await.expect("the finding stays");
+    assert!(facts.starts_with("mlx5_3 had no link"), "{facts}");
+}

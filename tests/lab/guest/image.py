@@ -53,7 +53,7 @@ def unpack(layer: Path, folder: Path, user: int) -> None:
 
 def hearth(role: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Runs the image's command line as root, with the certificate in the folder `role`."""
-    variables = {"HEARTH_ADDR": "127.0.0.1:7400", "HEARTH_TLS_DIR": f"/tmp/{role}", "HEARTH_RDMA": "10.8.0.1"}
+    variables = {"HEARTH_ADDR": "127.0.0.1:7400", "HEARTH_TLS_DIR": f"/tmp/{role}", "HEARTH_RDMA": "10.8.0.1,10.9.0.1"}
     command = ["chroot", ROOT, "/usr/bin/hearth", "--deadline-ms=30000", *arguments]
     return subprocess.run(command, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 

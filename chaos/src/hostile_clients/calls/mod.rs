@@ -1,12 +1,14 @@
 //! Extreme values and floods for every call in the table of permissions, from every role, beside normal traffic (INV-BOUND).
 //!
 //! The calls come from the table, and the fields of gRPC requests from the protobuf sources, so a new call or field is
-//! attacked without a change here. The bodies of HTTP requests are listed in `requests.rs`.
+//! attacked without a change here. The bodies of HTTP requests are listed in `requests.rs`, and the frames of the block
+//! port in `frames.rs`.
 //!
 //! The attacker lacks the epoch of the cluster, so the calls of Raft refuse its messages at their first check. The tests of
 //! `hearth-cluster` forge such messages.
 
 mod caller;
+mod frames;
 mod requests;
 mod schema;
 
@@ -95,9 +97,16 @@ async fn attack_node(flood_requests: usize) -> anyhow::Result<CallAttackResult> 
         attackers.push(RoleAttacker::new(&node, role)?);
     }
 
+    // On the block port, each other role has the rights of one of these, or none.
+    let mut block_ports = Vec::new();
+    for role in ["node", "namespace/greedy"] {
+        block_ports.push(node.address(TargetPort::Blocks, node.certificate(role)?));
+    }
+
     let done = CancellationToken::new();
     let attacks = async {
-        let floods = attack_calls(&mut attackers, &ids, flood_requests).await;
+        let extreme_frames = join_all(block_ports.iter().map(frames::send_extremes));
+        let (floods, _) = tokio::join!(attack_calls(&mut attackers, &ids, flood_requests), extreme_frames);
         done.cancel();
         floods
     };

@@ -12,7 +12,8 @@ use x509_parser::prelude::X509Certificate;
 
 use super::finding::Finding;
 
-const RENEW: &str = "issue a new certificate, and replace tls.crt and tls.key; no restart is needed";
+const RENEW: &str =
+    "run `hearth certs renew` or your own issuer, and replace the changed files; no restart is needed";
 
 /// The program that uses a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +81,7 @@ impl CertificateFacts {
         {
             let message =
                 format!("the authority in {dir}/ca.crt expires in {}", format_remaining(expires_at, now));
-            let fix = "add a new authority to ca.crt on all hosts, then issue new certificates with it";
+            let fix = "add a new authority to ca.crt on all hosts (`hearth certs trust`), then issue new certificates with it";
             return Finding::warning("certificates", message, fix);
         }
         Finding::ok("certificates", message)

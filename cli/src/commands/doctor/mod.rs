@@ -225,6 +225,9 @@ impl Examination {
         }
 
         if let Some(node) = node {
+            if std::env::var_os(hearth_fabric::SOCKET_DIR_VARIABLE).is_none() {
+                client_config.socket_dir.clone_from(&node.config.socket_dir);
+            }
             let seeds = SeedFacts::gather(&node.config, &client_config, node.is_running).await;
             self.findings.extend(seeds.finding(&node.config));
             if connection.addr.is_empty() {

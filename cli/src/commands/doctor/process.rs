@@ -102,7 +102,9 @@ impl ProcessFacts {
         let limit = format_bytes(self.locked_bytes);
         Finding::warning(
             "locked-memory",
-            format!("the node may lock {limit} but needs {needed} to register its memory, so RDMA fails"),
+            format!(
+                "the node may lock {limit} but needs {needed} or more to register its memory, so RDMA fails"
+            ),
             "set LimitMEMLOCK=infinity in the systemd unit, `--ulimit memlock=-1` for a container, or `memlock` in \
              /etc/security/limits.conf",
         )

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::mem::zeroed;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
 use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
@@ -368,6 +368,18 @@ impl CmId {
         let id = unsafe { self.raw.as_ref() };
         // SAFETY: reading a union needs an initialised member, as in `peer_address`.
         socket_address(unsafe { id.route.addr.src_addr_union.src_storage })
+    }
+
+    /// Returns the local GID and that of the peer, between which the packets travel; `None` if the device has no such route,
+    /// as with iWARP. Unlike [`Self::peer_address`], the peer cannot state a false one and still receive packets.
+    pub(crate) fn route_gids(&self) -> Option<[IpAddr; 2]> {
+        // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
+        let route = NonNull::new(unsafe { self.raw.as_ref() }.route.path_rec)?;
+        // SAFETY: `as_ref` needs a valid pointer. The library keeps the route until the id is destroyed.
+        let route = unsafe { route.as_ref() };
+        // SAFETY: reading a union needs an initialised member. This one covers all bytes of a GID.
+        let gids = [route.sgid, route.dgid].map(|gid| IpAddr::from(unsafe { gid.raw }));
+        if gids.iter().any(IpAddr::is_unspecified) { None } else { Some(gids) }
     }
 
     /// Whether the addresses of the id are GIDs.

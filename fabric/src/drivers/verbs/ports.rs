@@ -15,8 +15,9 @@ use parking_lot::Mutex;
 
 use crate::topology::Locality;
 
-/// The entries of a port's GID table that are searched for network interfaces. The kernel fills the table from its start.
-const GIDS_MAX: usize = 32;
+/// The entries of a port's GID table that are always searched. Reading all 256 takes milliseconds, so the rest is searched
+/// only if these have no address of this process.
+const GIDS_MIN: usize = 32;
 /// The entries of a port's table of partition keys that are searched. The subnet manager fills the table from its start.
 const PARTITION_KEYS_MAX: usize = 16;
 /// The variable in which operators choose the index of the partition key for NCCL.
@@ -93,7 +94,7 @@ impl RdmaPort {
         Self::all().iter().find(|port| port.has_address(address)).cloned()
     }
 
-    fn has_address(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_address(&self, address: IpAddr) -> bool {
         self.gid() == Some(address) || self.ip_addresses.iter().any(|own| own.ip == address)
     }
 
@@ -232,8 +233,17 @@ fn ip_addresses_of(device: &Path, port: &Path, interfaces: &[Interface]) -> Vec<
     for folder in entries(&device.join("device/net")) {
         interface_names.push(name_of(&folder));
     }
-    for index in 0..GIDS_MAX {
-        interface_names.push(read_line(&port.join(format!("gid_attrs/ndevs/{index}"))));
+    // The pods of a host share the table, so the entries of one pod may be anywhere in it.
+    let table = port.join("gid_attrs/ndevs");
+    let mut has_own_entry = false;
+    for index in 0..entries(&table).len() {
+        if has_own_entry && index >= GIDS_MIN {
+            break;
+        }
+        let name = read_line(&table.join(index.to_string()));
+        let is_own = interfaces.iter().any(|interface| interface.name == name && !interface.is_link_local());
+        has_own_entry |= is_own && index < GIDS_MIN;
+        interface_names.push(name);
     }
 
     let mut addresses = Vec::new();

@@ -217,8 +217,12 @@ impl QueuePair {
 
     /// Returns the addresses of both ends; `None` before the connection manager knows them.
     pub(crate) fn ends(&self) -> Option<RdmaEnds> {
-        let local = self.id.local_address()?;
-        let peer = self.id.peer_address()?;
+        let mut local = self.id.local_address()?;
+        let mut peer = self.id.peer_address()?;
+        if let Some([local_gid, peer_gid]) = self.id.route_gids() {
+            local.set_ip(local_gid);
+            peer.set_ip(peer_gid);
+        }
         match self.end {
             ConnectionEnd::Connecting => Some(RdmaEnds::new(local.ip(), peer)),
             ConnectionEnd::Accepting => Some(RdmaEnds::new(peer.ip(), local)),

@@ -13,7 +13,7 @@ use crate::shm::{LeaseReturns, LeasedBytes};
 fn arena() -> Arc<Mapping> {
     let len = 2 * LEASED_ARENA_DIVISOR * SECTOR_BYTES;
     let (memory, _memfd) =
-        Mapping::create("test-arena", len, rustix::fs::SealFlags::empty()).expect("there is memory");
+        Mapping::create("test-arena", len, rustix::fs::SealFlags::SEAL).expect("there is memory");
     Arc::new(memory)
 }
 

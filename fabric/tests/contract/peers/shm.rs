@@ -132,13 +132,6 @@ fn lingering_socket() -> [std::net::TcpStream; 2] {
     [socket, peer]
 }
 
-fn connect_without_waiting(path: &std::path::Path) -> std::io::Result<socket2::Socket> {
-    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
-    socket.set_nonblocking(true)?;
-    socket.connect(&socket2::SockAddr::unix(path)?)?;
-    Ok(socket)
-}
-
 /// The server shares the only thread of the test. It therefore holds the last reference to each socket, and would stop the
 /// test if it closed one.
 #[tokio::test]
@@ -192,19 +185,19 @@ async fn descriptors_that_do_not_close_block_no_connection() {
     }
     server.connect_and_handshake(&memory).await;
 
-    // A flood fills the queue of descriptors. Clients are then refused at once, so that they can use the network.
-    in_time(async {
-        while let Ok(stream) = connect_without_waiting(&server.socket()) {
-            send_descriptors(&stream, &preface, &[memory.as_fd()], SendFlags::empty());
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
-    drop(peers);
-    while in_time(UnixStream::connect(server.socket())).await.is_err() {
-        assert!(began.elapsed() < 2 * TEST_TIMEOUT, "the server does not recover");
-        tokio::task::yield_now().await;
+    // More suspect connections than the closer's queue holds. They pass only if it gets past the sockets above.
+    for _ in 0..600 {
+        let mut stream = loop {
+            assert!(began.elapsed() < TEST_TIMEOUT, "the listener stays paused");
+            match UnixStream::connect(server.socket()).await {
+                Ok(stream) => break stream,
+                Err(_is_paused) => tokio::task::yield_now().await,
+            }
+        };
+        send_descriptors(&stream, &preface, &[memory.as_fd()], SendFlags::empty());
+        let _reset = in_time(stream.read_to_end(&mut Vec::new())).await;
     }
+    drop(peers);
     server.finish().await;
 }
 

@@ -1,5 +1,7 @@
 //! The channel between the two devices of the test lab (`make test-lab`), r0 and r1, which are the ends of a cable.
 
+mod hostile;
+
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::panic::Location;
@@ -26,18 +28,18 @@ use crate::transport::GetItem;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-pub(super) fn server() -> SocketAddr {
+fn server() -> SocketAddr {
     "10.8.0.2:7401".parse().expect("this is an address")
 }
 
-pub(super) fn client_address() -> SocketAddr {
+fn client_address() -> SocketAddr {
     "10.8.0.1:0".parse().expect("this is an address")
 }
 
 /// The memory of all clients.
 static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
 
-pub(super) async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
+async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
     let id = resolve(address, Some(client_address()), RdmaClass::default()).await?;
     connect(id, MEMORY.device_at(client_address())?.domain(), CLUSTER).await
 }

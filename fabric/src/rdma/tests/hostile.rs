@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::tests::{client_address, connect_client, server};
-use super::{CHANNEL_BYTES, RdmaChannel, RdmaListener, rdma_message_bytes_max};
+use super::{client_address, connect_client, server};
 use crate::authority::certificates;
 use crate::connection::transports::rdma::split;
 use crate::connection::{ReadHalf, WriteHalf};
 use crate::drivers::verbs::ProtectionDomain;
+use crate::rdma::{CHANNEL_BYTES, RdmaChannel, RdmaListener, rdma_message_bytes_max};
 use crate::support::{CLUSTER, MemoryService, TEST_TIMEOUT, in_time, rdma_options, test_deadline};
 use crate::{
     BlockService, ConnectError, Connection, ConnectionOptions, ConnectionTimeouts, serve_rdma, serve_tcp,
