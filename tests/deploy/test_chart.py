@@ -134,7 +134,9 @@ def test_hearthd_knows_all_variables_and_settings(hearthd: Path, tmp_path: Path)
     assert [key for key in settings if f" --{key.replace('_', '-')} " not in usage] == []
     assert [key for key in settings if key not in (CHART / "values.yaml").read_text()] == []
     (file := tmp_path / "hearthd.toml").write_text(manifests["ConfigMap", "hearth"]["data"]["hearthd.toml"])
-    printed = subprocess.check_output([hearthd, "--config", file, "--data-dir", tmp_path, "--print-config"], text=True)
+    # The pod has its certificates from a secret.
+    command = [hearthd, "--config", file, "--data-dir", tmp_path, "--insecure", "--print-config"]
+    printed = subprocess.check_output(command, text=True)
     assert "remove_down_after_s = 8640000" in printed
 
 

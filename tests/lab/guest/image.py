@@ -16,6 +16,7 @@ from pathlib import Path
 ROOT = Path("/run/image")
 MEMLOCK_BYTES = 8 << 20
 """The limit of locked memory that container runtimes usually have."""
+PROBE_COMMAND = ("fabric", "probe", "--blocks=2", "--block-bytes=128KiB")
 START_TIMEOUT_S = 300
 CAPABILITY_NUMBERS = {"IPC_LOCK": 14}
 """Source: capabilities(7)."""
@@ -86,7 +87,9 @@ def probe_node(context: dict) -> tuple[str, str]:
             assert node.poll() is None and time.monotonic() < deadline, created.stdout
         while " up " not in hearth("operator", "nodes").stdout:
             assert time.monotonic() < deadline, "the node is not up"
-        probe = hearth("team-a", "fabric", "probe", "--blocks=2", "--block-bytes=128KiB")
+        # In the emulator, a handshake with a node that has just started may exceed the client's limit for connecting.
+        while "no connection in time" in (probe := hearth("team-a", *PROBE_COMMAND)).stdout:
+            assert time.monotonic() < deadline, probe.stdout
         print(probe.stdout)
         assert probe.returncode == 0
         return probe.stdout, hearth("operator", "doctor", "--only", "cluster").stdout

@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +16,8 @@ use crate::drivers::verbs::ProtectionDomain;
 use crate::rdma::{CHANNEL_BYTES, RdmaChannel, RdmaListener, rdma_message_bytes_max};
 use crate::support::{CLUSTER, MemoryService, TEST_TIMEOUT, in_time, rdma_options, test_deadline};
 use crate::{
-    BlockService, ConnectError, Connection, ConnectionOptions, ConnectionTimeouts, serve_rdma, serve_tcp,
+    BlockService, ConnectError, Connection, ConnectionOptions, ConnectionTimeouts, serve_rdma,
+    serve_tcp_with_timeouts,
 };
 
 /// Returns a service with TLS, and the options of its tenant.
@@ -24,6 +26,11 @@ fn service_and_tenant() -> (Arc<MemoryService>, ConnectionOptions) {
     let service = Arc::new(MemoryService::default());
     service.tls.get_or_init(|| node);
     (service, ConnectionOptions { tls: Some(tenant), ..rdma_options() })
+}
+
+/// Returns timeouts with which no handshake of a test expires.
+fn long_timeouts() -> ConnectionTimeouts {
+    ConnectionTimeouts { handshake: 10 * TEST_TIMEOUT, ..ConnectionTimeouts::default() }
 }
 
 async fn connect_tenant(options: ConnectionOptions) -> Result<Connection, ConnectError> {
@@ -73,14 +80,19 @@ async fn a_host_that_relays_the_handshake_is_refused() {
     let (service, tenant) = service_and_tenant();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback can be bound");
     let address = listener.local_addr().expect("it is bound");
-    tokio::spawn(serve_tcp(listener, Arc::clone(&service), CancellationToken::new()));
+    tokio::spawn(serve_tcp_with_timeouts(
+        listener,
+        Arc::clone(&service),
+        CancellationToken::new(),
+        long_timeouts(),
+    ));
     let (input, output) = TcpStream::connect(address).await.expect("the node listens").into_split();
     let error = relay(tenant.clone(), input, output).await;
     assert!(error.contains("to 10.8.0.2:7401, but the node sees another transport"), "{error}");
 
     let address = "10.8.0.2:7402".parse().expect("this is an address");
     let listener = RdmaListener::bind(address).expect("the lab has RDMA");
-    tokio::spawn(serve_rdma(listener, service, CancellationToken::new(), ConnectionTimeouts::default()));
+    tokio::spawn(serve_rdma(listener, service, CancellationToken::new(), long_timeouts()));
     let (input, output) = start(&connect_client(address).await.expect("the node listens"));
     let error = relay(tenant, input, output).await;
     assert!(error.contains("but the node sees one from 10.8.0.1 to 10.8.0.2:7402"), "{error}");
@@ -105,8 +117,10 @@ async fn silent_peers_lock_no_more_than_the_budget_and_keep_no_tenant_out() {
     let arena_bytes = service.arena().expect("it has one").len as u64;
     let channel_count_max = rdma_message_bytes_max(arena_bytes) as usize / CHANNEL_BYTES;
     let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
-    let timeouts = ConnectionTimeouts { handshake: 10 * TEST_TIMEOUT, ..ConnectionTimeouts::default() };
-    tokio::spawn(serve_rdma(listener, service, CancellationToken::new(), timeouts));
+    tokio::spawn(serve_rdma(listener, service, CancellationToken::new(), long_timeouts()));
+    // Each end of a connection has three descriptors.
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).expect("the hard limit stays");
 
     let mut silent_peers = Vec::new();
     for _ in 0..=channel_count_max {
