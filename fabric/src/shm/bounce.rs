@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::BLOCK_BYTES_MAX;
+use parking_lot::Mutex;
 use rustix::fs::{SealFlags, fcntl_add_seals, fcntl_get_seals};
 use rustix::param::page_size;
 
@@ -22,7 +23,7 @@ use super::staging::{StagingBuf, StagingMemory};
 
 /// Size of a buffer, into which every block fits.
 const BUFFER_BYTES: usize = BLOCK_BYTES_MAX;
-/// How long after the previous copy a block waits for space. A client that reads returns a lease within milliseconds. One
+/// How long after the previous one a block waits for space. A client that reads returns a lease within milliseconds. One
 /// that keeps its blocks in place receives further blocks through the socket.
 const SPACE_WAIT: Duration = Duration::from_millis(50);
 /// The byte with which a tenant fills its buffer.
@@ -44,21 +45,29 @@ pub(super) struct BounceBuffer {
     memory: Arc<StagingMemory>,
     /// Length of the buffer's start whose pages are known to exist, in bytes.
     allocated_bytes: usize,
-    /// When the last block was copied.
-    copied_at: Option<Instant>,
+    /// When the last block has got its space.
+    reserved_at: Option<Instant>,
 }
 
-/// A block in a bounce buffer. Dropping it frees its space.
-pub(super) struct BouncedBlock {
+/// The space of a block in a bounce buffer. It is free again when all clones were dropped.
+#[derive(Clone)]
+pub(super) struct BounceSpace {
     /// Offset in the buffer, in bytes.
     pub(super) offset: usize,
-    _space: StagingBuf,
+    bytes: Arc<Mutex<StagingBuf>>,
+}
+
+impl BounceSpace {
+    /// Copies the block, which has the length of this space.
+    pub(super) fn fill(&self, block: &[u8]) {
+        self.bytes.lock().as_mut().copy_from_slice(block);
+    }
 }
 
 impl BounceBuffer {
     pub(super) fn new() -> io::Result<Self> {
         let memory = StagingMemory::open_to_seals(BUFFER_BYTES)?;
-        Ok(Self { memory, allocated_bytes: 0, copied_at: None })
+        Ok(Self { memory, allocated_bytes: 0, reserved_at: None })
     }
 
     /// Returns the descriptor by which the tenant maps the buffer.
@@ -66,12 +75,12 @@ impl BounceBuffer {
         self.memory.memfd()
     }
 
-    /// Copies a block into the buffer. Returns `None` if the buffer has no space for it, or if the tenant has not allocated
+    /// Reserves space for a block of `len` bytes. Returns `None` if the buffer has none, or if the tenant has not allocated
     /// the pages of that space yet.
-    pub(super) fn copy(&mut self, block: &[u8]) -> Option<BouncedBlock> {
-        let mut space = self.memory.try_allocate(block.len())?;
+    pub(super) fn reserve(&mut self, len: usize) -> Option<BounceSpace> {
+        let space = self.memory.try_allocate(len)?;
         let offset = self.memory.offset_of(space.as_ref()).expect("the space is a part of the buffer");
-        let end = (offset + block.len()).next_multiple_of(CHUNK_BYTES);
+        let end = (offset + len).next_multiple_of(CHUNK_BYTES);
         if end > self.allocated_bytes {
             if !self.has_marks(self.allocated_bytes..end) {
                 return None;
@@ -79,9 +88,8 @@ impl BounceBuffer {
             self.allocated_bytes = end;
         }
 
-        space.as_mut().copy_from_slice(block);
-        self.copied_at = Some(Instant::now());
-        Some(BouncedBlock { offset, _space: space })
+        self.reserved_at = Some(Instant::now());
+        Some(BounceSpace { offset, bytes: Arc::new(Mutex::new(space)) })
     }
 
     /// Whether the tenant has sealed the buffer, and has marked each page in these whole chunks.
@@ -105,7 +113,7 @@ impl BounceBuffer {
 
     /// Returns until when a block of `len` bytes should wait for space; `None` if it fits, or has waited long enough.
     pub(super) fn wait_for_space_until(&self, len: usize, now: Instant) -> Option<Instant> {
-        let wait_end = self.copied_at? + SPACE_WAIT;
+        let wait_end = self.reserved_at? + SPACE_WAIT;
         if wait_end <= now || self.memory.try_allocate(len).is_some() {
             return None;
         }
@@ -125,9 +133,9 @@ mod tests {
     fn a_tenant_cannot_make_the_node_allocate_pages() {
         let mut buffer = BounceBuffer::new().expect("there is memory");
         rustix::io::pwrite(buffer.memfd(), &[MARK; CHUNK_BYTES], 0).expect("it is not sealed");
-        assert!(buffer.copy(b"block").is_none(), "the tenant could still free the page");
+        assert!(buffer.reserve(5).is_none(), "the tenant could still free the page");
         fcntl_add_seals(buffer.memfd(), SealFlags::FUTURE_WRITE).expect("it is open to seals");
-        assert!(buffer.copy(&[7; CHUNK_BYTES + 1]).is_none());
+        assert!(buffer.reserve(CHUNK_BYTES + 1).is_none());
         assert!(
             fstat(buffer.memfd()).expect("it is open").st_blocks <= 4_096,
             "at most the tenant's huge page"
@@ -141,11 +149,11 @@ mod tests {
                 .expect("it is mapped")
                 .ends_with(&[0; CHUNK_BYTES])
         );
-        assert!(buffer.copy(&[7; CHUNK_BYTES + 1]).is_none());
+        assert!(buffer.reserve(CHUNK_BYTES + 1).is_none());
 
         let mut buffer = BounceBuffer::new().expect("there is memory");
         mark_pages(buffer.memfd()).expect("there is memory");
-        assert!(buffer.copy(&vec![7; BUFFER_BYTES]).is_some());
+        assert!(buffer.reserve(BUFFER_BYTES).is_some());
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         assert_eq!(fallocate(buffer.memfd(), hole, 0, BUFFER_BYTES as u64), Err(Errno::PERM));
         assert_eq!(rustix::fs::ftruncate(buffer.memfd(), 0), Err(Errno::PERM));
@@ -156,7 +164,7 @@ mod tests {
         let mut buffer = BounceBuffer::new().expect("there is memory");
         mark_pages(buffer.memfd()).expect("there is memory");
         let before = Instant::now();
-        let first = buffer.copy(b"block").expect("the buffer is empty");
+        let first = buffer.reserve(5).expect("the buffer is empty");
         assert_eq!(buffer.wait_for_space_until(100, before), None);
         let wait_end = buffer.wait_for_space_until(BUFFER_BYTES, before).expect("the block does not fit");
         assert_eq!(buffer.wait_for_space_until(BUFFER_BYTES, wait_end), None);

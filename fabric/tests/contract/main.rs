@@ -252,3 +252,17 @@ async fn shared_memory_leases_are_bounded_and_end_with_the_client() {
 async fn clients_unmap_the_arena_of_a_stopped_node() {
     in_time(shm_transport::the_arena_of_a_stopped_node_is_unmapped()).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn one_connection_verifies_as_many_blocks_at_once_as_there_are_threads() {
+    use support::{Fault, get_all, get_items, key, payload};
+
+    let fixture = Fixture::<Shm>::start().await;
+    for number in 0..16 {
+        fixture.service.store(key(number), payload(number, 100));
+        fixture.service.fault(key(number), Fault::SlowChecksum(8));
+    }
+    let got = get_all(&fixture.connection, get_items(0..16, 100), test_deadline()).await;
+    assert_eq!(fixture.service.waiting.peak(), 8);
+    assert!(got.iter().all(|block| block.result.is_ok()));
+}

@@ -37,6 +37,8 @@ pub enum Fault {
     Fails(BlockStatus),
     /// Waits for a permit of the gate, at get and at put.
     Waits(Arc<Semaphore>),
+    /// Waits for the disk, and then occupies its thread with a checksum that lasts until this many run at once.
+    SlowChecksum(usize),
 }
 
 /// Counts objects that are in use, and their largest number.
@@ -243,6 +245,17 @@ impl MemoryService {
             Some(Fault::Waits(gate)) => {
                 let _waits = self.waiting.acquire();
                 gate.acquire().await.expect("gates stay open").forget();
+                Ok(())
+            }
+            Some(Fault::SlowChecksum(count)) => {
+                // Like a read from a disk, this is completed by a thread outside the runtime.
+                let read = || std::thread::sleep(Duration::from_millis(20));
+                tokio::task::spawn_blocking(read).await.expect("sleeping does not panic");
+                let _verifies = self.waiting.acquire();
+                let deadline = Instant::now() + TEST_TIMEOUT / 4;
+                while self.waiting.peak() < *count && Instant::now() < deadline {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
                 Ok(())
             }
             _ => Ok(()),

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use super::state::SharedState;
+use crate::buffer::BlockBuf;
+use crate::connection::io::parallel::PARALLEL_BYTES_MIN;
 use crate::gpu::{ArrivedBlock, GpuPath, GpuTarget};
 use crate::session::IncomingBlock;
 
@@ -80,6 +82,27 @@ impl DeliveryBatch {
     fn return_leases(&mut self, state: &SharedState) {
         self.leased_bytes = 0;
         state.returns.release();
+    }
+}
+
+/// Completes a block with `copy`, which fills its buffer and returns the checksum, or `None` if no caller awaits it. A long
+/// block is copied in a task of its own, which ends with that copy.
+pub(super) fn deliver_to_host(
+    state: &Arc<SharedState>,
+    mut incoming: IncomingBlock,
+    copy: impl FnOnce(&mut BlockBuf) -> Option<u32> + Send + 'static,
+) {
+    let is_long = incoming.payload_len() >= PARALLEL_BYTES_MIN;
+    let state = Arc::clone(state);
+    let deliver = move || {
+        if let Some(crc32) = copy(incoming.buffer()) {
+            state.session().finish_block(incoming, crc32);
+        }
+    };
+    if is_long {
+        tokio::spawn(async move { deliver() });
+    } else {
+        deliver();
     }
 }
 

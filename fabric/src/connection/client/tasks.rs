@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::FuturesOrdered;
+use futures::{FutureExt, StreamExt};
 use hearth_proto::frame::{
     BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, LeasedBlock, OfferBlock, PlacedBlock, PutBlock,
     PutStored, ReceivedBytes,
@@ -13,11 +16,12 @@ use hearth_proto::frame::{
 use hearth_proto::limits::RECEIVED_BYTES_STEP;
 use tokio::sync::mpsc;
 
-use super::delivery::{DeliveryBatch, deliver_to_gpu};
+use super::delivery::{DeliveryBatch, deliver_to_gpu, deliver_to_host};
 use super::put_job::{OutgoingBlock, PutJob};
 use super::state::{ClientCommand, SharedState};
 use crate::buffer::TransitMemory;
 use crate::connection::frame_reader::FrameReader;
+use crate::connection::io::parallel::{PARALLEL_BYTES_MIN, process_bytes};
 use crate::connection::io::tls::MaybeTlsOutput;
 use crate::connection::{ConnectionError, ReadHalf, WriteBatch, WriteHalf};
 use crate::copy_crc32;
@@ -232,10 +236,8 @@ fn receive_placed_block(
             deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), path);
         }
         (TransitMemory::Staged(staged), None) => {
-            let payload = &staged.as_ref()[..incoming.payload_len()];
-            if let Some(crc32) = incoming.buffer().copy_from(payload) {
-                state.session().finish_block(incoming, crc32);
-            }
+            let len = incoming.payload_len();
+            deliver_to_host(state, incoming, move |buffer| buffer.copy_from(&staged.as_ref()[..len]));
         }
         (TransitMemory::InRing(_), None) => return Err(ConnectionError::Unexpected),
     }
@@ -268,9 +270,13 @@ fn receive_leased_block(
         return Ok(());
     }
 
-    delivery.hold_lease(state, incoming.payload_len());
     // The block is dropped if its lease has ended or the engine has revoked its memory. A lease lasts longer than the
     // deadline of its get, so no caller awaits the block after the lease.
+    if incoming.payload_len() >= PARALLEL_BYTES_MIN {
+        deliver_to_host(state, incoming, move |buffer| bytes.deliver(buffer));
+        return Ok(());
+    }
+    delivery.hold_lease(state, incoming.payload_len());
     if let Some(crc32) = bytes.deliver(incoming.buffer()) {
         delivery.push(incoming, crc32);
     }
@@ -295,6 +301,8 @@ pub(super) async fn run_writer(
         puts: VecDeque::new(),
         is_durable_turn: false,
         unstaged_block: None,
+        preparing: FuturesOrdered::new(),
+        preparing_max: tokio::runtime::Handle::current().metrics().num_workers(),
     };
     let result = tokio::select! {
         biased;
@@ -318,6 +326,10 @@ struct RequestWriter<'a> {
     is_durable_turn: bool,
     /// A block that waits for staging memory, and holds back all other blocks.
     unstaged_block: Option<OutgoingBlock>,
+    /// The blocks that are being copied to staging memory or checksummed, in the order in which they are sent.
+    preparing: FuturesOrdered<BoxFuture<'static, OutgoingBlock>>,
+    /// One block for each thread.
+    preparing_max: usize,
 }
 
 impl RequestWriter<'_> {
@@ -329,9 +341,10 @@ impl RequestWriter<'_> {
         commands: &mut mpsc::Receiver<ClientCommand>,
     ) -> Result<(), ConnectionError> {
         loop {
-            // Without a block that can be sent at once, the task waits for a command, for staging memory, or for the
-            // window of durable puts.
-            let has_block_to_send = !self.puts.is_empty() && self.unstaged_block.is_none();
+            // Without a block that can be sent at once, the task waits for a command, for staging memory, for a prepared
+            // block, or for the window of durable puts.
+            let may_take_block = self.may_take_block();
+            let has_block_to_send = !self.puts.is_empty() && may_take_block;
             if !has_block_to_send {
                 tokio::select! {
                     biased;
@@ -340,11 +353,11 @@ impl RequestWriter<'_> {
                         None => return Ok(()),
                     },
                     Some(staged) = wait_for_staging(self.state, self.unstaged_block.as_ref()) => {
-                        let mut block = self.unstaged_block.take().expect("the memory is for that block");
-                        stage(&mut block.item, staged);
-                        self.push_block(block, Instant::now());
+                        let block = self.unstaged_block.take().expect("the memory is for that block");
+                        self.prepare(block, Some(staged));
                     }
-                    () = wait_for_durable_block(self.state), if self.unstaged_block.is_none() => {}
+                    Some(block) = self.preparing.next(), if !self.preparing.is_empty() => self.push_frame_of(block),
+                    () = wait_for_durable_block(self.state), if may_take_block => {}
                 }
             }
 
@@ -354,11 +367,7 @@ impl RequestWriter<'_> {
                 self.handle_command(command);
             }
 
-            while self.may_add_block() {
-                let now = Instant::now();
-                let Some(block) = self.next_block(now) else { break };
-                self.push_block(block, now);
-            }
+            self.add_blocks();
 
             self.batch.write(socket, self.stall).await?;
         }
@@ -396,11 +405,23 @@ impl RequestWriter<'_> {
         }
     }
 
-    /// Whether another block may join the batch before it is written.
-    fn may_add_block(&self) -> bool {
-        self.unstaged_block.is_none()
-            && !self.batch.is_full()
-            && self.batch.payload_bytes() < CHECKSUM_AHEAD_BYTES
+    /// Fills the batch with the blocks that are prepared, and starts to prepare further ones.
+    fn add_blocks(&mut self) {
+        while !self.batch.is_full() && self.batch.payload_bytes() < CHECKSUM_AHEAD_BYTES {
+            if let Some(Some(block)) = self.preparing.next().now_or_never() {
+                self.push_frame_of(block);
+            } else if self.may_take_block()
+                && let Some(block) = self.next_block(Instant::now())
+            {
+                self.take_block(block);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn may_take_block(&self) -> bool {
+        self.unstaged_block.is_none() && self.preparing.len() < self.preparing_max
     }
 
     /// Takes the next block to send. Durable puts and the others take turns, as long as both have blocks.
@@ -429,61 +450,74 @@ impl RequestWriter<'_> {
         None
     }
 
-    /// Appends the frame for one block of a put to the batch. On a connection with shared memory or RDMA, the payload is
-    /// first copied to staging memory if necessary, so that the node can read it there.
+    /// Starts to prepare a block. On a connection with shared memory or RDMA, its payload is copied to staging memory if
+    /// necessary, so that the node can read it there.
     ///
-    /// If an RDMA connection has no free staging memory, nothing is appended, and the block waits in `unstaged_block`.
-    fn push_block(&mut self, mut block: OutgoingBlock, now: Instant) {
+    /// If an RDMA connection has no free staging memory, the block waits in `unstaged_block`.
+    fn take_block(&mut self, block: OutgoingBlock) {
         debug_assert!(self.unstaged_block.is_none(), "no block overtakes one that waits for staging memory");
-        let len = block.item.payload.len();
+        let payload = &block.item.payload;
+        let mut staged = None;
+        if block.item.is_stored {
+            // The block is sent without its payload.
+        } else if let Some(staging) = self.shared_staging(&block) {
+            // If no staging memory is free, the payload is sent through the socket, which is hardly slower.
+            if staging.offset_of(payload).is_none() {
+                staged = staging.try_allocate(payload.len());
+            }
+        } else if let Some(exposed_memory) = &self.state.exposed_memory
+            && let Some(staging) = exposed_memory.staging_for(payload)
+        {
+            staged = staging.try_allocate(payload.len());
+            if staged.is_none() {
+                self.unstaged_block = Some(block);
+                return;
+            }
+        }
+        self.prepare(block, staged);
+    }
+
+    /// Returns the staging memory if the node may read this block from it through shared memory.
+    fn shared_staging(&self, block: &OutgoingBlock) -> Option<Arc<StagingMemory>> {
+        // The frame for shared memory cannot name the namespace of a copy.
+        let may_share = self.state.shm.is_some() && block.item.copy_of.is_none();
+        if may_share { self.state.memory.staging().ok() } else { None }
+    }
+
+    /// Starts to copy the payload of a block to `staged`, or else to compute the checksum that it lacks.
+    fn prepare(&mut self, mut block: OutgoingBlock, staged: Option<StagingBuf>) {
+        let needs_checksum = !block.item.is_stored && block.item.crc32.is_none();
+        let len = if staged.is_some() || needs_checksum { block.item.payload.len() } else { 0 };
+        self.preparing.push_back(Box::pin(process_bytes(len, move || {
+            if let Some(staged) = staged {
+                stage(&mut block.item, staged);
+            } else if needs_checksum {
+                block.item.crc32 = Some(copy_crc32::checksum(0, &block.item.payload));
+            }
+            block
+        })));
+    }
+
+    /// Appends the frame of a prepared block to the batch. If the node can read the payload in this process's memory, the
+    /// frame states its position, and the payload is kept until the node answers. Otherwise the payload follows the frame.
+    fn push_frame_of(&mut self, block: OutgoingBlock) {
+        let now = Instant::now();
         if block.item.is_stored {
             self.push_trace(&block);
             // The node ignores the checksum of a block without a payload.
-            let stored = PutStored { block: block.put_head(0, now), len: len as u32 };
+            let stored = PutStored { block: block.put_head(0, now), len: block.item.payload.len() as u32 };
             self.batch.push(block.request_id, &Body::PutStored(stored), None);
             return;
         }
 
-        // The frame for shared memory cannot name the namespace of a copy.
-        let may_share = self.state.shm.is_some() && block.item.copy_of.is_none();
-        let shared_staging = if may_share { self.state.memory.staging().ok() } else { None };
-        // A payload outside the staging memory is copied there. If no staging memory is free, the payload is sent through
-        // the socket, which is hardly slower.
-        if let Some(staging) = &shared_staging
-            && staging.offset_of(&block.item.payload).is_none()
-            && let Some(staged) = staging.try_allocate(len)
-        {
-            stage(&mut block.item, staged);
-        }
-
-        if let Some(exposed_memory) = &self.state.exposed_memory
-            && let Some(staging) = exposed_memory.staging_for(&block.item.payload)
-        {
-            let Some(staged) = staging.try_allocate(len) else {
-                self.unstaged_block = Some(block);
-                return;
-            };
-            stage(&mut block.item, staged);
-        }
-
-        self.push_frame_of(block, shared_staging.as_deref(), now);
-    }
-
-    /// Appends the frame of a block to the batch. If the node can read the payload in this process's memory, the frame
-    /// states its position, and the payload is kept until the node answers. Otherwise the payload follows the frame.
-    ///
-    /// `shared_staging` is the staging memory if the node may read this block from it through shared memory.
-    fn push_frame_of(&mut self, block: OutgoingBlock, shared_staging: Option<&StagingMemory>, now: Instant) {
-        let crc32 = match block.item.crc32 {
-            Some(crc32) => crc32,
-            None => copy_crc32::checksum(0, &block.item.payload),
-        };
+        let shared_staging = self.shared_staging(&block);
+        let crc32 = block.item.crc32.expect("a prepared block has its checksum");
         let put = block.put_head(crc32, now);
         let id = block.id();
         let len = block.item.payload.len();
         self.push_trace(&block);
 
-        if let Some(body) = self.out_of_band_frame(put, &block.item, shared_staging) {
+        if let Some(body) = self.out_of_band_frame(put, &block.item, shared_staging.as_deref()) {
             // The payload must stay where it is until the node has read it.
             self.state.offered().insert(id, block.item.payload);
             self.batch.push_out_of_band(id.request_id, &body, len);

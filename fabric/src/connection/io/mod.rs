@@ -1,5 +1,6 @@
 //! The two halves of a byte stream that carries frames, in order and without loss.
 
+pub(super) mod parallel;
 pub(super) mod tls;
 
 use std::future::Future;

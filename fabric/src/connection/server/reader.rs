@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::Either;
+use futures::future::BoxFuture;
 use hearth_proto::frame::{
     BlockStatus, Body, CopyBlock, CopyHead, FetchBlock, FetchCopy, Get, GetInto, Goodbye, GoodbyeReason,
     Header, Hello, HelloAck, KeysRequest, OfferBlock, PutBlock, PutEntry, PutStored, RdmaEnds, ReceivedBytes,
@@ -16,7 +16,7 @@ use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, DEADLINE_GRACE_MS,
 };
 use hearth_proto::{AckLevel, Generation, NamespaceId};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +26,7 @@ use super::writer::{OutOfBand, Reply, ReplyFuture, ResponseWriter, ServerCommand
 use super::{Admission, send_goodbye};
 use crate::connection::flow_control::SlotWait;
 use crate::connection::frame_reader::FrameReader;
+use crate::connection::io::parallel::process_bytes;
 use crate::connection::{
     ConnectionError, ConnectionSlot, ConnectionTimeouts, HeldBytes, ReadHalf, WriteBatch, WriteHalf,
 };
@@ -44,6 +45,9 @@ const WRITER_QUEUE_MAX: usize = 64;
 /// Payload size from which a put waits separately for its share of the memory for arriving payloads. Only a few such
 /// payloads arrive at a time, and those of other connections may take longer than a put waits for a slot.
 const LARGE_PAYLOAD_BYTES_MIN: usize = 8 << 20;
+
+/// A slot into which a payload arrives. The result also has the checksum of the bytes.
+type FilledSlot<Slot> = BoxFuture<'static, Result<(Slot, u32), BlockStatus>>;
 
 /// A server connection, from its first frame to its last.
 pub(super) struct ServerConnection<S: BlockService, I, O> {
@@ -105,7 +109,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
     async fn serve_requests(self, admission: Admission, shm: Option<ShmServer<S::Lease>>) {
         let Self { reader, output, service, caller, namespace, rdma, shutdown, timeouts, .. } = self;
         let (client_staging, leases) = match shm {
-            Some(shm) => (Some(shm.client_staging), Some(shm.leases)),
+            Some(shm) => (Some(Arc::new(shm.client_staging)), Some(shm.leases)),
             None => (None, None),
         };
         let (commands, command_receiver) = mpsc::channel(WRITER_QUEUE_MAX);
@@ -130,6 +134,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
             caller,
             namespace,
             client_staging,
+            previous_put: None,
             rdma,
             commands,
             traces,
@@ -247,7 +252,9 @@ struct RequestReader<S: BlockService, I> {
     caller: Caller,
     namespace: NamespaceId,
     /// The client's staging memory, if puts can refer to it.
-    client_staging: Option<ClientStaging>,
+    client_staging: Option<Arc<ClientStaging>>,
+    /// Closed when the latest block of a put has reached the store, or has failed.
+    previous_put: Option<oneshot::Receiver<()>>,
     /// Transfers between this node's RDMA device and the client's memory, if there is a device.
     rdma: Option<RdmaTransfers>,
     commands: mpsc::Sender<ServerCommand<S::Lease>>,
@@ -492,7 +499,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let mut request = PutRequest { copy_of, ..put_request(&block) };
 
         let reserved = self.reserve_slot(namespace, &request, len, source, deadline).await;
-        let PutReservation { mut slot, permit, mut held } = match reserved {
+        let PutReservation { mut slot, permit, held } = match reserved {
             Ok(reservation) => reservation,
             Err(status) => {
                 self.reader.skip_payload().await?;
@@ -501,44 +508,38 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         };
         self.traces.record_payload(request_id, len);
 
-        // The service compares this checksum with the one that the client states.
-        request.computed_crc32 = match source {
+        let filled: FilledSlot<S::Slot> = match source {
             PayloadSource::Stream => {
                 self.connection.start_receiving();
                 let payload_deadline = deadline + Duration::from_millis(DEADLINE_GRACE_MS);
-                let crc32 = self.reader.read_payload(slot.as_mut(), payload_deadline, |_| {}).await?;
-                if crc32.is_none() {
+                let Some(crc32) = self.reader.read_payload(slot.as_mut(), payload_deadline, |_| {}).await?
+                else {
                     // This releases the memory and keeps the connection for the frames behind the payload.
                     drop((slot, permit, held));
                     self.reader.skip_payload().await?;
                     return self.refuse_put(request_id, block.index, BlockStatus::DeadlineExceeded).await;
-                }
-                crc32
-            }
-            PayloadSource::SharedMemory(offset) => self.read_from_staging(offset, slot.as_mut())?,
-            PayloadSource::Rdma(_) => None,
-        };
-
-        let filled_slot = match (source, &self.rdma) {
-            // The device reads the payload while this task reads further frames.
-            (PayloadSource::Rdma(memory), Some(rdma)) => Either::Left(rdma.read_block(slot, memory)),
-            _ => {
+                };
                 // The payload has arrived, so it no longer counts against the memory for arriving payloads.
-                held = None;
-                Either::Right(ready(Ok(slot)))
+                drop(held);
+                Box::pin(ready(Ok((slot, crc32))))
             }
+            PayloadSource::SharedMemory(offset) => self.fill_from_staging(slot, offset)?,
+            PayloadSource::Rdma(memory) => self.fill_by_rdma(slot, memory, held)?,
         };
 
+        let turn = self.take_turn();
         let service = Arc::clone(&self.service);
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
             // No deadline ends this early: the reply confirms to the client that its memory is no longer read.
-            let slot = match filled_slot.await {
-                Ok(slot) => slot,
+            let (slot, crc32) = match filled.await {
+                Ok(filled) => filled,
                 Err(status) => return put_reply(request_id, block.index, Err(status)),
             };
-            drop(held);
+            turn.await;
 
+            // The service compares this checksum with the one that the client states.
+            request.computed_crc32 = Some(crc32);
             let put = service.put(namespace, request, slot, deadline);
             let result = tokio::time::timeout_at(deadline.into(), put).await;
             let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));
@@ -547,13 +548,57 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
 
-    /// Fills `slot` from `offset` in the client's staging memory. Returns the crc32 of the bytes if it was computed
-    /// during the copy.
-    fn read_from_staging(&self, offset: u64, slot: &mut [u8]) -> Result<Option<u32>, ConnectionError> {
-        let Some(client_staging) = &self.client_staging else { return Err(ConnectionError::Unexpected) };
-        // A read fails if the client stated a range that it does not have, which is a violation of the protocol and not
-        // an I/O error.
-        client_staging.read(offset, slot).map_err(|_| ConnectionError::Unexpected)
+    /// Returns a future that completes when the earlier blocks of puts have reached the store. Slots are filled in parallel, but
+    /// the store learns a chain from the order of its blocks.
+    fn take_turn(&mut self) -> impl Future<Output = ()> + use<S, I> {
+        let (turn, next_turn) = oneshot::channel::<()>();
+        let previous_put = self.previous_put.replace(next_turn);
+        async move {
+            if let Some(previous_put) = previous_put {
+                previous_put.await.ok();
+            }
+            drop(turn);
+        }
+    }
+
+    /// Starts to fill `slot` from `offset` in the client's staging memory.
+    fn fill_from_staging(
+        &self,
+        mut slot: S::Slot,
+        offset: u64,
+    ) -> Result<FilledSlot<S::Slot>, ConnectionError> {
+        let Some(client_staging) = self.client_staging.clone() else {
+            return Err(ConnectionError::Unexpected);
+        };
+        if !client_staging.contains(offset, slot.as_ref().len()) {
+            return Err(ConnectionError::Unexpected);
+        }
+        Ok(Box::pin(process_bytes(slot.as_ref().len(), move || {
+            // A read fails if the client has shrunk its memory since.
+            let crc32 = client_staging.read(offset, slot.as_mut()).map_err(|_| BlockStatus::BadRequest)?;
+            Ok((slot, crc32))
+        })))
+    }
+
+    /// Lets the RDMA device fill `slot` from the client's `memory`, while this task reads further frames. `held` is the
+    /// block's share of the memory for arriving payloads.
+    fn fill_by_rdma(
+        &self,
+        slot: S::Slot,
+        memory: RemoteMemory,
+        held: Option<HeldBytes>,
+    ) -> Result<FilledSlot<S::Slot>, ConnectionError> {
+        let Some(rdma) = &self.rdma else { return Err(ConnectionError::Unexpected) };
+        let read = rdma.read_block(slot, memory);
+        Ok(Box::pin(async move {
+            let slot = read.await?;
+            drop(held);
+            process_bytes(slot.as_ref().len(), move || {
+                let crc32 = hearth_crc32::checksum(0, slot.as_ref());
+                Ok((slot, crc32))
+            })
+            .await
+        }))
     }
 
     /// Handles a block of a put that has no payload, because the client expects the node to store it already. The block
@@ -576,8 +621,10 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
 
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
+        let turn = self.take_turn();
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
+            turn.await;
             let put = service.put_stored(namespace, put_request(&block), len as usize, deadline);
             let result = tokio::time::timeout_at(deadline.into(), put).await;
             let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));

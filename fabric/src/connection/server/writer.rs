@@ -1,8 +1,8 @@
 //! The writer task of a server connection: looks up blocks within the limits for the connection, and sends replies as
 //! they become ready.
 //!
-//! The task polls the lookups itself instead of starting a task for each. A hit in memory is therefore answered at
-//! once, and a lookup that waits for the disk continues while other replies are written.
+//! The task polls each lookup once itself, so that a hit in memory is answered at once. A lookup that waits for the disk
+//! continues in a task of its own, because it then verifies or decompresses every byte, which all threads can share.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use super::get_queue::{GetJob, GetQueue, OPEN_GETS_MAX, RequestedBlock, UnansweredGets};
 use super::traces::{TracedHit, TracedRequests};
 use crate::connection::flow_control::{AnswerRate, BudgetCharge, ChargedLease, UnreadWindow, WorkBudget};
+use crate::connection::io::parallel::{in_own_task, process_bytes};
 use crate::connection::{ConnectionError, WriteBatch, WriteHalf};
 use crate::rdma::RdmaTransfers;
 use crate::service::{BlockService, GetHit, GetRequest};
@@ -409,7 +410,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             let mut lookup = self.lookup(requested, charge);
             match lookup.as_mut().poll(cx) {
                 Poll::Ready(reply) => self.queue_reply(reply),
-                Poll::Pending => self.pending_replies.push(lookup),
+                Poll::Pending => self.pending_replies.push(Box::pin(in_own_task(lookup))),
             }
         }
     }
@@ -525,10 +526,14 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         if let Some(leases) = &mut self.out_of_band.leases {
             let hold = Duration::from_millis(u64::from(LEASE_HOLD_MS) + LEASE_GRACE_MS);
             match leases.grant(payload.lease, requested.deadline + hold) {
-                Ok(GrantedLease { lease_id, offset, copied_bytes }) => {
-                    let leased = LeasedBlock { block, lease_id, offset, hold_ms: LEASE_HOLD_MS };
-                    // Copied bytes fill the batch, so that the client reads a long block while the next one is copied.
-                    self.batch.push_out_of_band(request_id, &Body::LeasedBlock(leased), copied_bytes);
+                Ok(GrantedLease { lease_id, offset, copy }) => {
+                    let body =
+                        Body::LeasedBlock(LeasedBlock { block, lease_id, offset, hold_ms: LEASE_HOLD_MS });
+                    let Some(copy) = copy else { return self.batch.push(request_id, &body, None) };
+                    self.pending_replies.push(Box::pin(process_bytes(block.block_len as usize, move || {
+                        copy.run();
+                        Reply::Frame { request_id, body }
+                    })));
                     return;
                 }
                 Err(returned) => payload.lease = returned,

@@ -17,10 +17,7 @@ fn bytes_from_sealed_memory_are_checksummed_while_copied() {
     assert!(mapping.is_some());
     let mut target = vec![0; 100_000];
     let client_staging = ClientStaging::new(memory, mapping, Arc::default(), STAGING_BYTES);
-    assert_eq!(
-        client_staging.read(offset, &mut target).expect("it is there"),
-        Some(crc32fast::hash(&target))
-    );
+    assert_eq!(client_staging.read(offset, &mut target).expect("it is there"), crc32fast::hash(&target));
     assert_eq!(target, block.as_ref());
     assert!(
         client_staging.read(u64::MAX, &mut target).is_err()
@@ -35,7 +32,7 @@ fn unsealed_memory_is_read_by_the_kernel_and_files_are_refused() {
     assert!(Mapping::from_client(memory.as_fd()).expect("it is memory").is_none());
     let client_staging = ClientStaging::new(memory, None, Arc::default(), STAGING_BYTES);
     let mut target = [0; 5];
-    assert_eq!(client_staging.read(0, &mut target).expect("it is there"), None);
+    assert_eq!(client_staging.read(0, &mut target).expect("it is there"), crc32fast::hash(b"block"));
     assert_eq!(&target, b"block");
     assert!(client_staging.read(1, &mut target).is_err(), "it ends before");
     // Reads from a file system that the client controls might never end.

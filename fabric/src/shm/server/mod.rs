@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
 
-use super::bounce::{BounceBuffer, BouncedBlock};
+use super::bounce::{BounceBuffer, BounceSpace};
 use super::client_socket::ClientSocket;
 use super::handshake;
 use super::mapping::{Mapping, check_sealed};
@@ -130,19 +130,27 @@ impl ClientStaging {
         Self { mapping, memory: Box::new(memory), share: OnceLock::new(), quota, quota_bytes }
     }
 
-    /// Fills `target` with the bytes at `offset` in the client's staging memory. Returns their crc32 if they were copied
-    /// from the mapping, and `None` if they were read with system calls, which compute no checksum.
+    /// Whether the client's staging memory has `len` bytes at `offset` now.
+    pub(crate) fn contains(&self, offset: u64, len: usize) -> bool {
+        let memory_bytes = match &self.mapping {
+            Some(mapping) => mapping.len() as u64,
+            None => rustix::fs::fstat(&self.memory).map_or(0, |status| status.st_size as u64),
+        };
+        offset.checked_add(len as u64).is_some_and(|end| end <= memory_bytes)
+    }
+
+    /// Fills `target` with the bytes at `offset` in the client's staging memory. Returns their crc32.
     ///
     /// # Errors
     /// Any error of the system, and `UnexpectedEof` if the client has no such bytes.
-    pub(crate) fn read(&self, offset: u64, target: &mut [u8]) -> io::Result<Option<u32>> {
+    pub(crate) fn read(&self, offset: u64, target: &mut [u8]) -> io::Result<u32> {
         let Some(mapping) = self.mapping_within_quota() else {
             self.read_by_system_calls(offset, target)?;
-            return Ok(None);
+            return Ok(hearth_crc32::checksum(0, target));
         };
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = mapping.bytes(offset, target.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        Ok(Some(copy_crc32::copy(0, target, bytes)))
+        Ok(copy_crc32::copy(0, target, bytes))
     }
 
     /// Returns the mapping of the client's memory, or `None` if there is none or it exceeds the quota for all clients.
@@ -223,12 +231,24 @@ enum LeasedMemory {
 }
 
 /// A lease as the client is notified of it.
-pub(crate) struct GrantedLease {
+pub(crate) struct GrantedLease<L> {
     pub(crate) lease_id: u64,
     /// Offset of the block in the client's mapping, in bytes.
     pub(crate) offset: u64,
-    /// The bytes that the node has copied for this lease; zero for a block in the arena.
-    pub(crate) copied_bytes: usize,
+    /// What has to run before the client is notified; `None` for a block in the arena.
+    pub(crate) copy: Option<BounceCopy<L>>,
+}
+
+/// The copy of a block to its space in a bounce buffer.
+pub(crate) struct BounceCopy<L> {
+    block: L,
+    space: BounceSpace,
+}
+
+impl<L: AsRef<[u8]>> BounceCopy<L> {
+    pub(crate) fn run(self) {
+        self.space.fill(self.block.as_ref());
+    }
 }
 
 /// A lease as the node keeps it.
@@ -240,7 +260,7 @@ struct ClientLease<L> {
 /// The bytes of a leased block. Dropping this allows their memory to be reused.
 enum HeldBlock<L> {
     InArena { _lease: L, _share: QuotaShare },
-    Bounced { _copy: BouncedBlock },
+    Bounced { _space: BounceSpace },
 }
 
 impl<L> ClientLeases<L> {
@@ -255,13 +275,13 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
     ///
     /// *Errors*: gives `lease` back if the block is not in the arena, or if a limit on leases is reached. The caller then
     /// sends the bytes.
-    pub(crate) fn grant(&mut self, lease: L, expires_at: Instant) -> Result<GrantedLease, L> {
+    pub(crate) fn grant(&mut self, lease: L, expires_at: Instant) -> Result<GrantedLease<L>, L> {
         if self.leases.len() >= CONNECTION_LEASES_MAX {
             return Err(lease);
         }
 
         let bytes = lease.as_ref();
-        let mut granted = GrantedLease { lease_id: self.next_id, offset: 0, copied_bytes: 0 };
+        let mut granted = GrantedLease { lease_id: self.next_id, offset: 0, copy: None };
         let block = match &mut self.memory {
             LeasedMemory::Arena { addresses, quota } => {
                 let Some(offset) = offset_in(addresses, bytes) else { return Err(lease) };
@@ -273,10 +293,10 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
                 HeldBlock::InArena { _lease: lease, _share: share }
             }
             LeasedMemory::Bounce(buffer) => {
-                let Some(copy) = buffer.copy(bytes) else { return Err(lease) };
-                granted.offset = copy.offset as u64;
-                granted.copied_bytes = bytes.len();
-                HeldBlock::Bounced { _copy: copy }
+                let Some(space) = buffer.reserve(bytes.len()) else { return Err(lease) };
+                granted.offset = space.offset as u64;
+                granted.copy = Some(BounceCopy { block: lease, space: space.clone() });
+                HeldBlock::Bounced { _space: space }
             }
         };
 
