@@ -1,7 +1,7 @@
 //! The ordered block keys of one prompt.
 
 use bytes::Bytes;
-use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::limits::{CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX};
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 
 use crate::error::RequestError;
@@ -30,6 +30,15 @@ impl Chain {
         match keys.len() {
             0 => Err(RequestError::EmptyChain),
             count if count > CHAIN_BLOCKS_MAX => Err(RequestError::ChainTooLong { count }),
+            _ => Ok(Self { keys, first_depth: 0 }),
+        }
+    }
+
+    /// Makes the chain of a lookup, which may name more blocks than other calls. `block_count` includes each part.
+    pub(crate) fn of_lookup(keys: Vec<BlockKey>, block_count: usize) -> Result<Self, RequestError> {
+        match block_count {
+            0 => Err(RequestError::EmptyChain),
+            count if count > LOOKUP_BLOCKS_MAX => Err(RequestError::LookupTooLong { count }),
             _ => Ok(Self { keys, first_depth: 0 }),
         }
     }

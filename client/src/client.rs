@@ -8,9 +8,9 @@ use hearth_proto::Retention;
 use hearth_tls::Tls;
 
 use crate::blocks::{
-    BlockChanger, BlockLocator, BlockReader, BlockWriter, ChangeResult, Diagnostics, GetOptions, GetResult,
-    LookupResult, PrefetchResult, PrefetchTarget, Prefetcher, PutBlock, PutOptions, PutResult,
-    RetentionSetter, StoreProbe,
+    BlockChanger, BlockLocations, BlockLocator, BlockReader, BlockWriter, ChangeResult, Diagnostics,
+    GetOptions, GetResult, LookupResult, LookupRun, OwnNodeFetcher, PrefetchResult, PrefetchTarget,
+    Prefetcher, PutBlock, PutOptions, PutResult, RetentionSetter, StoreProbe,
 };
 use crate::chain::Chain;
 use crate::config::ClientConfig;
@@ -42,6 +42,7 @@ struct ClientParts {
     reader: BlockReader,
     writer: BlockWriter,
     prefetcher: Prefetcher,
+    fetcher: OwnNodeFetcher,
     retention: RetentionSetter,
     pins: Pins,
     admin: Admin,
@@ -101,6 +102,43 @@ impl Client {
     /// As [`Self::lookup`], but does not count as a use of the blocks. It is meant for routers, operators and polls.
     pub async fn locate(&self, chain: &Chain, timeout: Option<Duration>) -> LookupResult {
         self.parts.locator.locate(chain, self.parts.config.deadline_after(timeout)).await
+    }
+
+    /// Looks up several runs of keys in one call, as engines do. The result has the keys of all runs in their order.
+    ///
+    /// The client's own node answers for its blocks without the directory, so their other replicas are not listed.
+    ///
+    /// # Errors
+    /// [`RequestError::EmptyChain`], and [`RequestError::LookupTooLong`].
+    pub async fn lookup_runs(
+        &self,
+        runs: &[LookupRun],
+        timeout: Option<Duration>,
+    ) -> Result<LookupResult, RequestError> {
+        self.parts.locator.lookup_runs(runs, self.parts.config.deadline_after(timeout)).await
+    }
+
+    /// Looks up all blocks of a load that consists of many gets, which counts as their use. The gets then depend only on
+    /// the nodes with the blocks, and ask the directory again only for blocks that have moved.
+    pub async fn locate_load(
+        &self,
+        keys: &[hearth_proto::BlockKey],
+        timeout: Option<Duration>,
+    ) -> BlockLocations {
+        BlockLocations::find(&self.parts.locator, keys, self.parts.config.deadline_after(timeout)).await
+    }
+
+    /// Has the node on this host copy the remote blocks of `lookup` to its memory, and adds these copies to `lookup`.
+    ///
+    /// Call this before a get of blocks of `block_bytes` each that other ranks on this host read too. Each block then crosses
+    /// the host's link once. Blocks remain where they are if each GPU has a NIC, or if that node is full, stalled or silent.
+    pub async fn fetch_to_own_node(
+        &self,
+        lookup: &mut LookupResult,
+        block_bytes: usize,
+        timeout: Option<Duration>,
+    ) {
+        self.parts.fetcher.fetch(lookup, block_bytes, self.parts.config.deadline_after(timeout)).await;
     }
 
     /// Reads blocks of a chain that was looked up.
@@ -337,6 +375,7 @@ impl ClientParts {
             reader: BlockReader::new(&config, &topology, &locator, &transfer_log),
             writer: BlockWriter::new(&config, &topology, &discovery, &locator),
             prefetcher: Prefetcher::new(&config, &topology, &peers, &locator),
+            fetcher: OwnNodeFetcher::new(&config, &topology, &peers),
             retention: RetentionSetter::new(&config, &topology, &discovery, &locator, &changer),
             pins: Pins::new(&cluster),
             admin: Admin::new(&config, &topology, &discovery, &cluster),

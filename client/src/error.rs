@@ -1,6 +1,6 @@
 //! Errors of requests and of discovery. A failure of the store is a miss and no error.
 
-use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, RETENTION_MS_MAX};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX, RETENTION_MS_MAX};
 use hearth_proto::{Classified, ClusterId, ClusterLabel, ErrorKind, IdError, NodeId, Tier};
 
 use crate::health::{NodeFailures, SeedConflict};
@@ -15,6 +15,12 @@ pub enum RequestError {
     #[error("the chain has {count} blocks and the limit is {CHAIN_BLOCKS_MAX}; split it")]
     ChainTooLong {
         /// Blocks in the chain.
+        count: usize,
+    },
+    /// The runs of a lookup have too many blocks.
+    #[error("the lookup has {count} blocks and the limit is {LOOKUP_BLOCKS_MAX}; split it")]
+    LookupTooLong {
+        /// Blocks in all runs, with each part counted.
         count: usize,
     },
     /// A block is larger than the limit.

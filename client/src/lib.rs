@@ -46,9 +46,9 @@ mod store_breaker;
 mod trace;
 
 pub use blocks::{
-    ChangeResult, Diagnostics, Freshness, GetOptions, GetResult, GpuProbe, Hit, LookupResult, LookupSource,
-    MissReason, NotStoredReason, PrefetchResult, PrefetchTarget, ProbeError, ProbeOptions, PutBlock,
-    PutOptions, PutResult, Replica, TransportProbe, TransportSpeed,
+    BlockLocations, ChangeResult, Diagnostics, Freshness, GetOptions, GetResult, GpuProbe, Hit, LookupResult,
+    LookupRun, LookupSource, MissReason, NotStoredReason, PrefetchResult, PrefetchTarget, ProbeError,
+    ProbeOptions, PutBlock, PutOptions, PutResult, Replica, TransportProbe, TransportSpeed,
 };
 pub use chain::Chain;
 pub use client::Client;

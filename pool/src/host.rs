@@ -24,6 +24,17 @@ pub struct OutgoingCopy {
     pub lease: Lease,
 }
 
+/// A request for additional copies, which a node sends to the node with the blocks.
+#[derive(Clone, Debug)]
+pub struct CopyRequest {
+    /// The blocks in the order of their chain.
+    pub ids: Vec<BlockId>,
+    /// Limit for their payloads together.
+    pub bytes_max: u64,
+    /// Whether engines wait for the copies, in place of their own gets.
+    pub is_awaited: bool,
+}
+
 /// The answer of a node that has acknowledged a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyAck {
@@ -109,7 +120,6 @@ pub trait Host: Send + Sync + 'static {
     fn request_popular_copies(
         &self,
         source: NodeId,
-        ids: &[BlockId],
-        bytes_max: u64,
+        request: &CopyRequest,
     ) -> impl Future<Output = ()> + Send;
 }

@@ -6,6 +6,7 @@
 //! popular  blocks that are read often─┼─► one rate, one window ──►│ incoming │ on the target
 //! prefetch what a client expects    ──┘   purpose and rank        └──────────┘
 //!
+//! fetch    requests the blocks for which several ranks on this host wait, once
 //! ranks    passes uses and retentions on to the other copies, in batches
 //! reports  exchanges free space and quotas with the coordinator
 //! ```
@@ -29,13 +30,14 @@ pub mod simulation;
 mod transfer;
 
 pub use context::PoolConfig;
+pub use copies::fetch::{FetchRequest, Fetches};
 pub use copies::incoming::{IncomingCopies, IncomingCopy};
 pub use copies::popular::PopularCopies;
 pub use copies::prefetch::{PrefetchTarget, Prefetcher};
 pub use counters::{ReplicationCounters, SharedCount};
-pub use host::{CopyAck, Host, OutgoingCopy};
+pub use host::{CopyAck, CopyRequest, Host, OutgoingCopy};
 pub use node::{PoolNode, PoolUsage, SpaceReports};
 pub use ranks::{RankExchange, RetainOutcome};
 
 /// Largest number of blocks in one call between nodes.
-pub const CALL_BLOCKS_MAX: usize = 1_024;
+pub const CALL_BLOCKS_MAX: usize = hearth_proto::limits::FETCH_BLOCKS_MAX;

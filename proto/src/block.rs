@@ -126,13 +126,27 @@ impl BlockKey {
     /// Returns the keys of the other parts of this key's segment, so that a store can demote them when one part is lost.
     /// The iterator is empty unless this key has the form that [`Self::part`] gives to a divided segment.
     pub fn other_parts(self) -> impl Iterator<Item = Self> {
-        let count = self.u16_at(PART_COUNT_BYTES);
-        let own_index = self.u16_at(PART_INDEX_BYTES);
-        let has_marker = self.0[PART_MARKER_BYTES] == PART_MARKER;
-        let is_part = has_marker && own_index < count && count <= SEGMENT_PARTS_MAX;
+        let (own_index, count) = self.index_and_count();
+        (0..count).filter(move |index| *index != own_index).map(move |index| self.part(index, count))
+    }
 
-        let indices = if is_part { 0..count } else { 0..0 };
-        indices.filter(move |index| *index != own_index).map(move |index| self.part(index, count))
+    /// Returns the keys of `parts` consecutive parts of this key's segment, beginning with this key. Returns `None` if the
+    /// segment has fewer.
+    pub fn consecutive_parts(self, parts: u16) -> Option<impl Iterator<Item = Self>> {
+        let (own_index, count) = self.index_and_count();
+        if parts > count - own_index {
+            return None;
+        }
+        Some((own_index..own_index + parts).map(move |index| self.part(index, count)))
+    }
+
+    /// Returns the index of this key among the parts of its segment, and their number. An undivided segment has one part.
+    fn index_and_count(&self) -> (u16, u16) {
+        let count = self.u16_at(PART_COUNT_BYTES);
+        let index = self.u16_at(PART_INDEX_BYTES);
+        let has_marker = self.0[PART_MARKER_BYTES] == PART_MARKER;
+        let is_part = has_marker && index < count && count <= SEGMENT_PARTS_MAX;
+        if is_part { (index, count) } else { (0, 1) }
     }
 
     /// Reads two bytes of the key as a little-endian number.

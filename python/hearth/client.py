@@ -6,9 +6,9 @@ The subclass `AdapterClient` adds the calls that only the adapters of engines us
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, Self
+from typing import Any, Literal, NamedTuple, Self
 
-from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, Job, NativeClient
+from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, Job, NativeClient, NativeLoad
 from .errors import RequestError
 from .layout import Layout
 
@@ -19,7 +19,9 @@ DEADLINE_MS_MAX = 600_000
 PRIORITY_DEFAULT = 35
 """Default eviction priority of a block."""
 KEYS_MAX = 4_096
-"""Limit of keys in one call."""
+"""Limit of keys in one call, except in a lookup."""
+LOOKUP_KEYS_MAX = 8 * KEYS_MAX
+"""Limit of keys in one lookup. It equals `LOOKUP_BLOCKS_MAX` of the protocol."""
 PARTS_MAX = 1_024
 """Limit of the parts of a segment."""
 BLOCK_BYTES_MAX = 64 << 20
@@ -322,12 +324,7 @@ class Client:
         queue: CompletionQueue | None = None,
     ) -> Job:
         """Starts `lookup` as a job."""
-        deadline_ms = self._deadline(deadline_ms)
-        if is_use:
-            job = self._native.submit_lookup(self._layout.id, keys, deadline_ms)
-        else:
-            # A locate is a lookup that does not delay the eviction of the blocks.
-            job = self._native.submit_locate(self._layout.id, keys, deadline_ms)
+        job = self._native.submit_lookup([(self._native, self._layout.id, keys, is_use)], self._deadline(deadline_ms))
         return _notify(queue, job)
 
     def submit_remove(
@@ -447,6 +444,12 @@ class Client:
         # The constructor is bypassed, because it would create a native client with connections of its own.
         other = object.__new__(type(self))
         other.__dict__.update(self.__dict__)
+        return other
+
+    def _with_load(self, load: NativeLoad, *, is_shared: bool) -> Self:
+        """Returns a client with the same settings and connections, whose gets belong to a load."""
+        other = self._copy()
+        other._native = self._native.with_load(load, is_shared)
         return other
 
     def _deadline(self, deadline_ms: int | None) -> int:
@@ -570,6 +573,56 @@ class AdapterClient(Client):
         """
         epochs = self._native.epochs(cluster_formed_at_ms, latest, self._deadline(deadline_ms))
         return None if epochs is None else json.loads(epochs)
+
+
+class LookupChain(NamedTuple):
+    """Consecutive keys of a lookup, with the client of their layout and parts."""
+
+    client: AdapterClient
+    keys: list[bytes]
+    is_use: bool = True
+    """Whether the lookup counts as a use of the blocks, which delays their eviction."""
+
+
+def submit_lookups(chains: Sequence[LookupChain], deadline_ms: int) -> Job:
+    """Starts one lookup of all `chains`, under the trace of the first. The result has their keys in this order."""
+    native_chains = [(chain.client._native, chain.client.layout.id, chain.keys, chain.is_use) for chain in chains]
+    return chains[0].client._native.submit_lookup(native_chains, deadline_ms)
+
+
+class LoadChain(NamedTuple):
+    """Consecutive keys of a load, with the client of their layout and part."""
+
+    client: Client
+    keys: list[bytes]
+    is_shared: bool
+    """Whether other ranks on this host load the same blocks. The node on this host may then fetch them for all ranks."""
+
+
+class Load:
+    """Many gets that share one lookup, so that only the nodes with their blocks can delay them.
+
+    The gets start in the order of their submission, without the interpreter's lock. This class is not part of the public API.
+    """
+
+    def __init__(self, chains: Sequence[LoadChain], deadline_ms: int) -> None:
+        """Starts the lookup of all blocks. There is at least one chain."""
+        native_chains = [(chain.client._native, chain.client.layout.id, chain.keys) for chain in chains]
+        self._native = native_chains[0][0].begin_load(native_chains, deadline_ms)
+        self.clients = [chain.client._with_load(self._native, is_shared=chain.is_shared) for chain in chains]
+        """For each chain, the client whose gets belong to this load."""
+
+    def set_window(self, bytes_max: int, first_bytes_max: int) -> None:
+        """Lets gets start only while fewer than `bytes_max` are in flight. By default there is no limit.
+
+        Until the next get has delivered its blocks, `first_bytes_max` applies as well. The deadline of a get begins at its start.
+        """
+        self._native.set_window(max(0, bytes_max), max(0, first_bytes_max))
+
+    @property
+    def started_count(self) -> int:
+        """How many of the first gets have started or have ended."""
+        return self._native.started_count()
 
 
 def _check_pin_id(pin_id: bytes) -> None:

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use hearth_client::{
     CallError, ClientConfig, GpuProbe, PrefetchTarget, ProbeError, TENANT_URI_PREFIX, Tls, TraceParent,
-    TransportKind, Urgency,
+    TransportKind, Urgency, new_trace,
 };
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::limits::{CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX};
 use hearth_proto::{AckLevel, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -18,18 +18,47 @@ use pyo3::types::PyBytes;
 use crate::error::ClientError;
 use crate::gpu::{Gpu, GpuBlock};
 use crate::job::Job;
-use crate::jobs::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
+use crate::jobs::{
+    BlockMemory, BlockOperation, JobClient, JobRequest, Load, LoadMember, LookupChain, PutJobOptions,
+    SegmentParts,
+};
 use crate::logs::forward_logs;
 use crate::memory::{AccessMode, FloatType, MemoryRequirements, memory_of};
 
 /// A client of one cluster, shared by all Python clients that differ only in their layout.
 #[pyclass(frozen, module = "hearth._hearth")]
+#[derive(Clone)]
 pub(crate) struct NativeClient {
     jobs: Arc<JobClient>,
     /// The trace of all jobs. Without it, each has a new id.
     trace: Option<TraceParent>,
     /// The parts of segments that keys stand for.
     parts: SegmentParts,
+    /// The load to which all gets belong.
+    load: Option<LoadMember>,
+}
+
+/// A chain of a lookup: a client, a layout id, an iterable of keys, and whether the lookup is a use.
+type PythonChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Bound<'py, PyAny>, bool);
+
+/// Many gets that share one lookup, and start in their order as their window allows.
+#[pyclass(frozen, module = "hearth._hearth")]
+pub(crate) struct NativeLoad {
+    load: Arc<Load>,
+}
+
+#[pymethods]
+impl NativeLoad {
+    /// Lets gets start only while fewer than `bytes_max` are in flight. Until the next get has delivered its blocks,
+    /// `first_bytes_max` applies as well.
+    fn set_window(&self, bytes_max: usize, first_bytes_max: usize) {
+        self.load.set_window(bytes_max, first_bytes_max);
+    }
+
+    /// Returns how many of the first gets have started or have ended.
+    fn started_count(&self) -> u64 {
+        self.load.started_count()
+    }
 }
 
 impl NativeClient {
@@ -56,10 +85,8 @@ impl NativeClient {
         // This may be the first call after a fork.
         forward_logs(keys.py());
 
-        let Ok(layout) = layout.try_into() else {
-            return Err(ClientError::Request("a layout id has 32 bytes".into()));
-        };
-        let request = JobRequest::new(LayoutId(layout), prefix_hashes(keys)?, deadline_ms)?;
+        let request =
+            JobRequest::new(parse_layout(layout)?, prefix_hashes(keys, CHAIN_BLOCKS_MAX)?, deadline_ms)?;
         let mut request = request.with_parts(self.parts.clone())?;
         if let Some(trace) = self.trace {
             request.trace = trace;
@@ -102,23 +129,45 @@ impl NativeClient {
         if let Some(Gpu { gpu, .. }) = gpu {
             jobs.attach(gpu)?;
         }
-        Ok(Self { jobs, trace: None, parts: SegmentParts::default() })
+        Ok(Self { jobs, trace: None, parts: SegmentParts::default(), load: None })
     }
 
     /// Returns a client with the same connections, whose jobs belong to the trace of a W3C `traceparent`. If the text
     /// is invalid, each job gets a new trace id.
     fn with_trace(&self, traceparent: &str) -> Self {
-        Self { jobs: Arc::clone(&self.jobs), trace: traceparent.parse().ok(), parts: self.parts.clone() }
+        Self { trace: traceparent.parse().ok(), ..self.clone() }
     }
 
     /// Returns a client with the same connections, for segments that are divided into `count` parts. Each key of its
     /// jobs stands for the parts from `first` up to, but not including, `end`.
     fn with_parts(&self, first: u16, end: u16, count: u16) -> Result<Self, ClientError> {
-        Ok(Self {
-            jobs: Arc::clone(&self.jobs),
-            trace: self.trace,
-            parts: SegmentParts::new(first..end, count)?,
-        })
+        Ok(Self { parts: SegmentParts::new(first..end, count)?, ..self.clone() })
+    }
+
+    /// Returns a client with the same connections, whose gets belong to `load`. With `is_shared`, other ranks on this host
+    /// read the same blocks.
+    fn with_load(&self, load: &NativeLoad, is_shared: bool) -> Self {
+        Self { load: Some(LoadMember { load: Arc::clone(&load.load), is_shared }), ..self.clone() }
+    }
+
+    /// Starts the one lookup of a load. Each of its `chains` consists of a client, whose parts apply, a layout id and keys.
+    fn begin_load(
+        &self,
+        py: Python<'_>,
+        chains: Vec<(Bound<'_, Self>, Vec<u8>, Vec<Bound<'_, PyBytes>>)>,
+        deadline_ms: u32,
+    ) -> Result<NativeLoad, ClientError> {
+        forward_logs(py);
+        let mut block_keys = Vec::new();
+        for (client, layout, keys) in chains {
+            let layout = parse_layout(&layout)?;
+            for key in keys {
+                block_keys.extend(client.get().parts.keys(layout, &PrefixHash::new(key.as_bytes())?));
+            }
+        }
+        let timeout = Duration::from_millis(deadline_ms.into());
+        let load = self.jobs.begin_load(block_keys, timeout, self.trace.unwrap_or_else(new_trace))?;
+        Ok(NativeLoad { load })
     }
 
     /// Closes the connections after the running jobs have ended.
@@ -196,22 +245,29 @@ impl NativeClient {
         Ok(epochs.map(|epochs| serde_json::json!(epochs).to_string()))
     }
 
+    /// Starts one lookup of all `chains`. Each consists of a client, whose parts apply, a layout id, keys, and whether the
+    /// lookup is a use of these blocks.
     fn submit_lookup(
         &self,
-        layout: &[u8],
-        keys: &Bound<'_, PyAny>,
+        py: Python<'_>,
+        chains: Vec<PythonChain<'_>>,
         deadline_ms: u64,
     ) -> Result<Job, ClientError> {
-        self.submit(layout, keys, deadline_ms, BlockOperation::Lookup)
-    }
-
-    fn submit_locate(
-        &self,
-        layout: &[u8],
-        keys: &Bound<'_, PyAny>,
-        deadline_ms: u64,
-    ) -> Result<Job, ClientError> {
-        self.submit(layout, keys, deadline_ms, BlockOperation::Locate)
+        forward_logs(py);
+        let mut lookup_chains = Vec::new();
+        for (client, layout, keys, is_use) in chains {
+            lookup_chains.push(LookupChain {
+                layout: parse_layout(&layout)?,
+                hashes: prefix_hashes(&keys, LOOKUP_BLOCKS_MAX)?,
+                parts: client.get().parts.clone(),
+                is_use,
+            });
+        }
+        Ok(Job::new(self.jobs.submit_lookup(
+            lookup_chains,
+            deadline_ms,
+            self.trace.unwrap_or_else(new_trace),
+        )?))
     }
 
     fn submit_remove(
@@ -318,7 +374,7 @@ impl NativeClient {
         let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Write, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
-        let handle = self.jobs.submit_get(request, memory, urgency)?;
+        let handle = self.jobs.submit_get(request, memory, urgency, self.load.as_ref())?;
         Ok(Job::new(handle))
     }
 
@@ -372,13 +428,20 @@ fn probe_error(error: &ProbeError, transport: TransportKind) -> ClientError {
     ClientError::Config(messages.join(": "))
 }
 
-/// Converts an iterable of `bytes`. Stops after one key above the limit, which suffices for the job to reject them.
-fn prefix_hashes(keys: &Bound<'_, PyAny>) -> Result<Vec<PrefixHash>, ClientError> {
+fn parse_layout(id: &[u8]) -> Result<LayoutId, ClientError> {
+    match id.try_into() {
+        Ok(id) => Ok(LayoutId(id)),
+        Err(_) => Err(ClientError::Request("a layout id has 32 bytes".into())),
+    }
+}
+
+/// Converts an iterable of `bytes`. Stops after one key above `count_max`, which suffices for the job to reject them.
+fn prefix_hashes(keys: &Bound<'_, PyAny>, count_max: usize) -> Result<Vec<PrefixHash>, ClientError> {
     // An iterator has no length.
     let expected_count = keys.len().unwrap_or(0);
-    let mut hashes = Vec::with_capacity(expected_count.min(CHAIN_BLOCKS_MAX));
+    let mut hashes = Vec::with_capacity(expected_count.min(count_max));
     let Ok(keys) = keys.try_iter() else { return Err(keys_are_not_bytes()) };
-    for key in keys.take(CHAIN_BLOCKS_MAX + 1) {
+    for key in keys.take(count_max + 1) {
         let Ok(key) = key else { return Err(keys_are_not_bytes()) };
         let Ok(bytes) = key.cast::<PyBytes>() else { return Err(keys_are_not_bytes()) };
         hashes.push(PrefixHash::new(bytes.as_bytes())?);

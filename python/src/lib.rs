@@ -28,7 +28,7 @@ mod _hearth {
     #[pymodule_export]
     use crate::block_results::BlockResults;
     #[pymodule_export]
-    use crate::client::{NativeClient, layout_id};
+    use crate::client::{NativeClient, NativeLoad, layout_id};
     #[pymodule_export]
     use crate::gpu::{Gpu, GpuBlock, GpuCache, Snapshot, process_counters, socket_dir};
     #[pymodule_export]

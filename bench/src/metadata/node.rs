@@ -238,6 +238,7 @@ async fn start_member(
     };
 
     let cluster = Cluster::start(ClusterConfig {
+        cpu_count: 1,
         dir: args.dir.clone(),
         node_id,
         cluster_id,

@@ -72,7 +72,7 @@ impl BlockChanger {
         let lookup = self.locator.locate(chain, halfway_to(deadline)).await;
         // If no node has answered the lookup, a block without known replicas may still be stored.
         let default_result =
-            if lookup.source().is_some() { ChangeResult::NotStored } else { ChangeResult::Unknown };
+            if lookup.is_complete() { ChangeResult::NotStored } else { ChangeResult::Unknown };
         self.change(&lookup, BlockChange::Demote, default_result, deadline).await
     }
 

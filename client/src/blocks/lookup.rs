@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::chain::Chain;
-use crate::error::LookupError;
+use crate::error::{LookupError, RequestError};
 use crate::health::FailureCause;
 use crate::nodes::{ControlPeer, RecentMisses, Topology};
 use crate::rpc::{CallFailure, Discovery, PeerCaller, RetryPolicy, record_read_failure};
@@ -65,6 +65,29 @@ impl Freshness {
     }
 }
 
+/// Consecutive keys of a call of [`Client::lookup_runs`](crate::Client::lookup_runs).
+#[derive(Debug, Clone)]
+pub struct LookupRun {
+    /// The keys, in the order of their chain.
+    pub keys: Vec<BlockKey>,
+    /// If above 1, each key stands for this many consecutive [parts](BlockKey::part) of its segment. Its replicas are those
+    /// of a missing part, or else of a part on the slowest tier, so they are of no use for a get.
+    pub parts: u16,
+    /// Whether the lookup counts as a use of the stored blocks, which delays their eviction.
+    pub is_use: bool,
+}
+
+impl LookupRun {
+    /// Returns the run of blocks that an engine is about to read.
+    pub fn of_get(keys: &[BlockKey]) -> Self {
+        Self { keys: keys.to_vec(), parts: 1, is_use: true }
+    }
+
+    fn to_wire(&self) -> v1::LookupRun {
+        v1::LookupRun { key_count: self.keys.len() as u32, parts: self.parts.into(), is_use: self.is_use }
+    }
+}
+
 /// The replicas of a chain's blocks, as one node knows them.
 #[derive(Debug, Clone)]
 pub struct LookupResult {
@@ -76,6 +99,10 @@ pub struct LookupResult {
     /// some to other nodes.
     put_space_bytes: u64,
     source: Result<LookupSource, LookupError>,
+    /// Whether the directory has answered, so that a block without a replica is not stored.
+    is_complete: bool,
+    /// Whether blocks of the client's own node may have further replicas that are not listed.
+    pub(super) prefers_own_node: bool,
     trace: Option<TraceParent>,
 }
 
@@ -112,6 +139,12 @@ impl LookupResult {
         self.source.as_ref().ok()
     }
 
+    /// Whether a block without a replica is known not to be stored. That is false if no node has answered, and if the
+    /// answering node could not reach the directory and has listed only its own blocks.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
     /// The reason why no node answered; `None` if one did. The error of a node that refuses this client
     /// states the fix.
     pub fn error(&self) -> Option<&LookupError> {
@@ -123,6 +156,21 @@ impl LookupResult {
         self.trace
     }
 
+    /// Returns a result for `chain`, each of whose blocks is given by an earlier lookup and its position there.
+    pub(super) fn from_blocks(chain: &Chain, blocks: &[(&Self, usize)]) -> Self {
+        let (first, _) = blocks[0];
+        Self {
+            chain: chain.clone(),
+            replicas: blocks.iter().map(|(lookup, position)| lookup.replicas[*position].clone()).collect(),
+            overflow: Vec::new(),
+            put_space_bytes: 0,
+            source: first.source.clone(),
+            is_complete: blocks.iter().all(|(lookup, _)| lookup.is_complete),
+            prefers_own_node: first.prefers_own_node,
+            trace: first.trace,
+        }
+    }
+
     /// Returns the result of a lookup that no node has answered, in which every block is a miss.
     fn from_error(chain: &Chain, error: LookupError, trace: Option<TraceParent>) -> Self {
         let replicas = vec![Vec::new(); chain.len()];
@@ -132,6 +180,8 @@ impl LookupResult {
             overflow: Vec::new(),
             put_space_bytes: 0,
             source: Err(error),
+            is_complete: false,
+            prefers_own_node: false,
             trace,
         }
     }
@@ -158,9 +208,40 @@ impl BlockLocator {
     /// Looks up a chain that an engine needs, which counts as a use and delays the eviction of its blocks. Remembers the
     /// misses, so that their put needs no second lookup. If no node answers, every block is a miss.
     pub(crate) async fn lookup(&self, chain: &Chain, deadline: Instant) -> LookupResult {
-        let request = v1::LookupBlocksRequest { is_use: true, ..self.lookup_request(chain) };
-        let lookup = self.lookup_or_miss(chain, request, deadline).await;
-        self.remember_misses(&lookup);
+        self.send_runs(chain, &[LookupRun::of_get(chain.keys())], None, deadline).await
+    }
+
+    /// Looks up the keys of all `runs` in one call, in which the own node answers for its blocks without the directory.
+    pub(crate) async fn lookup_runs(
+        &self,
+        runs: &[LookupRun],
+        deadline: Instant,
+    ) -> Result<LookupResult, RequestError> {
+        let keys = runs.iter().flat_map(|run| &run.keys).copied().collect();
+        let block_count = runs.iter().map(|run| run.keys.len() * usize::from(run.parts.max(1))).sum();
+        let chain = Chain::of_lookup(keys, block_count)?;
+        Ok(self.send_runs(&chain, runs, self.topology.local_node(), deadline).await)
+    }
+
+    /// Looks up `chain`, which has the keys of `runs`. If no node answers, every block is a miss.
+    async fn send_runs(
+        &self,
+        chain: &Chain,
+        runs: &[LookupRun],
+        preferred_node: Option<NodeId>,
+        deadline: Instant,
+    ) -> LookupResult {
+        let request = v1::LookupBlocksRequest {
+            runs: runs.iter().map(LookupRun::to_wire).collect(),
+            preferred_node_id: preferred_node.map_or(0, |node| node.0),
+            ..self.lookup_request(chain)
+        };
+        let mut lookup = self.lookup_or_miss(chain, request, deadline).await;
+        lookup.prefers_own_node = preferred_node.is_some();
+        // The miss of a segment does not show which of its parts a put may skip.
+        if runs.iter().all(|run| run.is_use && run.parts <= 1) {
+            self.remember_misses(&lookup);
+        }
         lookup
     }
 
@@ -248,7 +329,7 @@ impl BlockLocator {
         let request = v1::LookupBlocksRequest {
             keys: chain.wire_keys(),
             put_bytes,
-            is_use: true,
+            runs: vec![LookupRun::of_get(chain.keys()).to_wire()],
             ..Default::default()
         };
         let attempts = self.peers.try_peers(
@@ -310,22 +391,17 @@ impl BlockLocator {
         ControlFlow::Break(parse_lookup(chain, answer))
     }
 
-    /// Looks some positions of a chain up, and returns their replicas in the order of `positions`; `None` if
-    /// no node answered.
+    /// Looks some positions of a chain up. The result has their replicas in the order of `positions`.
     pub(super) async fn lookup_positions(
         &self,
         chain: &Chain,
         positions: &[usize],
         deadline: Instant,
-    ) -> Option<Vec<Vec<Replica>>> {
+    ) -> LookupResult {
         let keys: Vec<BlockKey> = positions.iter().map(|&position| chain.keys()[position]).collect();
-        let partial_chain = Chain::from_keys(keys).ok()?;
+        let partial_chain = Chain::from_keys(keys).expect("the positions are some of a chain");
         // This lookup does not count as a use, because the first lookup of the get has counted for the whole chain.
-        let lookup = self.locate(&partial_chain, deadline).await;
-        match lookup.source {
-            Ok(_) => Some(lookup.replicas),
-            Err(_) => None,
-        }
+        self.locate(&partial_chain, deadline).await
     }
 }
 
@@ -402,6 +478,8 @@ fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult
         overflow: answer.overflow,
         put_space_bytes: answer.put_space_bytes,
         source: Ok(source),
+        is_complete: !answer.is_incomplete,
+        prefers_own_node: false,
         trace: current_trace(),
     }
 }

@@ -102,7 +102,8 @@ impl Prefetcher {
         }
         let answers = join_all(calls).await;
 
-        let default_result = if was_answered { PrefetchResult::NotStored } else { PrefetchResult::Unknown };
+        let default_result =
+            if lookup.is_complete() { PrefetchResult::NotStored } else { PrefetchResult::Unknown };
         let mut results = vec![default_result; chain.len()];
         for (blocks, outcomes) in blocks_by_source.into_values().zip(answers) {
             for (position, index) in blocks.into_iter().enumerate() {

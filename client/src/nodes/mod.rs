@@ -15,5 +15,5 @@ pub(crate) use connections::{ConnectionLease, TransferSpec, distribute};
 pub(crate) use node::{CONNECT_TIMEOUT, ControlPeer, DataPeer, connection_options, rdma_routes};
 pub(crate) use recent_misses::RecentMisses;
 pub use service_health::NODE_HEALTH_TARGET;
-pub(crate) use speed::{AVOIDED_FACTOR, ReadSource, best_rate, choose_source};
+pub(crate) use speed::{AVOIDED_FACTOR, Distance, ReadSource, best_rate, choose_source};
 pub(crate) use topology::{Failover, Topology, is_up};

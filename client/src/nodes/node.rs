@@ -272,6 +272,12 @@ impl DataPeer {
         connections.uses_rdma() || is_connecting || will_connect
     }
 
+    /// Whether each GPU of this host reaches the node, which is on another host, through a NIC of its own.
+    pub(crate) fn has_nic_for_each_gpu(&self, config: &ClientConfig) -> bool {
+        self.refresh_rdma_routes(config, &config.memory.gpu_localities(), false, Instant::now());
+        self.rails.lock().has_nic_for_each_gpu()
+    }
+
     /// Number of connections over which a call is distributed.
     pub(crate) fn stripes(&self, spec: TransferSpec) -> usize {
         self.connections.lock().stripes(spec)
@@ -670,7 +676,11 @@ mod tests {
         peer.set_rdma_addresses("127.0.0.1:2");
         let started = Instant::now();
         let route = RdmaRoute { from: None, to: "127.0.0.1:2".into() };
-        peer.rails.lock().refresh(started, 0, |_| RdmaRoutes { ordered: vec![route.clone()], wanted: 1 });
+        peer.rails.lock().refresh(started, 0, |_| RdmaRoutes {
+            ordered: vec![route.clone()],
+            wanted: 1,
+            has_nic_for_each_gpu: false,
+        });
         peer.record_call(&TransportEndpoint::Rdma(route), CallOutcome::Disconnected, started, started);
         assert!(peer.admits(started), "the node is still reachable over TCP");
         assert!(peer.rails.lock().begin_connecting(Instant::now(), |_| false).is_empty(), "RDMA is paused");

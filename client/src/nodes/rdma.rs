@@ -24,6 +24,7 @@ pub(crate) struct Rails {
     rails: Vec<Rail>,
     /// The number of connections to keep.
     wanted: usize,
+    has_nic_for_each_gpu: bool,
 }
 
 /// When the routes were chosen, and for how many GPUs.
@@ -76,6 +77,11 @@ impl Rails {
         !self.addresses.is_empty()
     }
 
+    /// Whether the GPUs of this host reach the node without sharing a NIC, and the routes of this process work.
+    pub(crate) fn has_nic_for_each_gpu(&self) -> bool {
+        self.has_nic_for_each_gpu && !self.has_suspect()
+    }
+
     /// Chooses the routes again if they are old, or if the node's addresses or `gpu_count` have changed. `choose`
     /// receives the addresses, and returns the new routes. Routes that remain keep their pauses and attempts. Returns
     /// whether the routes were chosen again.
@@ -102,6 +108,7 @@ impl Rails {
             self.rails.push(rail);
         }
         self.wanted = routes.wanted;
+        self.has_nic_for_each_gpu = routes.has_nic_for_each_gpu;
         self.chosen = Some(RouteChoice { at: now, gpu_count });
         true
     }
@@ -212,7 +219,11 @@ mod tests {
 
     /// Chooses one of the addresses, with the others as spares.
     fn in_order(addresses: &str) -> RdmaRoutes {
-        RdmaRoutes { ordered: hearth_fabric::split_rdma_addresses(addresses).map(route).collect(), wanted: 1 }
+        RdmaRoutes {
+            ordered: hearth_fabric::split_rdma_addresses(addresses).map(route).collect(),
+            wanted: 1,
+            has_nic_for_each_gpu: false,
+        }
     }
 
     fn rails(addresses: &str, now: Instant) -> Rails {

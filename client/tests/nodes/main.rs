@@ -99,7 +99,7 @@ impl Directory for Router {
         if self.0.silent.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
-        self.0.lookup_uses.lock().push(request.get_ref().is_use);
+        self.0.lookup_uses.lock().push(request.get_ref().runs.iter().any(|run| run.is_use));
         let replicas = self.0.replicas.lock().clone();
         let block = v1::BlockReplicas { replicas };
         Ok(Response::new(v1::LookupBlocksResponse {
@@ -414,7 +414,7 @@ async fn answers_from_another_cluster_are_ignored() {
         })
         .await
         .expect("the request is well formed");
-    assert_eq!(reasons, [MissReason::NotStored]);
+    assert_eq!(reasons, [MissReason::Unreachable]);
     let results =
         client.put(&chain(1), &blocks(1), put_options(Duration::from_secs(1))).await.expect("well formed");
     assert_eq!(results, [PutResult::NotStored(NotStoredReason::Unreachable)]);

@@ -129,6 +129,8 @@ pub struct ClusterConfig {
     pub host_capacity_bytes: u64,
     /// Solid-state storage for blocks.
     pub nvme_capacity_bytes: u64,
+    /// Number of processors of the host, which decides how many lookups its engines may have in flight.
+    pub cpu_count: usize,
 }
 
 impl ClusterConfig {

@@ -305,6 +305,7 @@ impl Member {
 
     fn config(&self, boot: u8) -> ClusterConfig {
         ClusterConfig {
+            cpu_count: 1,
             dir: self.dir().to_owned(),
             node_id: self.id,
             cluster_id: CLUSTER,

@@ -6,7 +6,9 @@
 //! *Source*: <https://protobuf.dev/programming-guides/encoding/>.
 
 use hearth_proto::limits::schema::MessageType;
-use hearth_proto::limits::{CHAIN_BLOCKS_MAX, GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
+use hearth_proto::limits::{
+    CHAIN_BLOCKS_MAX, GRPC_MESSAGE_BYTES_MAX, LOOKUP_BLOCKS_MAX, ROUTER_REQUEST_BYTES_MAX,
+};
 use tonic::Status;
 
 /// Default size limit of a request. It allows the keys of a chain of maximum length.
@@ -64,10 +66,11 @@ struct NestedMessage {
 }
 
 impl MessageLimits {
-    /// Returns the limits for the request messages of the gRPC method `path`. Calls between nodes, and calls that carry
-    /// prompts, may be larger than the others.
+    /// Returns the limits for the request messages of the gRPC method `path`. Calls between nodes, lookups, and calls that
+    /// carry prompts may be larger than the others.
     pub(super) fn of_call(path: &str, is_of_node: bool) -> Self {
         let (service, method) = path.rsplit_once('/').unwrap_or_default();
+        let chains = if method == "LookupBlocks" { LOOKUP_BLOCKS_MAX / CHAIN_BLOCKS_MAX } else { 1 };
         let bytes_max = match (service, method) {
             ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "ExplainMiss") => {
                 ROUTER_REQUEST_BYTES_MAX
@@ -76,9 +79,9 @@ impl MessageLimits {
             (_, "ForwardHttp") => ROUTER_REQUEST_BYTES_MAX + (64 << 10),
             ("/hearth.v1.Raft", _) => GRPC_MESSAGE_BYTES_MAX,
             _ if is_of_node => NODE_BYTES_MAX,
-            _ => KEYS_BYTES_MAX,
+            _ => chains * KEYS_BYTES_MAX,
         };
-        let fields_factor = if is_of_node { NODE_FIELDS_FACTOR } else { 1 };
+        let fields_factor = if is_of_node { NODE_FIELDS_FACTOR.max(chains) } else { chains };
         Self {
             bytes_max,
             fields_factor,

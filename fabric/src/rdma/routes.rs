@@ -40,6 +40,8 @@ pub struct RdmaRoutes {
     pub ordered: Vec<RdmaRoute>,
     /// The number of routes to use at a time. The later routes replace those that fail.
     pub wanted: usize,
+    /// Whether the routes are for GPUs, and the host has at least as many NICs that reach the node as it has GPUs.
+    pub has_nic_for_each_gpu: bool,
 }
 
 /// A NIC of this host.
@@ -132,7 +134,8 @@ pub(super) fn plan_routes(
             ordered.push(route_of(&pairings, position, attempt));
         }
     }
-    RdmaRoutes { ordered, wanted: in_use.len() }
+    let has_nic_for_each_gpu = !gpus.is_empty() && pairings.len() >= host_gpus.len();
+    RdmaRoutes { ordered, wanted: in_use.len(), has_nic_for_each_gpu }
 }
 
 /// Returns the preferred route of the fastest NIC that shares a subnet with the node, and so needs no router. Returns
@@ -230,7 +233,7 @@ pub(super) fn plan_loopback_routes(
             }
         }
     }
-    RdmaRoutes { wanted: ordered.len(), ordered }
+    RdmaRoutes { wanted: ordered.len(), ordered, ..RdmaRoutes::default() }
 }
 
 /// Returns the positions in `nics` of the NICs that [`nics_of_gpu`] assigns to `gpu`, and that are on the same PCI switch

@@ -108,7 +108,8 @@ impl RdmaDevices {
             return routes;
         }
         // The system's routes may know a device that sysfs does not show. If not, the attempt reports the cause.
-        RdmaRoutes { ordered: vec![RdmaRoute { from: None, to: addresses[0].into() }], wanted: 1 }
+        let ordered = vec![RdmaRoute { from: None, to: addresses[0].into() }];
+        RdmaRoutes { ordered, wanted: 1, ..RdmaRoutes::default() }
     }
 
     /// Returns the routes to a node on this host, whose RDMA addresses are the comma-separated `addresses`. A route is

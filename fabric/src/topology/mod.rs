@@ -66,7 +66,7 @@ impl Locality {
 
     /// Returns the locations of the NVIDIA GPUs of this host, in the order of the bus. A container sees all of them here, also
     /// those that it may not use.
-    pub(crate) fn of_all_gpus() -> &'static [Self] {
+    pub fn of_all_gpus() -> &'static [Self] {
         static GPUS: LazyLock<Vec<Locality>> = LazyLock::new(|| {
             let Ok(devices) = read_dir("/sys/bus/pci/devices") else { return Vec::new() };
             let paths = devices.flatten().map(|device| device.path());

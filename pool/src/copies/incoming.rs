@@ -10,6 +10,7 @@ use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, v1};
 
 use crate::context::NodeContext;
+use crate::copies::fetch::Fetches;
 use crate::copies::popular::PopularCopies;
 use crate::host::Host;
 use crate::policy::is_outranked;
@@ -35,11 +36,16 @@ pub struct IncomingCopy {
 pub struct IncomingCopies<H> {
     node: Arc<NodeContext<H>>,
     popular: Arc<PopularCopies<H>>,
+    fetches: Arc<Fetches<H>>,
 }
 
 impl<H: Host> IncomingCopies<H> {
-    pub(crate) fn new(node: Arc<NodeContext<H>>, popular: Arc<PopularCopies<H>>) -> Self {
-        Self { node, popular }
+    pub(crate) fn new(
+        node: Arc<NodeContext<H>>,
+        popular: Arc<PopularCopies<H>>,
+        fetches: Arc<Fetches<H>>,
+    ) -> Self {
+        Self { node, popular, fetches }
     }
 
     /// Decides whether this node accepts a copy. A pinned block is always accepted, and so is a block that is stored here
@@ -73,7 +79,7 @@ impl<H: Host> IncomingCopies<H> {
         // The arrival is recorded before the put, because the store reports the new block before the put ends. The block
         // would otherwise be taken for a client's block.
         if copy.purpose == CopyPurpose::Popular {
-            self.popular.record_copy(copy.id);
+            self.popular.record_copy(copy.id, self.fetches.is_in_flight(&copy.id));
         }
         self.node.arrivals.lock().insert(copy.id, copy.purpose, copy.charged_bytes());
 
@@ -83,6 +89,8 @@ impl<H: Host> IncomingCopies<H> {
         } else if copy.ack == AckLevel::Durable {
             // The copy is on disk now, and leaves the memory to the blocks that engines read here.
             self.node.store.evict_from_arena(&copy.id);
+        } else if copy.purpose == CopyPurpose::Popular {
+            self.fetches.record_arrival(&copy.id).await;
         }
         result
     }

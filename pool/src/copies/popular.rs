@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use crate::CALL_BLOCKS_MAX;
 use crate::context::NodeContext;
-use crate::host::Host;
+use crate::host::{CopyRequest, Host};
 use crate::policy::ReleaseReason;
-use crate::transfer::{CopyOutcome, Transfer, Transfers};
+use crate::transfer::{CopyOutcome, TARGET_BLOCKS_MAX, Transfer, Transfers};
 
 /// Recent reads over the network from which a block is popular.
 const READS_MIN: u8 = 4;
@@ -51,7 +51,7 @@ pub struct PopularCopies<H> {
     transfers: Arc<Transfers<H>>,
     reads: PopularityCounters,
     lookups: PopularityCounters,
-    /// The time of the last lookup of each copy.
+    /// When each copy becomes cold, unless it is looked up.
     copies: Mutex<FxHashMap<BlockId, Instant>>,
     /// The next request. A later lookup replaces it.
     wanted: Mutex<Option<WantedCopies>>,
@@ -84,9 +84,10 @@ impl<H: Host> PopularCopies<H> {
     }
 
     /// Records that an additional copy of a popular block is about to be stored here, so that it is removed when it is no
-    /// longer used.
-    pub(crate) fn record_copy(&self, id: BlockId) {
-        self.copies.lock().insert(id, Instant::now());
+    /// longer used. A copy for one load, which `is_fetched`, is needed only until all ranks have read it.
+    pub(crate) fn record_copy(&self, id: BlockId, is_fetched: bool) {
+        let lifetime = if is_fetched { REVIEW_INTERVAL } else { COOL_DOWN };
+        self.copies.lock().insert(id, Instant::now() + lifetime);
     }
 
     /// Counts a client's read of a block over the network. Only blocks with enough such reads are copied to other nodes.
@@ -101,21 +102,26 @@ impl<H: Host> PopularCopies<H> {
         is_listed && !self.node.store.contains(id).nvme
     }
 
-    /// Serves the request of `target` for copies of the blocks `ids`. Sends only the blocks that clients have often read
-    /// from this node, in order and up to `bytes_max`, and stops at the first failure. Does nothing if this node is
-    /// already serving too many requests.
+    /// Serves the request of `target` for copies, in order, and stops at the first failure. Unless engines await them, sends
+    /// only the blocks that clients have often read from this node, and none while it serves too many requests.
     ///
     /// *Cancel safety*: the target may have stored some copies.
-    pub async fn send_copies(&self, target: NodeId, mut ids: Vec<BlockId>, bytes_max: u64) {
+    pub async fn send_copies(&self, target: NodeId, request: CopyRequest) {
+        let CopyRequest { mut ids, bytes_max, is_awaited } = request;
         if !self.node.config.is_pooled {
             return;
         }
-        let Ok(_permit) = self.requests.try_acquire() else { return };
-        ids.retain(|id| self.reads.count(id) >= READS_MIN);
+        let mut _permit = None;
+        if !is_awaited {
+            let Ok(permit) = self.requests.try_acquire() else { return };
+            _permit = Some(permit);
+            ids.retain(|id| self.reads.count(id) >= READS_MIN);
+        }
         ids.truncate(self.node.count_fitting(&ids, bytes_max));
 
-        let copies = stream::iter(ids).map(|id| self.send_copy(target, id));
-        let mut copies = copies.buffered(IN_FLIGHT_MAX);
+        let in_flight_max = if is_awaited { TARGET_BLOCKS_MAX } else { IN_FLIGHT_MAX };
+        let copies = stream::iter(ids).map(|id| self.send_copy(target, id, is_awaited));
+        let mut copies = copies.buffered(in_flight_max);
         while let Some(outcome) = copies.next().await {
             // A block is useless without those before it.
             if !matches!(outcome, CopyOutcome::Stored | CopyOutcome::AlreadyThere) {
@@ -143,7 +149,7 @@ impl<H: Host> PopularCopies<H> {
         for (&key, v1::BlockReplicas { replicas }) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
             if replicas.iter().any(|replica| replica.node_id == own_id) {
-                copies.entry(id).and_modify(|used_at| *used_at = now);
+                copies.entry(id).and_modify(|cold_at| *cold_at = now + COOL_DOWN);
                 continue;
             }
             if replicas.is_empty() {
@@ -190,10 +196,14 @@ impl<H: Host> PopularCopies<H> {
     }
 
     /// Copies a block to the memory of `target`. Withdraws the copy if a client has removed the block meanwhile.
-    async fn send_copy(&self, target: NodeId, id: BlockId) -> CopyOutcome {
+    async fn send_copy(&self, target: NodeId, id: BlockId, is_awaited: bool) -> CopyOutcome {
         let Some(block) = self.node.store.ranked(&id) else { return CopyOutcome::Unneeded };
         let transfer = Transfer { block, target, purpose: CopyPurpose::Popular, ack: AckLevel::Host };
-        let outcome = self.transfers.copy_block(&transfer).await;
+        let outcome = if is_awaited {
+            self.transfers.copy_for_engine(&transfer).await
+        } else {
+            self.transfers.copy_block(&transfer).await
+        };
         if self.node.was_removed(&id) {
             self.transfers.withdraw(&[transfer]).await;
         }
@@ -211,23 +221,27 @@ impl<H: Host> PopularCopies<H> {
                 continue;
             }
 
-            let this = Arc::clone(self);
-            let bytes_max = self.node.host.run_blocking(move || this.copy_budget_bytes()).await;
+            let bytes_max = self.copy_budget_bytes().await;
             if bytes_max > 0 {
-                self.node.host.request_popular_copies(source, &ids, bytes_max).await;
+                self.node
+                    .host
+                    .request_popular_copies(source, &CopyRequest { ids, bytes_max, is_awaited: false })
+                    .await;
             }
         }
     }
 
     /// Returns how many bytes of further copies this node may request: the unused part of the arena's share for copies,
     /// or half of the free memory if that is more. Returns zero if the node accepts no blocks from others.
-    fn copy_budget_bytes(&self) -> u64 {
+    pub(crate) async fn copy_budget_bytes(self: &Arc<Self>) -> u64 {
         if self.node.accepting_node().is_none() {
             return 0;
         }
+        let this = Arc::clone(self);
+        let copy_bytes = self.node.host.run_blocking(move || this.copy_bytes()).await;
         let stats = self.node.store.stats();
         let divisor = if self.node.store.has_nvme() { CACHE_ARENA_DIVISOR } else { LAST_TIER_ARENA_DIVISOR };
-        let unused_share_bytes = (stats.host_capacity_bytes / divisor).saturating_sub(self.copy_bytes());
+        let unused_share_bytes = (stats.host_capacity_bytes / divisor).saturating_sub(copy_bytes);
         let free_bytes = stats.host_capacity_bytes.saturating_sub(stats.host_used_bytes);
         unused_share_bytes.max(free_bytes / 2)
     }
@@ -260,8 +274,8 @@ impl<H: Host> PopularCopies<H> {
     /// While other nodes have enough replicas, the copy stays until it has not been looked up for [`COOL_DOWN`], and is
     /// then removed. Otherwise the copy becomes an ordinary block, which is written to disk and can be pinned.
     fn review_copy(&self, id: &BlockId, replicas: &[NodeReplica]) {
-        let Some(used_at) = self.copies.lock().get(id).copied() else { return };
-        let is_cold = used_at.elapsed() >= COOL_DOWN;
+        let Some(cold_at) = self.copies.lock().get(id).copied() else { return };
+        let is_cold = cold_at <= Instant::now();
         let Some(block) = self.node.store.ranked(id) else {
             // The copy was evicted, or has not arrived yet.
             if is_cold {

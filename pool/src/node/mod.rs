@@ -12,6 +12,7 @@ use hearth_store::Store;
 pub use self::reports::SpaceReports;
 pub use self::usage::PoolUsage;
 use crate::context::{NodeContext, PoolConfig};
+use crate::copies::fetch::Fetches;
 use crate::copies::incoming::IncomingCopies;
 use crate::copies::moves::Moves;
 use crate::copies::popular::PopularCopies;
@@ -28,6 +29,8 @@ pub struct PoolNode<H> {
     pub incoming: IncomingCopies<H>,
     /// Copies the blocks that are read often.
     pub popular: Arc<PopularCopies<H>>,
+    /// Brings the blocks of a load here once for all ranks on this host.
+    pub fetches: Arc<Fetches<H>>,
     /// Brings blocks to where engines will need them.
     pub prefetcher: Prefetcher<H>,
     /// Takes uses and retentions, and passes them on.
@@ -51,7 +54,8 @@ impl<H: Host> PoolNode<H> {
         let moves = Arc::new(Moves::new(node.clone(), transfers.clone()));
         let popular = Arc::new(PopularCopies::new(node.clone(), transfers.clone()));
         let prefetcher = Prefetcher::new(node.clone(), transfers.clone());
-        let incoming = IncomingCopies::new(node.clone(), popular.clone());
+        let fetches = Arc::new(Fetches::new(node.clone(), popular.clone()));
+        let incoming = IncomingCopies::new(node.clone(), popular.clone(), fetches.clone());
         let ranks =
             Arc::new(RankExchange::new(node.clone(), transfers.clone(), repairs.clone(), popular.clone()));
         let usage = Arc::new(PoolUsage::new(node.clone(), moves.clone(), popular.clone()));
@@ -60,6 +64,7 @@ impl<H: Host> PoolNode<H> {
         Arc::new(Self {
             incoming,
             popular,
+            fetches,
             prefetcher,
             ranks,
             reports,
@@ -85,6 +90,7 @@ impl<H: Host> PoolNode<H> {
         tasks.spawn(Arc::clone(&self.repairs).run());
         tasks.spawn(Arc::clone(&self.moves).run());
         tasks.spawn(Arc::clone(&self.popular).run());
+        tasks.spawn(Arc::clone(&self.fetches).run());
         tasks.spawn(Arc::clone(&self.ranks).run());
 
         // No task returns, so one that ends has panicked, or its runtime is shutting down.

@@ -14,8 +14,9 @@ use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{RAFT_HEARTBEAT_MS, REPORT_LINGER_MAX};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, planted_bug, v1};
-use hearth_store::{BlockCopy, GetError, RankedBlock};
+use hearth_store::{BlockCopy, GetError, GetOutcome, RankedBlock};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub(crate) use self::queue::TARGET_BLOCKS_MAX;
@@ -52,12 +53,17 @@ pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(RAFT_HEARTBEAT_
 /// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
 const LISTING_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Bytes in flight to one target for its engines. They fill a link of 400 Gbit/s for 5 ms.
+const ENGINE_WINDOW_BYTES: usize = 256 << 20;
+
 /// The sending side of transfers.
 pub(crate) struct Transfers<H> {
     node: Arc<NodeContext<H>>,
     queue: TransferQueue,
     /// The nodes that have not answered, with the time of the failure.
     failed_at: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The free bytes of [`ENGINE_WINDOW_BYTES`] for each target that is receiving such copies.
+    engine_windows: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 /// A block that is to be copied.
@@ -107,7 +113,12 @@ impl Transfer {
 
 impl<H: Host> Transfers<H> {
     pub(crate) fn new(node: Arc<NodeContext<H>>) -> Self {
-        Self { queue: TransferQueue::new(node.config.window_bytes), failed_at: Mutex::default(), node }
+        Self {
+            queue: TransferQueue::new(node.config.window_bytes),
+            failed_at: Mutex::default(),
+            engine_windows: Mutex::default(),
+            node,
+        }
     }
 
     /// Changes the limit on the rate of all transfers together. Zero selects the default rate.
@@ -156,7 +167,7 @@ impl<H: Host> Transfers<H> {
     ///
     /// *Cancel safety*: the target may have stored the copy.
     pub(crate) async fn copy_block(&self, transfer: &Transfer) -> CopyOutcome {
-        let Transfer { block: chosen, target, purpose, ack } = *transfer;
+        let Transfer { block: chosen, target, purpose, .. } = *transfer;
         let _permit = self.queue.acquire(purpose, target, chosen.payload_len.into()).await;
         if self.is_paused(target) {
             return CopyOutcome::Unacknowledged;
@@ -164,17 +175,46 @@ impl<H: Host> Transfers<H> {
 
         let read_deadline = Instant::now() + COPY_TIMEOUT;
         let read = self.node.store.read_copy(&chosen.id, read_deadline.into_std()).await;
-        let BlockCopy { lease, block } = match read {
+        let copy = match read {
             Ok(Some(copy)) => copy,
             Ok(None) | Err(GetError::Closed) => return CopyOutcome::Unneeded,
             Err(_) => return CopyOutcome::Unacknowledged,
         };
         // This node releases a moved block only if it is unchanged. The copy of a changed block would be withdrawn, so
         // it is not sent.
-        if purpose == CopyPurpose::Move && !chosen.is_unchanged_in(&block) {
+        if purpose == CopyPurpose::Move && !chosen.is_unchanged_in(&copy.block) {
             return CopyOutcome::Unneeded;
         }
+        self.send(transfer, copy).await
+    }
 
+    /// As [`Self::copy_block`], for a copy that replaces the gets of engines. Like a get, it does not wait in the queue, and
+    /// counts as a use.
+    pub(crate) async fn copy_for_engine(&self, transfer: &Transfer) -> CopyOutcome {
+        // A short block counts for more, which limits the number of blocks too.
+        let bytes = transfer.block.payload_len.max((ENGINE_WINDOW_BYTES / TARGET_BLOCKS_MAX) as u32);
+        let _permit = self.engine_window(transfer.target).acquire_many_owned(bytes).await;
+        if self.is_paused(transfer.target) {
+            return CopyOutcome::Unacknowledged;
+        }
+        let id = transfer.block.id;
+        let read = self.node.store.get(&id, (Instant::now() + COPY_TIMEOUT).into_std()).await;
+        let (Ok(GetOutcome::Hit(lease)), Some(block)) = (read, self.node.store.ranked(&id)) else {
+            return CopyOutcome::Unneeded;
+        };
+        self.send(transfer, BlockCopy { lease, block }).await
+    }
+
+    fn engine_window(&self, target: NodeId) -> Arc<Semaphore> {
+        let mut windows = self.engine_windows.lock();
+        windows.retain(|_, window| Arc::strong_count(window) > 1);
+        Arc::clone(windows.entry(target).or_insert_with(|| Arc::new(Semaphore::new(ENGINE_WINDOW_BYTES))))
+    }
+
+    /// Sends a block that was read, and pauses a target that does not answer.
+    async fn send(&self, transfer: &Transfer, copy: BlockCopy) -> CopyOutcome {
+        let Transfer { block: chosen, target, purpose, ack } = *transfer;
+        let BlockCopy { lease, block } = copy;
         planted_bug!(RankNotSent => let block = crate::planted_bugs::as_just_used(block));
         let copy = OutgoingCopy { target, purpose, ack, block, lease };
         let status = match self.node.host.send_copy(copy, Instant::now() + COPY_TIMEOUT).await {

@@ -17,6 +17,10 @@ pub const PREFIX_HASH_BYTES_MAX: usize = 64;
 pub const DIRECTORY_GROUPS_MAX: u32 = 64;
 /// Maximum number of blocks that one request may name. All of them fit into the body of one frame.
 pub const CHAIN_BLOCKS_MAX: usize = 4_096;
+/// Maximum number of blocks in a lookup, in which a key may stand for several parts: a million tokens on eight ranks.
+pub const LOOKUP_BLOCKS_MAX: usize = 8 * CHAIN_BLOCKS_MAX;
+/// Maximum number of blocks in one fetch, which the node passes on in one call to their source.
+pub const FETCH_BLOCKS_MAX: usize = 1_024;
 /// Maximum number of parts of a segment. Each distinct shard of an engine's cache is one.
 pub const SEGMENT_PARTS_MAX: u16 = 1_024;
 /// Largest payload of one block. Its record must fit into one extent, and into a client's staging memory.

@@ -468,13 +468,19 @@ def running_core() -> Any:
     return _find_caller(EngineCore)
 
 
+def creating_scheduler() -> Any:
+    """Returns the scheduler that is creating its connector; `None` if there is none."""
+    from vllm.v1.core.sched.interface import SchedulerInterface
+
+    return _find_caller(SchedulerInterface)
+
+
 def observable_scheduler() -> Any:
     """Returns the scheduler that is creating its connector. Raises `InterfaceError` unless it receives counts of NaN."""
-    from vllm.v1.core.sched.interface import SchedulerInterface
     from vllm.v1.outputs import ModelRunnerOutput
 
     require_members(ModelRunnerOutput, "num_nans_in_logits")
-    scheduler = _find_caller(SchedulerInterface)
+    scheduler = creating_scheduler()
     if scheduler is None:
         raise InterfaceError("no SchedulerInterface creates the connector")
     return scheduler
@@ -513,21 +519,30 @@ def requeue_loaded_requests(scheduler: Any) -> list[Request]:
             # As after a failed load, the next call then adds none of the pages to vLLM's cache.
             scheduler.failed_recving_kv_req_ids.add(request.request_id)
             request.num_computed_tokens = 0
-        is_ready = scheduler._handle_blocked_waiting_request(request)
-        if not is_ready:
-            continue
-        scheduler._free_request_blocks(request)
-        request.num_computed_tokens = 0
-        scheduler.kv_holding_waiting.remove_request(request)
-        scheduler.waiting.prepend_request(request)
-        scheduler._set_kv_fetch_stage(request, None)
-        # The pages that vLLM has reserved for the rest of the prompt could block the request's next load. Newer releases record
-        # them in a second place.
-        scheduler._inflight_prefills.discard(request)
-        if hasattr(scheduler, "_unreserve_parked"):
-            scheduler._unreserve_parked(request)
-        requeued.append(request)
+        if requeue_loaded_request(scheduler, request):
+            requeued.append(request)
     return requeued
+
+
+def requeue_loaded_request(scheduler: Any, request: Request) -> bool:
+    """Adds the pages of a request to vLLM's cache, frees them, and lets the request wait as it did before its load.
+
+    The request must not run yet. Returns false, and changes nothing, if its load has not ended.
+    """
+    is_ready = scheduler._handle_blocked_waiting_request(request)
+    if not is_ready:
+        return False
+    scheduler._free_request_blocks(request)
+    request.num_computed_tokens = 0
+    scheduler.kv_holding_waiting.remove_request(request)
+    scheduler.waiting.prepend_request(request)
+    scheduler._set_kv_fetch_stage(request, None)
+    # The pages that vLLM has reserved for the rest of the prompt could block the request's next load. Newer releases record
+    # them in a second place.
+    scheduler._inflight_prefills.discard(request)
+    if hasattr(scheduler, "_unreserve_parked"):
+        scheduler._unreserve_parked(request)
+    return True
 
 
 class EmptySteps:

@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_client::{
-    CallError, Chain, ChangeResult, GetOptions, GetResult, Gpu, GpuError, LookupResult, MissReason,
-    NotStoredReason, PrefetchResult, PrefetchTarget, PrefillDecision, PutBlock, PutOptions, PutResult,
-    RequestError, ScatterList, Snapshot, StagingBuf, StoreBreaker,
+    CallError, Chain, ChangeResult, GetOptions, GetResult, Gpu, GpuError, LookupResult, LookupRun,
+    MissReason, NotStoredReason, PrefetchResult, PrefetchTarget, PrefillDecision, PutBlock, PutOptions,
+    PutResult, RequestError, ScatterList, Snapshot, StagingBuf, StoreBreaker,
 };
 use hearth_proto::AckLevel;
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use tokio::time::timeout_at;
 
 use super::handle::{BlockOutcome, JobHandle, WRONG_SIZE};
+use super::load::GetTicket;
 use super::memory::{BlockMemory, PayloadLease, PayloadRelease, gpus_of, host_payload, payload_lease};
 use super::request::{BlockOperation, PutJobOptions};
 
@@ -57,14 +58,6 @@ impl JobExecutor {
         let client = self.breaker.client();
         let timeout = Some(time_until(until));
         match operation {
-            BlockOperation::Lookup => {
-                let lookup = client.lookup(chain, timeout).await;
-                self.record_lookup(&lookup, job);
-            }
-            BlockOperation::Locate => {
-                let lookup = client.locate(chain, timeout).await;
-                self.record_lookup(&lookup, job);
-            }
             BlockOperation::Remove => {
                 let results = client.remove(chain, timeout).await;
                 self.record_changes(results, "removed", job);
@@ -89,8 +82,14 @@ impl JobExecutor {
         }
     }
 
-    /// Records the fastest tier of each stored block, and the reason of each miss.
-    fn record_lookup(&self, lookup: &LookupResult, job: &JobHandle) {
+    async fn look_up(&self, runs: &[LookupRun], until: Instant) -> LookupResult {
+        let lookup = self.breaker.client().lookup_runs(runs, Some(time_until(until))).await;
+        lookup.expect("the job has validated the number of keys")
+    }
+
+    /// Looks blocks up, and records the fastest tier of each or the reason of its miss.
+    pub(super) async fn lookup(&self, runs: &[LookupRun], job: &JobHandle, until: Instant) {
+        let lookup = &self.look_up(runs, until).await;
         self.record_misses(lookup, job);
         for (index, replicas) in lookup.replicas().iter().enumerate() {
             if let Some(tier) = replicas.iter().map(|replica| replica.tier).min() {
@@ -101,8 +100,47 @@ impl JobExecutor {
 
     /// Reads the stored blocks into the caller's memory.
     pub(super) async fn get(&self, chain: &Chain, job: &JobHandle, options: GetOptions, until: Instant) {
-        let lookup = self.breaker.client().lookup(chain, Some(time_until(until))).await;
-        self.record_misses(&lookup, job);
+        let lookup = self.look_up(&[LookupRun::of_get(chain.keys())], until).await;
+        self.get_located(&lookup, job, options, until).await;
+    }
+
+    /// Waits for the turn of a get within its load, and reads its blocks from where the load has found them. `timeout`
+    /// starts with the turn.
+    pub(super) async fn get_in_load(
+        &self,
+        chain: &Chain,
+        job: &JobHandle,
+        options: GetOptions,
+        ticket: GetTicket,
+        timeout: Duration,
+    ) {
+        ticket.turn().await;
+        let until = Instant::now() + timeout;
+        let Ok(locations) = timeout_at(until.into(), ticket.locations()).await else { return };
+        let Some(locations) = locations else {
+            return record_all(Err(MissReason::Unreachable.as_str()), chain.len(), job);
+        };
+        match locations.lookup_of(chain) {
+            Some(mut lookup) => {
+                if let Some(block_bytes) = ticket.shared_block_bytes {
+                    self.breaker
+                        .client()
+                        .fetch_to_own_node(&mut lookup, block_bytes, Some(time_until(until)))
+                        .await;
+                }
+                self.get_located(&lookup, job, options, until).await;
+            }
+            None => self.get(chain, job, options, until).await,
+        }
+        if job.outcomes()[0].is_ok() {
+            ticket.record_delivery();
+        }
+    }
+
+    /// Reads the blocks that `lookup` has found into the caller's memory.
+    async fn get_located(&self, lookup: &LookupResult, job: &JobHandle, options: GetOptions, until: Instant) {
+        let chain = lookup.chain();
+        self.record_misses(lookup, job);
         if !wait_for_gpus(job.gpus(), job, chain.len(), until).await {
             return;
         }
@@ -116,7 +154,7 @@ impl JobExecutor {
 
         let options = GetOptions { timeout: Some(time_until(until)), ..options };
         let mut was_answered = false;
-        let get = self.breaker.client().get(&lookup, blocks, options, |index, result| {
+        let get = self.breaker.client().get(lookup, blocks, options, |index, result| {
             was_answered |= is_answer_to_get(&result);
             record_get_result(index, result, job);
         });
@@ -289,11 +327,10 @@ impl JobExecutor {
 
     /// Records the reason of each miss of a lookup.
     fn record_misses(&self, lookup: &LookupResult, job: &JobHandle) {
-        let was_answered = lookup.source().is_some();
-        if !was_answered {
+        if lookup.source().is_none() {
             self.breaker.report_failure();
         }
-        let reason = if was_answered { MissReason::NotStored } else { MissReason::Unreachable };
+        let reason = if lookup.is_complete() { MissReason::NotStored } else { MissReason::Unreachable };
         for (index, replicas) in lookup.replicas().iter().enumerate() {
             if replicas.is_empty() {
                 job.set_outcome(index, Err(reason.as_str()));

@@ -6,19 +6,21 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
-    CallError, Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, ProbeError,
-    RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
+    CallError, Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, LookupRun, MissReason,
+    ProbeError, RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
 };
-use hearth_proto::{Urgency, router};
+use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
+use hearth_proto::{BlockKey, TraceParent, Urgency, router};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use super::executor::JobExecutor;
 use super::handle::JobHandle;
+use super::load::{Load, LoadMember};
 use super::memory::BlockMemory;
-use super::request::{BlockOperation, JobRequest, PutJobOptions};
+use super::request::{BlockOperation, JobRequest, LookupChain, PutJobOptions, deadline_after};
 use super::runtime::runtime;
 use crate::error::ClientError;
 
@@ -189,6 +191,24 @@ impl JobClient {
         }
     }
 
+    /// Starts one lookup of all `chains`. The job has their blocks in this order.
+    ///
+    /// # Errors
+    /// [`ClientError::Closed`]. [`ClientError::Request`] if the deadline is out of range, or there are too many keys.
+    pub(crate) fn submit_lookup(
+        &self,
+        chains: Vec<LookupChain>,
+        deadline_ms: u64,
+        trace: TraceParent,
+    ) -> Result<Arc<JobHandle>, ClientError> {
+        let until = deadline_after(deadline_ms)?;
+        let count = LookupChain::count_hashes(&chains)?;
+        self.spawn_job(count, 1, Vec::new(), until, trace, async move |executor, job| {
+            let runs: Vec<LookupRun> = chains.iter().map(LookupChain::to_run).collect();
+            executor.lookup(&runs, &job, until).await;
+        })
+    }
+
     /// Starts an operation that needs no memory of the caller.
     ///
     /// # Errors
@@ -207,21 +227,56 @@ impl JobClient {
     }
 
     /// Reads the stored blocks into `memory`, which belongs to the job until it ends. Nothing is written to
-    /// it afterwards.
+    /// it afterwards. A get of a `load` waits for its turn there, and its deadline begins only then.
     ///
     /// # Errors
     /// [`ClientError::Closed`], and the errors of [`JobRequest::check`].
     pub(crate) fn submit_get(
         &self,
-        request: JobRequest,
+        mut request: JobRequest,
         memory: Vec<BlockMemory>,
         urgency: Urgency,
+        load: Option<&LoadMember>,
     ) -> Result<Arc<JobHandle>, ClientError> {
         request.check(&memory)?;
         let options = GetOptions { urgency, ..GetOptions::default() };
-        self.start(request, memory, async move |executor, chain, job, until| {
-            executor.get(&chain, &job, options, until).await;
+        let Some(LoadMember { load, is_shared }) = load else {
+            return self.start(request, memory, async move |executor, chain, job, until| {
+                executor.get(&chain, &job, options, until).await;
+            });
+        };
+
+        let ticket = load.add_get(&memory, *is_shared);
+        let timeout = request.until.saturating_duration_since(Instant::now());
+        request.until += Duration::from_millis(CALL_DEADLINE_MS_MAX);
+        self.start(request, memory, async move |executor, chain, job, _| {
+            executor.get_in_load(&chain, &job, options, ticket, timeout).await;
         })
+    }
+
+    /// Starts the lookup of a load with these blocks.
+    ///
+    /// # Errors
+    /// [`ClientError::Closed`].
+    pub(crate) fn begin_load(
+        &self,
+        keys: Vec<BlockKey>,
+        timeout: Duration,
+        trace: TraceParent,
+    ) -> Result<Arc<Load>, ClientError> {
+        let (sender, locations) = watch::channel(None);
+        let mut state = self.state.lock();
+        let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
+        if executor.breaker.is_open() {
+            return Ok(Load::new(locations));
+        }
+
+        let client = executor.breaker.client().clone();
+        // The lookup ends at its timeout even if the load ends earlier, so that the client learns of a silent node.
+        runtime.spawn(with_trace(Some(trace), async move {
+            sender.send_replace(Some(Arc::new(client.locate_load(&keys, Some(timeout)).await)));
+        }));
+        Ok(Load::new(locations))
     }
 
     /// Stores blocks. `memory` is read until the job ends, or shortly after the deadline. A block that
@@ -305,8 +360,7 @@ impl JobClient {
         Ok((*runtime, executor.breaker.client().clone()))
     }
 
-    /// Creates a job that executes `work`. A job without blocks, or without resources, ends at once. `memory` is the destination
-    /// of a get.
+    /// Creates a job that executes `work` for the chain of `request`. `memory` is the destination of a get.
     fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         request: JobRequest,
@@ -314,6 +368,23 @@ impl JobClient {
         work: impl FnOnce(Arc<JobExecutor>, Chain, Arc<JobHandle>, Instant) -> F + Send + 'static,
     ) -> Result<Arc<JobHandle>, ClientError> {
         let JobRequest { layout, hashes, parts, until, trace } = request;
+        self.spawn_job(hashes.len(), parts.selected(), memory, until, trace, async move |executor, job| {
+            let keys = hashes.iter().flat_map(|hash| parts.keys(layout, hash)).collect();
+            let chain = Chain::from_keys(keys).expect("the job request has validated the number of keys");
+            work(executor, chain, job, until).await;
+        })
+    }
+
+    /// Creates a job for `count` keys with `parts` blocks each. A job without keys, or without resources, ends at once.
+    fn spawn_job<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        count: usize,
+        parts: usize,
+        memory: Vec<BlockMemory>,
+        until: Instant,
+        trace: TraceParent,
+        work: impl FnOnce(Arc<JobExecutor>, Arc<JobHandle>) -> F + Send + 'static,
+    ) -> Result<Arc<JobHandle>, ClientError> {
         let resources = self.reserve_resources()?;
         // A block keeps this reason unless the job records another outcome for it.
         let initial_reason = match &resources {
@@ -321,18 +392,15 @@ impl JobClient {
             Err(reason) => *reason,
         };
         let initial_outcome = Err(initial_reason.as_str());
-        let job =
-            JobHandle::new(hashes.len(), parts.selected(), initial_outcome, memory, until, trace.trace_id);
+        let job = JobHandle::new(count, parts, initial_outcome, memory, until, trace.trace_id);
 
         if let Ok(JobResources { executor, runtime, permit }) = resources
-            && !hashes.is_empty()
+            && count > 0
         {
             let handle = Arc::clone(&job);
             job.spawn(runtime, async move {
                 let _permit = permit;
-                let keys = hashes.iter().flat_map(|hash| parts.keys(layout, hash)).collect();
-                let chain = Chain::from_keys(keys).expect("the job request has validated the number of keys");
-                with_trace(Some(trace), work(executor, chain, handle, until)).await;
+                with_trace(Some(trace), work(executor, handle)).await;
             });
         } else {
             job.end();

@@ -8,17 +8,20 @@
 //! |---|---|
 //! | `job_client.rs`, `request.rs` | submission of jobs, and validation of their arguments |
 //! | `handle.rs` | state of a job, and queues of completed ones |
+//! | `load.rs` | gets that share a lookup and a limit of bytes in flight |
 //! | `executor.rs`, `runtime.rs` | execution on a set of threads per process |
 //! | `memory.rs` | the memory of blocks, on the host or on a GPU |
 
 mod executor;
 mod handle;
 mod job_client;
+mod load;
 mod memory;
 mod request;
 mod runtime;
 
 pub(crate) use handle::{BlockOutcome, CompletedJobs, JobHandle};
 pub(crate) use job_client::JobClient;
+pub(crate) use load::{Load, LoadMember};
 pub(crate) use memory::{BlockMemory, HostMemory};
-pub(crate) use request::{BlockOperation, JobRequest, PutJobOptions, SegmentParts};
+pub(crate) use request::{BlockOperation, JobRequest, LookupChain, PutJobOptions, SegmentParts};

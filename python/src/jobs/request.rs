@@ -3,8 +3,10 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use hearth_client::{PrefetchTarget, TraceParent, new_trace};
-use hearth_proto::limits::{BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, SEGMENT_PARTS_MAX};
+use hearth_client::{LookupRun, PrefetchTarget, TraceParent, new_trace};
+use hearth_proto::limits::{
+    BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX, SEGMENT_PARTS_MAX,
+};
 use hearth_proto::{AckLevel, BlockKey, LayoutId, PrefixHash, Retention};
 
 use super::memory::BlockMemory;
@@ -24,10 +26,6 @@ pub(crate) struct PutJobOptions {
 /// What a job does with the blocks of a chain, apart from reading and storing them.
 #[derive(Debug, Clone)]
 pub(crate) enum BlockOperation {
-    /// Finds out which blocks are stored, which counts as their use.
-    Lookup,
-    /// Finds out which blocks are stored, without a use.
-    Locate,
     /// Removes the blocks from all nodes, for all users of the namespace.
     Remove,
     /// Marks the blocks as no longer needed until their next use.
@@ -92,6 +90,33 @@ impl Default for SegmentParts {
     }
 }
 
+/// Consecutive blocks of a lookup, which may have several such chains.
+pub(crate) struct LookupChain {
+    pub(crate) layout: LayoutId,
+    pub(crate) hashes: Vec<PrefixHash>,
+    pub(crate) parts: SegmentParts,
+    pub(crate) is_use: bool,
+}
+
+impl LookupChain {
+    /// Checks that the chains fit into one lookup, and returns the number of their hashes.
+    pub(super) fn count_hashes(chains: &[Self]) -> Result<usize, ClientError> {
+        let block_count: usize = chains.iter().map(|chain| chain.hashes.len() * chain.parts.selected()).sum();
+        if block_count > LOOKUP_BLOCKS_MAX {
+            return Err(ClientError::Request(format!(
+                "the lookup has more than {LOOKUP_BLOCKS_MAX} keys; split it"
+            )));
+        }
+        Ok(chains.iter().map(|chain| chain.hashes.len()).sum())
+    }
+
+    /// Derives the key of each segment's first selected part, from which the node finds the others.
+    pub(super) fn to_run(&self) -> LookupRun {
+        let keys = self.hashes.iter().filter_map(|hash| self.parts.keys(self.layout, hash).next()).collect();
+        LookupRun { keys, parts: self.parts.selected() as u16, is_use: self.is_use }
+    }
+}
+
 /// The blocks of a job and its deadline.
 #[derive(Debug)]
 pub(crate) struct JobRequest {
@@ -114,21 +139,11 @@ impl JobRequest {
         hashes: Vec<PrefixHash>,
         deadline_ms: u64,
     ) -> Result<Self, ClientError> {
-        if !(1..=CALL_DEADLINE_MS_MAX).contains(&deadline_ms) {
-            return Err(ClientError::Request(format!(
-                "the deadline is {deadline_ms} ms; it must be 1 to {CALL_DEADLINE_MS_MAX} ms"
-            )));
-        }
+        let until = deadline_after(deadline_ms)?;
         if hashes.len() > CHAIN_BLOCKS_MAX {
             return Err(too_many_keys());
         }
-        Ok(Self {
-            layout,
-            hashes,
-            parts: SegmentParts::default(),
-            until: Instant::now() + Duration::from_millis(deadline_ms),
-            trace: new_trace(),
-        })
+        Ok(Self { layout, hashes, parts: SegmentParts::default(), until, trace: new_trace() })
     }
 
     /// Makes each hash stand for parts of a segment. The job succeeds for a hash if it does for all these parts.
@@ -176,6 +191,16 @@ impl JobRequest {
         }
         Ok(())
     }
+}
+
+/// Returns the end of a job that starts now, or an error if `deadline_ms` is out of range.
+pub(super) fn deadline_after(deadline_ms: u64) -> Result<Instant, ClientError> {
+    if !(1..=CALL_DEADLINE_MS_MAX).contains(&deadline_ms) {
+        return Err(ClientError::Request(format!(
+            "the deadline is {deadline_ms} ms; it must be 1 to {CALL_DEADLINE_MS_MAX} ms"
+        )));
+    }
+    Ok(Instant::now() + Duration::from_millis(deadline_ms))
 }
 
 fn too_many_keys() -> ClientError {

@@ -5,8 +5,11 @@ use std::io;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
-/// Limit of threads. They copy and checksum blocks, and four can handle two or three fast network links.
-const THREADS_MAX: usize = 4;
+/// Threads on a small host. They copy and checksum blocks, and four can handle two or three fast network links.
+const SMALL_HOST_THREADS_MAX: usize = 4;
+/// On a large host, a process takes 1/N of the processors, where N is this value. Each of eight GPUs has a process, and half
+/// of the processors remain for the engine and the node.
+const LARGE_HOST_DIVISOR: usize = 16;
 
 /// The runtime that was started last. A forked process needs a new one, because threads do not survive a fork.
 static PROCESS_RUNTIME: Mutex<Option<ProcessRuntime>> = Mutex::new(None);
@@ -31,7 +34,7 @@ pub(super) fn runtime() -> io::Result<&'static Runtime> {
     }
 
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let threads = cpu_count.clamp(2, THREADS_MAX);
+    let threads = cpu_count.clamp(2, SMALL_HOST_THREADS_MAX).max(cpu_count / LARGE_HOST_DIVISOR);
     let runtime =
         Builder::new_multi_thread().worker_threads(threads).thread_name("hearth").enable_all().build()?;
     let runtime: &'static Runtime = Box::leak(Box::new(runtime));

@@ -32,7 +32,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 90] = [
+pub(crate) const CALLS: [(&str, CallGroup); 91] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -79,6 +79,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.v1.Retention/ListPins", Blocks),
     ("/hearth.v1.Retention/PinBlocks", Blocks),
     ("/hearth.v1.Retention/PrefetchBlocks", Blocks),
+    ("/hearth.v1.Retention/FetchBlocks", Blocks),
     ("/hearth.v1.Retention/UnpinBlocks", Blocks),
     ("/hearth.v1.StatusRelay/ListStatuses", Membership),
     ("/hearth.v1.StatusRelay/ReportStatus", Membership),

@@ -1,15 +1,17 @@
 //! The Directory service: lookups of blocks and the list of nodes.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_cluster::{Cluster, Freshness, Member, ReadError, ReplicaLocation};
-use hearth_proto::limits::DIRECTORY_GROUPS_MAX;
+use hearth_cluster::{Cluster, Freshness, LookupResult, Member, ReadError, ReplicaLocation};
+use hearth_proto::limits::{DIRECTORY_GROUPS_MAX, LOOKUP_BLOCKS_MAX};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
-use hearth_service_common::grpc::request::{deadline_of, keys_of, namespace_of};
+use hearth_service_common::grpc::request::{deadline_of, key_of, namespace_of};
+use hearth_service_common::grpc::status::malformed;
 use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
@@ -52,20 +54,29 @@ impl Directory for DirectoryService {
         let namespace = namespace_of(&request);
         let precedes_put = request.metadata().contains_key(PUT_LOOKUP_HEADER);
         let request = request.into_inner();
-        let keys = keys_of(&request.keys, 1)?;
+        let LookupBlocks { keys, runs } = LookupBlocks::parse(&request.keys, &request.runs)?;
         let freshness = freshness_of(request.freshness)?;
 
-        let answer = self.cluster.lookup_fresh(namespace, &keys, &freshness, deadline).await;
-        let answer = answer.map_err(|error| status_of(&error))?;
-        let mut blocks = Vec::with_capacity(keys.len());
-        for (&key, directory_replicas) in keys.iter().zip(answer.replicas.iter()) {
-            blocks.push(self.replicas_of(BlockId { namespace, key }, directory_replicas));
+        let mut blocks = self.local_replicas(namespace, &keys);
+        let prefers_this_node =
+            request.preferred_node_id == self.member.node_id.0 && freshness == Freshness::Any;
+        let asked = if prefers_this_node {
+            self.positions_to_ask(namespace, &keys, &blocks)
+        } else {
+            (0..keys.len()).collect()
+        };
+        let asked_keys: Vec<BlockKey> = asked.iter().map(|position| keys[*position]).collect();
+        let answer = self.ask_directory(namespace, &asked_keys, &freshness, deadline).await?;
+        for (position, directory_replicas) in asked.into_iter().zip(answer.replicas.iter()) {
+            self.add_remote_replicas(&mut blocks[position], directory_replicas);
         }
 
         self.pool.usage.record_slow_nodes(&request.slow_node_ids);
         let mut put_space_bytes = 0;
-        if request.is_use {
-            self.pool.record_lookup(namespace, &keys, &blocks);
+        for run in runs.iter().filter(|run| run.is_use) {
+            self.pool.record_lookup(namespace, &keys[run.blocks.clone()], &blocks[run.blocks.clone()]);
+        }
+        if runs.iter().any(|run| run.is_use) {
             put_space_bytes = self.pool.put_space_bytes();
         }
 
@@ -74,14 +85,21 @@ impl Directory for DirectoryService {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
             let mean_block_bytes = request.put_bytes / keys.len() as u64;
             overflow = self.pool.overflow(namespace, new_blocks, mean_block_bytes);
+            LookupOutcome::record_before_put(started_at);
         } else {
-            let outcome = self.outcome(namespace, &keys, &blocks, answer.is_miss_offline);
+            let is_miss_offline = answer.is_miss_offline || answer.is_unanswered();
+            let outcome = self.outcome(namespace, &keys, &blocks, is_miss_offline);
             outcome.record(&self.cluster, started_at);
         }
 
+        if blocks.len() > request.keys.len() {
+            let segments = runs.iter().flat_map(|run| blocks[run.blocks.clone()].chunks(run.parts));
+            blocks = segments.map(least_available).collect();
+        }
         let nodes = self.named_nodes(&blocks, &overflow);
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
+            is_incomplete: answer.is_unanswered(),
             applied: answer.applied.iter().map(group_index).collect(),
             staleness_ms: answer.staleness.map_or(u64::MAX, |staleness| staleness.as_millis() as u64),
             node_id: self.member.node_id.0,
@@ -109,6 +127,76 @@ impl Directory for DirectoryService {
     }
 }
 
+/// The blocks of a lookup, with a key for each part.
+struct LookupBlocks {
+    keys: Vec<BlockKey>,
+    /// Consecutive runs that cover all keys.
+    runs: Vec<BlockRun>,
+}
+
+/// Consecutive blocks of a lookup with the same settings.
+struct BlockRun {
+    /// Positions among all blocks.
+    blocks: Range<usize>,
+    /// Number of blocks for which one key of the request stands.
+    parts: usize,
+    is_use: bool,
+}
+
+impl LookupBlocks {
+    fn parse(mut keys: &[impl AsRef<[u8]>], runs: &[v1::LookupRun]) -> Result<Self, Status> {
+        if keys.is_empty() {
+            return Err(malformed("a lookup names no block"));
+        }
+        let mut lookup = Self { keys: Vec::new(), runs: Vec::new() };
+        for run in runs {
+            let Some((run_keys, later_keys)) = keys.split_at_checked(run.key_count as usize) else {
+                return Err(malformed("the runs of a lookup have more keys than the lookup"));
+            };
+            lookup.add_run(run_keys, run.parts.max(1) as usize, run.is_use)?;
+            keys = later_keys;
+        }
+        lookup.add_run(keys, 1, false)?;
+        Ok(lookup)
+    }
+
+    fn add_run(&mut self, keys: &[impl AsRef<[u8]>], parts: usize, is_use: bool) -> Result<(), Status> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let blocks = self.keys.len()..self.keys.len() + keys.len() * parts;
+        if blocks.end > LOOKUP_BLOCKS_MAX {
+            return Err(malformed(format!(
+                "a lookup can name at most {LOOKUP_BLOCKS_MAX} blocks; split the chain"
+            )));
+        }
+        self.keys.reserve(blocks.len());
+        for key in keys {
+            let key = key_of(key.as_ref())?;
+            if parts == 1 {
+                self.keys.push(key);
+                continue;
+            }
+            let Some(part_keys) = key.consecutive_parts(parts as u16) else {
+                return Err(malformed(format!(
+                    "the segment of {key} has fewer than {parts} parts from this one on"
+                )));
+            };
+            self.keys.extend(part_keys);
+        }
+        self.runs.push(BlockRun { blocks, parts, is_use });
+        Ok(())
+    }
+}
+
+/// Returns the replicas of the part that limits the load of a segment: a missing one, or else one on the slowest tier.
+fn least_available(parts: &[v1::BlockReplicas]) -> v1::BlockReplicas {
+    let fastest_tier = |part: &&v1::BlockReplicas| {
+        part.replicas.iter().map(|replica| replica.tier).min().unwrap_or(i32::MAX)
+    };
+    parts.iter().max_by_key(fastest_tier).cloned().unwrap_or_default()
+}
+
 fn group_index((group, index): &(GroupId, LogIndex)) -> v1::GroupIndex {
     v1::GroupIndex { group_id: group.0, index: index.0 }
 }
@@ -123,38 +211,78 @@ impl DirectoryService {
         self.cluster.is_detached() && self.started_at.elapsed() > STARTUP_GRACE
     }
 
-    /// Returns all replicas of a block. Those on this node come from the store, which is more recent than the directory.
-    fn replicas_of(&self, id: BlockId, directory_replicas: &[ReplicaLocation]) -> v1::BlockReplicas {
-        let mut replicas = self.local_replicas(id);
+    /// Returns for each block a replica for each tier of this node's store that has it. The store is more recent than the
+    /// directory.
+    fn local_replicas(&self, namespace: NamespaceId, keys: &[BlockKey]) -> Vec<v1::BlockReplicas> {
+        // Incarnation 0 disables the check of the incarnation. A node that has not registered with its
+        // cluster, or has lost contact with it, can still serve its blocks.
+        let incarnation = self.cluster.incarnation().unwrap_or_default().0;
+        let node_id = self.member.node_id.0;
+        let mut blocks = Vec::with_capacity(keys.len());
+        for &key in keys {
+            let tiers = self.store.contains(&BlockId { namespace, key });
+            let mut replicas = Vec::new();
+            for (tier, has_block) in [(v1::Tier::Host, tiers.host), (v1::Tier::Nvme, tiers.nvme)] {
+                if has_block {
+                    replicas.push(v1::Replica { node_id, incarnation, tier: tier.into() });
+                }
+            }
+            blocks.push(v1::BlockReplicas { replicas });
+        }
+        blocks
+    }
+
+    /// Returns the positions of the blocks for which this node cannot answer alone. `local` has its own replicas.
+    fn positions_to_ask(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        local: &[v1::BlockReplicas],
+    ) -> Vec<usize> {
+        let mut positions = Vec::new();
+        for (position, (&key, block)) in keys.iter().zip(local).enumerate() {
+            // The use of an additional copy has to reach the replicas on other nodes, which would otherwise be evicted.
+            if block.replicas.is_empty() || self.pool.popular.is_copy(&BlockId { namespace, key }) {
+                positions.push(position);
+            }
+        }
+        positions
+    }
+
+    /// Looks `keys` up in the directory. Without keys, no other node is involved.
+    async fn ask_directory(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        freshness: &Freshness,
+        deadline: Instant,
+    ) -> Result<LookupResult, Status> {
+        if keys.is_empty() {
+            let staleness = Some(Duration::ZERO);
+            return Ok(LookupResult {
+                replicas: Default::default(),
+                applied: Vec::new(),
+                staleness,
+                is_miss_offline: false,
+            });
+        }
+        self.cluster
+            .lookup_fresh(namespace, keys, freshness, deadline)
+            .await
+            .map_err(|error| status_of(&error))
+    }
+
+    /// Adds the replicas that the directory lists on other nodes to those of a block.
+    fn add_remote_replicas(&self, block: &mut v1::BlockReplicas, directory_replicas: &[ReplicaLocation]) {
         for replica in directory_replicas {
             if replica.node != self.member.node_id {
-                replicas.push(v1::Replica {
+                block.replicas.push(v1::Replica {
                     node_id: replica.node.0,
                     incarnation: replica.incarnation.0,
                     tier: i32::from(replica.tier as u8),
                 });
             }
         }
-        v1::BlockReplicas { replicas }
-    }
-
-    /// Returns a replica for each tier of this node's store that has the block.
-    fn local_replicas(&self, id: BlockId) -> Vec<v1::Replica> {
-        // Incarnation 0 disables the check of the incarnation. A node that has not registered with its
-        // cluster, or has lost contact with it, can still serve its blocks.
-        let incarnation = self.cluster.incarnation().unwrap_or_default();
-        let tiers = self.store.contains(&id);
-        let mut replicas = Vec::new();
-        for (tier, has_block) in [(v1::Tier::Host, tiers.host), (v1::Tier::Nvme, tiers.nvme)] {
-            if has_block {
-                replicas.push(v1::Replica {
-                    node_id: self.member.node_id.0,
-                    incarnation: incarnation.0,
-                    tier: tier.into(),
-                });
-            }
-        }
-        replicas
     }
 
     /// Returns the descriptions of all nodes whose ids occur in the replicas or the overflow of a lookup's answer, so
@@ -168,7 +296,7 @@ impl DirectoryService {
         node_ids.into_iter().filter_map(|id| self.cluster.node(NodeId(id))).collect()
     }
 
-    /// Summarises a lookup for the metrics. With `is_miss_offline`, a node that is down has the first missing block.
+    /// Summarises a lookup for the metrics. With `is_miss_offline`, a node that is down or silent causes the first miss.
     fn outcome(
         &self,
         namespace: NamespaceId,

@@ -1,9 +1,11 @@
 //! The Retention service: pins and prefetch of blocks.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
-use hearth_pool::PrefetchTarget;
+use hearth_pool::{FetchRequest, PrefetchTarget};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, FETCH_BLOCKS_MAX};
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, NodeId, v1};
 use hearth_service_common::grpc::request::{
@@ -94,5 +96,40 @@ impl RetentionRpc for RetentionService {
         let outcomes = self.pool.prefetcher.prefetch(blocks, &target, deadline.into()).await;
         let outcomes = outcomes.into_iter().map(Into::into).collect();
         Ok(Response::new(v1::PrefetchBlocksResponse { outcomes }))
+    }
+
+    /// Copies blocks of another node to this node's memory, and returns the state of each.
+    async fn fetch_blocks(
+        &self,
+        request: Request<v1::FetchBlocksRequest>,
+    ) -> Result<Response<v1::FetchBlocksResponse>, Status> {
+        let now = Instant::now();
+        let wait_end = now + deadline_of(request.metadata()).saturating_duration_since(now) / 2;
+        let namespace = namespace_of(&request);
+        let request = request.into_inner();
+        let keys = keys_of(&request.keys, 1)?;
+        if keys.len() > FETCH_BLOCKS_MAX {
+            return Err(malformed(format!(
+                "a fetch can name at most {FETCH_BLOCKS_MAX} blocks; split the chain"
+            )));
+        }
+        if request.block_bytes as usize > BLOCK_BYTES_MAX {
+            return Err(malformed(format!("a block has at most {BLOCK_BYTES_MAX} bytes")));
+        }
+        let source = NodeId(request.source_node_id);
+        if self.cluster.node(source).is_none() {
+            return Err(malformed(format!("there is no node {}", source.0)));
+        }
+
+        let fetch = FetchRequest {
+            source,
+            ids: keys.into_iter().map(|key| BlockId { namespace, key }).collect(),
+            block_bytes: request.block_bytes,
+            stall: Duration::from_millis(request.stall_ms.into()),
+        };
+        let outcomes = self.pool.fetches.fetch(&fetch, wait_end.into()).await;
+        Ok(Response::new(v1::FetchBlocksResponse {
+            outcomes: outcomes.into_iter().map(Into::into).collect(),
+        }))
     }
 }

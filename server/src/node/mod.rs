@@ -492,6 +492,7 @@ async fn open_cluster(
         None => SystemMemory::read(std::process::id()).limit_bytes / DIRECTORY_MEMORY_DIVISOR,
     };
     let cluster_config = ClusterConfig {
+        cpu_count: std::thread::available_parallelism().map_or(1, usize::from),
         dir: data_dir.path("meta"),
         node_id: member.node_id,
         cluster_id: member.cluster_id,

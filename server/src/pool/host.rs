@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
 use hearth_cluster::{Cluster, ReplicationPolicy};
 use hearth_fabric::{BlockStatus, Connection, PutItem, Transport};
-use hearth_pool::{CopyAck, Host, OutgoingCopy};
+use hearth_pool::{CopyAck, CopyRequest, Host, OutgoingCopy};
 use hearth_proto::frame::CopyHead;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::pool_client::PoolClient;
@@ -194,15 +194,16 @@ impl Host for ClusterHost {
         await_answer(client.withdraw_copies(request), PEER_CALL_TIMEOUT).await;
     }
 
-    /// Asks the node `source` to send this node copies of popular blocks, up to `bytes_max`, and waits until it has done
-    /// so. A failure is only logged.
-    async fn request_popular_copies(&self, source: NodeId, ids: &[BlockId], bytes_max: u64) {
+    /// Asks the node `source` to send this node additional copies, and waits until it has done so. A
+    /// failure is only logged.
+    async fn request_popular_copies(&self, source: NodeId, copies: &CopyRequest) {
         let Some(mut client) = self.client_for(source) else { return };
         let mut request = Request::new(v1::CopyPopularBlocksRequest {
             cluster_id: self.cluster_id(),
             node_id: self.node_id().0,
-            blocks: ids.iter().map(block_identity).collect(),
-            bytes_max,
+            blocks: copies.ids.iter().map(block_identity).collect(),
+            bytes_max: copies.bytes_max,
+            is_awaited: copies.is_awaited,
         });
         request.set_timeout(POPULAR_TIMEOUT);
         await_answer(client.copy_popular_blocks(request), POPULAR_TIMEOUT).await;

@@ -109,7 +109,12 @@ impl v1::pool_server::Pool for PoolService {
         let pool = Arc::clone(&self.pool);
         // The threads of gRPC also serve Raft, and must not transfer blocks. The task ends by the deadline.
         let task = self.data_threads.spawn(async move {
-            let sending = pool.popular.send_copies(NodeId(request.node_id), ids, request.bytes_max);
+            let copies = hearth_pool::CopyRequest {
+                ids,
+                bytes_max: request.bytes_max,
+                is_awaited: request.is_awaited,
+            };
+            let sending = pool.popular.send_copies(NodeId(request.node_id), copies);
             tokio::time::timeout_at(deadline.into(), sending).await.ok();
         });
         task.await.map_err(|_| Status::unavailable("the node is stopping"))?;

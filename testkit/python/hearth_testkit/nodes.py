@@ -16,6 +16,8 @@ from .ports import free_ports
 
 WAIT_SECONDS_MAX = 120
 """Limit of the start and of the end of a node. It allows for programs in an emulator on a busy machine."""
+METRICS_AGE_SECONDS_MAX = 0.1
+"""Time for which a node repeats its last answer about metrics."""
 RARE_HEARTBEATS = ("--election-timeout-ms=2000",)
 """Flags for a cluster whose tests need no failover. Without optimisation, the default heartbeats take a third of a core."""
 
@@ -127,6 +129,13 @@ class Node:
         """Returns the served models with their engines and tokens, by their names. The node must be the router."""
         with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
             return {model["name"]: model for model in json.load(response)["models"]}
+
+    def count_lookups(self, index: str = "directory") -> int:
+        """Returns how many lookups of blocks the node has answered. Those of puts have the `index` "put"."""
+        time.sleep(METRICS_AGE_SECONDS_MAX)
+        with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=30) as response:
+            lines = response.read().decode().splitlines()
+        return sum(int(line.split()[-1]) for line in lines if line.startswith(f'hearth_lookup_seconds_count{{index="{index}"'))
 
     def findings(self) -> dict[str, str]:
         """Returns the facts and the fix of each finding of `hearth status`, by its code."""

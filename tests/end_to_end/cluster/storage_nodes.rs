@@ -1,6 +1,6 @@
 //! Tests of storage nodes, which hold no directory and ask the directory nodes.
 
-use hearth_client::{Chain, Client, NodeRemoval};
+use hearth_client::{BlockBuf, Chain, Client, GetOptions, GetResult, LookupRun, MissReason, NodeRemoval};
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{TIMEOUT, http_get};
 use hearth_proto::{AckLevel, NodeId, v1};
@@ -10,13 +10,13 @@ use crate::support::{hearth, hearth_ok, start_with_storage_nodes, wait_not_ready
 const BLOCK: usize = 32 << 10;
 
 /// Returns the number of leading blocks that are found by the first lookup that a directory node answers. On a busy
-/// machine, a storage node may stop waiting for that answer, and then reports a miss.
+/// machine, a storage node may stop waiting for that answer, and then reports an incomplete one.
 async fn first_answered_prefix(client: &Client, chain: &Chain) -> usize {
     let mut held_blocks = 0;
     wait_until("a directory node answers", async || {
         let found = client.locate(chain, None).await;
         held_blocks = found.held_prefix();
-        found.source().is_some_and(|source| !source.applied.is_empty())
+        found.is_complete()
     })
     .await;
     held_blocks
@@ -62,6 +62,80 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
     })
     .await;
     wait_visible(&reader, &prompt).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_load_finds_other_replicas_after_its_own_node_has_died() {
+    let mut cluster = start_with_storage_nodes().await;
+    let reader = cluster.client(4).await.expect("a storage node answers");
+    let prompt = chain(5, 4);
+    for node in [3, 4] {
+        cluster.put_on(node, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
+    }
+    wait_until("both replicas are listed", async || {
+        reader.locate(&prompt, None).await.replicas().iter().all(|replicas| replicas.len() >= 2)
+    })
+    .await;
+    let locations = reader.locate_load(prompt.keys(), None).await;
+
+    cluster.nodes[4].kill().expect("the node runs");
+    for key in prompt.keys() {
+        let lookup = locations
+            .lookup_of(&Chain::from_keys(vec![*key]).expect("a short chain"))
+            .expect("it is located");
+        let buffers = vec![(0, BlockBuf::with_capacity(BLOCK))];
+        let is_hit = |_, result| assert!(matches!(result, GetResult::Hit(_)), "{result:?}");
+        reader.get(&lookup, buffers, GetOptions::with_timeout(TIMEOUT), is_hit).await.expect("a valid get");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_located_load_and_own_blocks_need_no_directory() {
+    let cluster = start_with_storage_nodes().await;
+    let reader = cluster.client(4).await.expect("a storage node answers");
+    let remote = chain(3, 20);
+    cluster.put_on(3, &remote, BLOCK, AckLevel::Host).await.expect("stored");
+    // Two segments of two parts, the last of which is missing.
+    let parts =
+        chain(4, 2).keys().iter().flat_map(|key| [key.part(0, 2), key.part(1, 2)]).collect::<Vec<_>>();
+    let own = Chain::from_keys(parts[..3].to_vec()).expect("a short chain");
+    put_all(&reader, &own, BLOCK, AckLevel::Host).await.expect("stored");
+
+    let segments = LookupRun { keys: vec![parts[0], parts[2]], parts: 2, is_use: true };
+    let runs = [LookupRun::of_get(&parts[2..3]), segments.clone()];
+    let mut locations = None;
+    wait_until("a directory node answers", async || {
+        let found = reader.lookup_runs(&runs, None).await.expect("a valid lookup");
+        let load = locations.insert(reader.locate_load(remote.keys(), None).await);
+        let is_located = load.lookup_of(&remote).is_some_and(|lookup| lookup.held_prefix() == remote.len());
+        found.is_complete() && found.held_prefix() == 2 && is_located
+    })
+    .await;
+    let too_many = [LookupRun { parts: 3, ..segments }];
+    assert!(reader.lookup_runs(&too_many, None).await.expect("only the node checks parts").error().is_some());
+
+    for node in &cluster.nodes[..3] {
+        node.pause().expect("the node runs");
+    }
+    for key in remote.keys() {
+        let one = Chain::from_keys(vec![*key]).expect("a short chain");
+        let lookup =
+            locations.as_ref().and_then(|load| load.lookup_of(&one)).expect("it is part of the load");
+        let buffers = vec![(0, BlockBuf::with_capacity(BLOCK))];
+        let is_hit = |_, result| assert!(matches!(result, GetResult::Hit(_)), "{result:?}");
+        reader.get(&lookup, buffers, GetOptions::with_timeout(TIMEOUT), is_hit).await.expect("a valid get");
+    }
+    let found =
+        reader.lookup_runs(&[LookupRun::of_get(own.keys())], Some(TIMEOUT)).await.expect("a valid lookup");
+    assert!(found.is_complete() && found.held_prefix() == 3, "{found:?}");
+
+    // No answer is not the same as not stored.
+    let unknown = reader.lookup(&remote, Some(TIMEOUT)).await;
+    let buffers = vec![(0, BlockBuf::with_capacity(BLOCK))];
+    let is_unreachable = |_, result| {
+        assert!(matches!(result, GetResult::Miss { reason: MissReason::Unreachable, .. }), "{result:?}")
+    };
+    reader.get(&unknown, buffers, GetOptions::default(), is_unreachable).await.expect("a valid get");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -360,6 +360,7 @@ impl Machine {
     fn cluster_config(&self, member: Membership) -> ClusterConfig {
         let identity = self.state.lock().identity.clone();
         ClusterConfig {
+            cpu_count: 1,
             dir: self.dir().into(),
             node_id: member.node_id,
             cluster_id: member.cluster_id,

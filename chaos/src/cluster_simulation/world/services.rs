@@ -235,6 +235,13 @@ impl RetentionRpc for NodeServices {
     ) -> Result<Response<v1::PrefetchBlocksResponse>, Status> {
         Err(Status::unimplemented("simulated nodes have no blocks"))
     }
+
+    async fn fetch_blocks(
+        &self,
+        _: Request<v1::FetchBlocksRequest>,
+    ) -> Result<Response<v1::FetchBlocksResponse>, Status> {
+        Err(Status::unimplemented("simulated nodes have no blocks"))
+    }
 }
 
 fn replica_to_wire(replica: &ReplicaLocation) -> v1::Replica {

@@ -67,7 +67,10 @@ impl KnownIds {
             ("StartPurgeRequest", "tag") => json!(""),
             // Commands need the epoch of the cluster, which the attacker does not have.
             ("ProposeCommandRequest", "command") | ("Freshness", "linearizable") => Value::Null,
-            ("PinBlocksRequest" | "PrefetchBlocksRequest" | "LookupBlocksRequest", "keys") => {
+            (
+                "PinBlocksRequest" | "PrefetchBlocksRequest" | "FetchBlocksRequest" | "LookupBlocksRequest",
+                "keys",
+            ) => {
                 json!([self.stored_key])
             }
             ("GroupIndex", "group_id") => json!(0),

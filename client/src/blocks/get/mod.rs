@@ -8,6 +8,7 @@
 //! *portions* that fit into the registered memory. Each portion is one request to the node.
 
 mod batch;
+mod own_node;
 mod portion;
 mod sources;
 
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
 use hearth_fabric::{BlockBuf, TransportKind};
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{BlockKey, NodeId, Tier, TraceParent, Urgency};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -30,6 +32,7 @@ use crate::nodes::{Topology, TransferLog};
 use crate::rpc::{CALL_ATTEMPTS_MAX, halfway_to, time_until};
 use crate::trace;
 use batch::{Batch, PendingBlock};
+pub(crate) use own_node::OwnNodeFetcher;
 use portion::PortionFetcher;
 use sources::RoundPlan;
 
@@ -189,9 +192,18 @@ impl BlockReader {
             return Err(RequestError::OutsideChain { index, count });
         }
 
+        if blocks.len() > CHAIN_BLOCKS_MAX {
+            return Err(RequestError::ChainTooLong { count: blocks.len() });
+        }
+
         let trace = trace::current_or(|| lookup.trace());
         let mut pending: Vec<PendingBlock> =
             blocks.into_iter().map(|(index, buffer)| PendingBlock::new(index, buffer)).collect();
+        if !lookup.is_complete() {
+            for block in &mut pending {
+                block.reason = MissReason::Unreachable;
+            }
+        }
         let mut replicas: BTreeMap<usize, Vec<Replica>> =
             pending.iter().map(|block| (block.index, lookup.replicas[block.index].clone())).collect();
         for round_number in 1..=CALL_ATTEMPTS_MAX {
@@ -201,10 +213,17 @@ impl BlockReader {
             for probe in probes {
                 self.spawn_probe(lookup.chain.keys(), probe);
             }
-            for block in unavailable {
-                block.report_miss(&mut done);
+            let mut unlisted = Vec::new();
+            for mut block in unavailable {
+                // The own node is paused, and its answer has left out the other replicas.
+                if round_number == 1 && self.has_unlisted_replicas(lookup, block.index) {
+                    block.is_stale = true;
+                    unlisted.push(block);
+                } else {
+                    block.report_miss(&mut done);
+                }
             }
-            if batches.is_empty() {
+            if batches.is_empty() && unlisted.is_empty() {
                 return Ok(());
             }
 
@@ -214,6 +233,7 @@ impl BlockReader {
             let until = if has_other_replicas && !is_last { halfway_to(deadline) } else { deadline };
             let round = RoundOptions { urgency: options.urgency, until, is_last, trace };
             pending = self.fetch_round(lookup, batches, round, &mut done).await;
+            pending.append(&mut unlisted);
 
             if is_last || Instant::now() >= deadline {
                 break;
@@ -225,6 +245,15 @@ impl BlockReader {
             block.report_miss(&mut done);
         }
         Ok(())
+    }
+
+    /// Whether the own node has answered for the block at `index` without the directory, which may know further replicas.
+    fn has_unlisted_replicas(&self, lookup: &LookupResult, index: usize) -> bool {
+        if !lookup.prefers_own_node || !self.topology.has_several_nodes() {
+            return false;
+        }
+        let own_node = self.topology.local_node();
+        lookup.replicas[index].iter().any(|replica| Some(replica.node) == own_node)
     }
 
     /// Starts a background task that reads the blocks of `probe` and discards them, only to measure the speed of their
@@ -321,11 +350,16 @@ impl BlockReader {
         deadline: Instant,
     ) {
         let can_blocks_move = self.topology.has_several_nodes();
+        let own_node = self.topology.local_node();
         let mut stale_indexes = Vec::new();
-        for block in pending {
-            // A block that has left one node needs no lookup while it has another known replica.
-            let may_have_moved = block.has_left && can_blocks_move && block.is_exhausted(replicas);
-            if block.is_stale || may_have_moved {
+        for block in pending.iter_mut() {
+            // A lookup that prefers the own node has left out the other replicas of its blocks.
+            let has_failed_on_own_node = lookup.prefers_own_node
+                && block.tried.last().is_some_and(|(node, _)| Some(*node) == own_node);
+            // A block needs no lookup while it has another known replica.
+            let may_be_elsewhere =
+                (block.has_left || has_failed_on_own_node) && can_blocks_move && block.is_exhausted(replicas);
+            if block.is_stale || may_be_elsewhere {
                 stale_indexes.push(block.index);
             }
             block.has_left = false;
@@ -336,12 +370,13 @@ impl BlockReader {
         }
 
         // Half of the remaining time is left for the get itself.
-        let Some(answer) =
-            self.locator.lookup_positions(&lookup.chain, &stale_indexes, halfway_to(deadline)).await
-        else {
-            return;
-        };
-        for (index, new_replicas) in stale_indexes.into_iter().zip(answer) {
+        let answer = self.locator.lookup_positions(&lookup.chain, &stale_indexes, halfway_to(deadline)).await;
+        if !answer.is_complete() {
+            for block in pending.iter_mut().filter(|block| block.reason == MissReason::NotStored) {
+                block.reason = MissReason::Unreachable;
+            }
+        }
+        for (index, new_replicas) in stale_indexes.into_iter().zip(answer.replicas) {
             let block_replicas = replicas.entry(index).or_default();
             block_replicas.retain(|old| !new_replicas.iter().any(|new| new.node == old.node));
             block_replicas.extend(new_replicas);

@@ -133,6 +133,11 @@ pub struct LookupResult {
 }
 
 impl LookupResult {
+    /// Whether no directory node has answered, so that a block without a replica may well be stored.
+    pub fn is_unanswered(&self) -> bool {
+        self.applied.is_empty() && !self.replicas.is_empty()
+    }
+
     /// The result without a directory: no replicas, and an unknown age.
     pub(crate) fn unknown(blocks: usize) -> Self {
         Self {

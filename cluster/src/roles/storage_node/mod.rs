@@ -22,8 +22,9 @@ use crate::membership::Introductions;
 use crate::node::{ControlState, LocalGroups, NodeParts, Reads};
 use crate::raft::Peers;
 
-/// Lookups that a storage node has in flight. Further lookups wait on their own node, and not on the directory node.
-const LOOKUPS_IN_FLIGHT_MAX: usize = 4;
+/// A storage node may have one lookup in flight for each processor, and at least this many. Further lookups wait on their
+/// own node, and not on the directory node.
+const LOOKUPS_IN_FLIGHT_MIN: usize = 4;
 /// Calls of a storage node that wait for claims. They leave half of the streams of a connection to other calls.
 const CLAIM_WATCHES_MAX: usize = 512;
 
@@ -52,7 +53,7 @@ impl StorageNode {
             reads: parts.reads.clone(),
             peers: parts.peers.clone(),
             followed,
-            lookups: Semaphore::new(LOOKUPS_IN_FLIGHT_MAX),
+            lookups: Semaphore::new(parts.config.cpu_count.max(LOOKUPS_IN_FLIGHT_MIN)),
             pacer: Mutex::default(),
             claim_watches: Semaphore::new(CLAIM_WATCHES_MAX),
             hints: DirectoryHints::default(),

@@ -194,10 +194,10 @@ impl Host for SimulatedHost {
         }
     }
 
-    async fn request_popular_copies(&self, source: NodeId, ids: &[BlockId], bytes_max: u64) {
+    async fn request_popular_copies(&self, source: NodeId, request: &crate::CopyRequest) {
         if let Some(source) = self.deliver(source).await {
             // The source may stop, and then never answers.
-            let sent = source.popular.send_copies(self.id, ids.to_vec(), bytes_max);
+            let sent = source.popular.send_copies(self.id, request.clone());
             tokio::time::timeout(PEER_CALL_TIMEOUT, sent).await.ok();
         }
     }

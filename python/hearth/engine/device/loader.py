@@ -3,6 +3,9 @@
 The engine's thread submits a load, which later has exactly one result. A load starts after an event of the engine's stream,
 because earlier steps may still write its pages. Its result follows the event of its last copy, so that no byte arrives after
 the engine has used or released the pages (INV-FENCE).
+
+A load looks all of its blocks up once. If its gets write directly to the pages, they are all submitted ahead, and the native
+library starts them within a window that this thread sets. The load then advances while the engine holds the interpreter's lock.
 """
 
 import logging
@@ -19,7 +22,7 @@ from typing import NamedTuple
 import torch
 
 from ... import Client, CompletionQueue, Job
-from ...client import KEYS_MAX
+from ...client import KEYS_MAX, Load, LoadChain
 from ..traces import FailedLoads
 from .load_deadline import LoadDeadline
 from .pages import CachePages
@@ -35,6 +38,8 @@ REQUESTED_BYTES_MAX = 256 << 20
 FIRST_BYTES_MAX = 64 << 20
 """Limit of the bytes that a load requests before any has arrived. Loads from a stalled node thus leave staging memory for the
 others."""
+GETS_AHEAD_MAX = 512
+"""Limit of a worker's gets up to which they are submitted ahead of their turn: half of the jobs that a client accepts."""
 STALL_SECONDS = 0.05
 """Time without progress after which a load no longer holds back later ones, whose blocks may be on another node."""
 STALL_POLL_SECONDS = STALL_SECONDS / 2
@@ -68,6 +73,8 @@ class RunningLoad:
     """The work of the engine that may still write the pages."""
     end: int
     """End of the keys that are loaded or may still be loaded."""
+    source: Load | None = None
+    """The lookup and the window of the gets. It exists before the load has a deadline, unless the load has no keys."""
     deadline: LoadDeadline | None = None
     """`None` until `start_events` have passed."""
     requested_end: int = 0
@@ -75,11 +82,15 @@ class RunningLoad:
     arrived_bytes: int = 0
     """Size of the blocks that have arrived."""
     in_flight_bytes: int = 0
-    """Size of the gets without a result."""
+    """Size of `jobs`."""
     active_at: float = 0
     """When blocks last arrived, or when a get started while the load had no other one. A stall is measured from this time."""
     jobs: list[Job] = field(default_factory=list)
-    """The gets without a result, from the oldest on."""
+    """The gets that have started and have no result, from the oldest on."""
+    queued_jobs: list[Job] = field(default_factory=list)
+    """The later gets, which wait for space in the window."""
+    submitted_count: int = 0
+    """Number of all gets so far."""
     copy_count: int = 0
     """Number of copies to the device that may still run."""
     is_cancelled: bool = False
@@ -88,20 +99,23 @@ class RunningLoad:
     @property
     def is_finished(self) -> bool:
         """Whether no key is left to request, and neither a get nor a copy can still write."""
-        return self.requested_end >= self.end and not self.jobs and self.copy_count == 0
+        return self.requested_end >= self.end and not self.jobs and not self.queued_jobs and self.copy_count == 0
 
 
-@dataclass(frozen=True)
+@dataclass
 class LoadBatch:
     """Keys that are loaded with one get."""
 
     load: RunningLoad
+    number: int
+    """Number of gets of the load before this one."""
     first: int
     """Number of keys of the load before them."""
     transfer: SegmentTransfer
     rows: torch.Tensor
     """The staging memory, with one row for each key."""
     requested_at: float
+    """When the get has started, or when it was submitted if it still waits."""
 
 
 class RunningCopy(NamedTuple):
@@ -202,10 +216,14 @@ class SegmentLoader:
             cancelled_requests.add(self._cancelled.popleft())
         for _ in range(len(self._submitted)):
             self._loads.append(self._submitted.popleft())
+            self._locate(self._loads[-1])
 
         # Blocks that have arrived by this time count, however long their copies take.
         now = time.monotonic()
-        for job in self._queue.drain():
+        ended_jobs = self._queue.drain()
+        for load in self._loads:
+            self._record_starts(load)
+        for job in ended_jobs:
             self._receive(job, now)
         self._release_finished_copies()
 
@@ -214,7 +232,7 @@ class SegmentLoader:
             is_late = load.deadline is not None and now > load.deadline.at
             if is_late or load.is_cancelled:
                 # The cancelled gets still pass through `_receive`, which shortens the load to the blocks that have arrived.
-                self._stop(load, load.requested_end, load.jobs)
+                self._stop(load, load.requested_end, [*load.queued_jobs, *load.jobs])
             elif load.deadline is None and all(_has_passed(event) for event in load.start_events):
                 self._start(load)
         self._request_in_order(now)
@@ -242,8 +260,18 @@ class SegmentLoader:
         """Releases the staging memory of the copies that have ended. They share a stream, so they end in order."""
         while self._copies and _has_passed(self._copies[0].end_event):
             batch = self._copies.popleft().batch
-            self._staging.release(batch.rows)
+            if not self._stream.writes_pages:
+                self._staging.release(batch.rows)
             batch.load.copy_count -= 1
+
+    def _locate(self, load: RunningLoad) -> None:
+        """Starts the lookup of a new load, which runs while the load waits for the engine or for other loads."""
+        chains = []
+        for client, transfer in zip(load.clients, load.planned.transfers, strict=True):
+            chains.append(LoadChain(client, transfer.keys, transfer.is_shared))
+        if chains:
+            load.source = Load(chains, self._timeout_ms)
+            load.clients = load.source.clients
 
     def _start(self, load: RunningLoad) -> None:
         """Gives a load its deadline, after the engine's earlier work has ended. Only loads with a deadline request blocks."""
@@ -262,20 +290,35 @@ class SegmentLoader:
         ranked_loads.sort(key=itemgetter(0))
 
         earlier_loads_bytes = 0
+        is_held_back = False
         for _, load in ranked_loads:
-            # The limit is low until the first blocks arrive, so that a load from a stalled node leaves staging memory free.
-            own_bytes_max = REQUESTED_BYTES_MAX if load.arrived_bytes else FIRST_BYTES_MAX
-            self._request(load, min(own_bytes_max, REQUESTED_BYTES_MAX - earlier_loads_bytes))
+            self._request(load, 0 if is_held_back else REQUESTED_BYTES_MAX - earlier_loads_bytes)
 
             is_stalled = bool(load.jobs) and now >= load.active_at + STALL_SECONDS
-            if is_stalled:
-                continue
-            if load.requested_end < load.end:
-                return
-            earlier_loads_bytes += load.in_flight_bytes
+            if not is_stalled:
+                is_held_back |= load.requested_end < load.end or bool(load.queued_jobs)
+                earlier_loads_bytes += load.in_flight_bytes
 
     def _request(self, load: RunningLoad, bytes_max: int) -> None:
-        """Starts gets for the next keys of a load, until the load has `bytes_max` in flight or the staging memory is full."""
+        """Lets a load have gets of up to `bytes_max` in flight, as far as the staging memory allows."""
+        if load.source is None:
+            return
+        # The limit is low until the first blocks arrive, so that a load from a stalled node leaves staging memory free.
+        first_bytes_max = bytes_max if load.arrived_bytes else FIRST_BYTES_MAX
+        if self._stream.writes_pages:
+            # The GPU transport uses its own staging memory for some paths. The last get may exceed the window.
+            others_bytes = sum(other.in_flight_bytes for other in self._loads if other is not load)
+            bytes_max = min(bytes_max, self._staging.size_bytes - others_bytes - self._stream.batch_bytes + 1)
+            load.source.set_window(bytes_max, first_bytes_max)
+            self._record_starts(load)
+        if bytes_max > 0:
+            self._submit_gets(load, min(bytes_max, first_bytes_max))
+
+    def _submit_gets(self, load: RunningLoad, bytes_max: int) -> None:
+        """Submits gets for the next keys of a load, until it has `bytes_max` in flight or the staging memory is full.
+
+        Gets that write directly to the pages are also submitted beyond that, and wait for the load's window.
+        """
         assert load.deadline is not None, "a load has a deadline before its first get"
         batch_bytes = min(self._stream.batch_bytes, load.deadline.batch_bytes_max)
         # The positions in `load` count the keys of all its transfers, one transfer after the other.
@@ -284,11 +327,12 @@ class SegmentLoader:
             transfer_end = transfer_start + len(transfer.keys)
             key_bytes = self._key_bytes(transfer)
             while load.requested_end < min(transfer_end, load.end):
-                if load.in_flight_bytes >= bytes_max:
+                is_window_full = load.in_flight_bytes >= bytes_max or bool(load.queued_jobs)
+                may_submit_ahead = self._stream.writes_pages and len(self._batches) < GETS_AHEAD_MAX
+                if is_window_full and not may_submit_ahead:
                     return
                 batch_keys_max = max(1, batch_bytes // key_bytes)
-                key_count = min(transfer_end - load.requested_end, batch_keys_max, KEYS_MAX)
-                rows = self._staging.take(key_count, key_bytes)
+                rows = self._take_rows(min(transfer_end - load.requested_end, batch_keys_max, KEYS_MAX), key_bytes)
                 if rows is None:
                     return
                 # The staging memory may have had space for fewer keys.
@@ -296,8 +340,14 @@ class SegmentLoader:
                 self._submit_get(load, client, transfer.cut(first, first + len(rows)), rows)
             transfer_start = transfer_end
 
+    def _take_rows(self, key_count: int, key_bytes: int) -> torch.Tensor | None:
+        """Returns staging memory as `StagingBuffer.take` does. For gets that write directly to the pages, it has only a shape."""
+        if self._stream.writes_pages:
+            return torch.empty((key_count, key_bytes), dtype=torch.uint8, device="meta")
+        return self._staging.take(key_count, key_bytes)
+
     def _submit_get(self, load: RunningLoad, client: Client, transfer: SegmentTransfer, rows: torch.Tensor) -> None:
-        """Starts one get into the staging memory `rows`, and records it in `load`.
+        """Submits one get into the staging memory `rows`, and records it in `load`.
 
         `transfer` has exactly the keys of this get.
         """
@@ -305,13 +355,27 @@ class SegmentLoader:
         job = client.submit_get(
             transfer.keys, buffers, deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
         )
-        self._batches[job] = LoadBatch(load, load.requested_end, transfer, rows, requested_at=time.monotonic())
-        if not load.jobs:
-            # The time in which a load has had no get is no stall.
-            load.active_at = time.monotonic()
-        load.in_flight_bytes += rows.numel()
+        self._batches[job] = LoadBatch(load, load.submitted_count, load.requested_end, transfer, rows, time.monotonic())
+        load.submitted_count += 1
         load.requested_end += len(rows)
-        load.jobs.append(job)
+        load.queued_jobs.append(job)
+        self._record_starts(load)
+
+    def _record_starts(self, load: RunningLoad) -> None:
+        """Moves the gets that the native library has started from `queued_jobs` to `jobs`."""
+        if load.source is None or not load.queued_jobs:
+            return
+        # Gets into staging memory have no window.
+        started_count = load.source.started_count if self._stream.writes_pages else load.submitted_count
+        while load.queued_jobs and self._batches[load.queued_jobs[0]].number < started_count:
+            job = load.queued_jobs.pop(0)
+            batch = self._batches[job]
+            batch.requested_at = time.monotonic()
+            if not load.jobs:
+                # The time in which a load has had no get is no stall.
+                load.active_at = batch.requested_at
+            load.in_flight_bytes += batch.rows.numel()
+            load.jobs.append(job)
 
     def _receive(self, job: Job, now: float) -> None:
         """Processes a get that has ended: starts to copy its blocks from the staging memory to their pages.
@@ -321,8 +385,11 @@ class SegmentLoader:
         batch = self._batches.pop(job)
         load = batch.load
         hit_count = job.result().prefix
-        load.in_flight_bytes -= batch.rows.numel()
-        load.jobs.remove(job)
+        if job in load.jobs:
+            load.in_flight_bytes -= batch.rows.numel()
+            load.jobs.remove(job)
+        else:
+            load.queued_jobs.remove(job)
 
         hits_end = batch.first + hit_count
         # A miss at or after `load.end` changes nothing, because the load was already shortened.
@@ -330,7 +397,7 @@ class SegmentLoader:
             if not load.is_cancelled:
                 self._failed_loads.check(load.planned.request, job)
             # The blocks after a gap are useless.
-            later_jobs = [other for other in load.jobs if self._batches[other].first > batch.first]
+            later_jobs = [other for other in (*load.queued_jobs, *load.jobs) if self._batches[other].first > batch.first]
             self._stop(load, hits_end, later_jobs)
 
         end_event = None
@@ -367,7 +434,10 @@ class SegmentLoader:
                 load.deadline.record_wait(busy_since, own_deadline.saved_seconds(size_bytes), now)
 
     def _stop(self, load: RunningLoad, end: int, jobs: list[Job]) -> None:
-        """Shortens a load to the keys before `end`, and cancels `jobs`, which are its gets that are no longer needed."""
+        """Shortens a load to the keys before `end`, and cancels `jobs`, which are its gets that are no longer needed.
+
+        Queued gets should come first, because the end of a running one would start them.
+        """
         load.end = min(load.end, end)
         for job in jobs:
             job.cancel()
@@ -387,7 +457,7 @@ class SegmentLoader:
         Their gets are cancelled and their copies awaited first, so that nothing writes to their pages after the result.
         """
         # A cancelled get writes nothing more once `cancel` returns.
-        for job in self._batches:
+        for job in reversed(self._batches):
             job.cancel()
         try:
             self._stream.synchronize()

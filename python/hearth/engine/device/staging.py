@@ -100,6 +100,9 @@ class CopyStream:
     The bus transfers only contiguous memory asynchronously, so the device assembles and splits blocks in a buffer.
     """
 
+    writes_pages = False
+    """Whether a get writes directly to the pages, and needs neither staging memory nor a copy."""
+
     def __init__(self, device: torch.device, batch_bytes: int) -> None:
         """Allocates a buffer on the device for one copy of up to `batch_bytes`."""
         self.device = device
@@ -199,6 +202,8 @@ class DirectStream(CopyStream):
     A get writes directly to the pages. A put sends *snapshots*, which are the transport's own copies of pages, and waits for them
     itself. So the methods return no events.
     """
+
+    writes_pages = True
 
     def __init__(self, device: torch.device, batch_bytes: int, gpu: Gpu) -> None:
         # The GPU transport has a ring in place of the buffer on the device.

@@ -70,6 +70,8 @@ class SegmentTransfer:
     """Whether other engines wait for the first segment. It is stored last, so that they find all others."""
     traceparent: str | None = None
     """The trace of the request."""
+    is_shared: bool = False
+    """For the load of a worker: whether other workers on its host load the same blocks."""
 
     @property
     def counted_blocks(self) -> int:

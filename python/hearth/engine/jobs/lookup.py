@@ -1,9 +1,12 @@
 """Lookups of chains of any length, which are retried while the client is overloaded."""
 
 import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
 
 from ... import BlockResults, Job
-from ...client import AdapterClient, key_batches
+from ...client import LOOKUP_KEYS_MAX, LookupChain, submit_lookups
 
 ATTEMPTS_MAX = 8
 """Limit of attempts, spread over the timeout of the lookup."""
@@ -16,10 +19,8 @@ class RetryingLookup:
     so the lookup is retried until its timeout.
     """
 
-    def __init__(self, client: AdapterClient, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
-        self._client = client
-        self._is_use = is_use
-        self._keys = keys
+    def __init__(self, chains: Sequence[LookupChain], timeout_ms: int) -> None:
+        self._chains = chains
         self._timeout_ms = timeout_ms
         self._began = time.monotonic()
         self._attempts = 0
@@ -59,24 +60,77 @@ class RetryingLookup:
 
     def _submit(self, deadline_ms: int) -> Job:
         self._attempts += 1
-        return self._client.submit_lookup(self._keys, deadline_ms=deadline_ms, is_use=self._is_use)
+        return submit_lookups(self._chains, deadline_ms)
 
 
+class LookupRound:
+    """The lookups of several chains, which share as few calls as possible: one for up to a million tokens."""
+
+    def __init__(self, timeout_ms: int) -> None:
+        self._timeout_ms = timeout_ms
+        self._chains: list[LookupChain] = []
+        self._calls: list[RetryingLookup] | None = None
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the calls were made, so that no chain can be added."""
+        return self._calls is not None
+
+    def add(self, chain: LookupChain) -> "ChainLookup":
+        """Adds a chain, which is looked up when the round starts."""
+        assert not self.has_started, "the calls would lack this chain"
+        first = sum(len(earlier.keys) for earlier in self._chains)
+        self._chains.append(chain)
+        return ChainLookup(self, slice(first, first + len(chain.keys)))
+
+    def start(self) -> list[RetryingLookup]:
+        """Makes the calls unless that has happened, and returns them."""
+        if self._calls is None:
+            self._calls = [RetryingLookup(chains, self._timeout_ms) for chains in _divide_into_calls(self._chains)]
+        return self._calls
+
+    def cancel(self) -> None:
+        """Cancels the calls that were made."""
+        for call in self._calls or ():
+            call.cancel()
+
+    @cached_property
+    def statuses(self) -> list[str]:
+        """A status for each key of all chains. All calls must have returned their results."""
+        statuses = []
+        for call in self.start():
+            statuses += call.finished_results().statuses
+        return statuses
+
+
+@dataclass(frozen=True)
 class ChainLookup:
-    """A lookup of all parts of consecutive blocks, in as few calls of the client as possible."""
+    """The lookup of one chain within its round."""
 
-    def __init__(self, client: AdapterClient, keys: list[bytes], timeout_ms: int, *, is_use: bool = True) -> None:
-        """Starts the lookup of `keys`. With `is_use`, it counts as a use of the blocks, which delays their eviction."""
-        self.calls: list[RetryingLookup] = []
-        for batch in key_batches(len(keys), client.parts):
-            self.calls.append(RetryingLookup(client, keys[batch], timeout_ms, is_use=is_use))
+    round: LookupRound
+    positions: slice
 
     def statuses(self) -> list[str]:
         """Returns a status for each key: the slowest tier that has one of its parts, or the reason why a part was not found.
 
-        All of `calls` must have returned their results.
+        All calls of the round must have returned their results.
         """
-        statuses = []
-        for call in self.calls:
-            statuses += call.finished_results().statuses
-        return statuses
+        return self.round.statuses[self.positions]
+
+
+def _divide_into_calls(chains: Sequence[LookupChain]) -> list[list[LookupChain]]:
+    """Divides chains, in their order, so that each call has at most `LOOKUP_KEYS_MAX` parts."""
+    calls: list[list[LookupChain]] = []
+    free_parts = 0
+    for chain in chains:
+        parts = chain.client.parts
+        keys = chain.keys
+        while keys:
+            if free_parts < parts:
+                calls.append([])
+                free_parts = LOOKUP_KEYS_MAX
+            fitting_keys = keys[: free_parts // parts]
+            calls[-1].append(chain._replace(keys=fitting_keys))
+            free_parts -= len(fitting_keys) * parts
+            keys = keys[len(fitting_keys) :]
+    return calls

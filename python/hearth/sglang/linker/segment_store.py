@@ -6,6 +6,7 @@ A segment has a fixed number of SGLang's pages under the hash of the last one, a
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from itertools import count
 
 import sglang
@@ -133,7 +134,7 @@ class SegmentStore:
         skipped_pages = -len(hashes) % self._segment_pages
         keys = _segment_keys(hashes, self._segment_ends(skipped_pages, len(hashes)))
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
-        transfer = self._transfer_of(keys, pages)
+        transfer = replace(self._transfer_of(keys, pages), is_shared=self._pool.part.writers > 1)
 
         # If the earlier loads have taken another path, this logs it and updates the report for `hearth doctor`.
         self._transfers.transport.report_changes()

@@ -107,8 +107,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     @staticmethod
     def _check_interface() -> None:
         """Raises `InterfaceError` unless vLLM calls the connector as it expects, and accepts the reports of its workers."""
-        require_overrides(HearthConnector, "only_restores_canonical_kv")
-        require_overrides(WorkerReport, "__init__", "is_empty_step")
+        require_overrides(HearthConnector, "only_restores_canonical_kv", "supports_transfer_polling")
+        require_overrides(WorkerReport, "__init__")
         require_overrides(HearthStats, "count", "take")
         require_overrides(HearthPromMetrics)
         require_members(KVConnectorStats, "data")
@@ -125,6 +125,14 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         A lost save is only a later miss.
         """
         return False
+
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """True, so that the end of a load travels with the output of the running step, and not with that of a later one.
+
+        vLLM then also calls `get_transfer_results` between steps. Older releases lack this hook.
+        """
+        return True
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
@@ -305,7 +313,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         """Returns the requests whose loads have ended in this worker, and those among them whose loads have failed as a whole.
 
-        vLLM calls this at the end of each step. It lets a request run once all workers have reported it, and computes a failed
+        vLLM calls this after and between steps. It lets a request run once all workers have reported it, and computes a failed
         one from the start. `finished_req_ids` are the requests that have ended meanwhile, whose loads are cancelled.
         """
         # A worker that has failed at its start never registers, so no request waits for a load.

@@ -20,8 +20,8 @@ class TransferPlan(KVConnectorMetadata):
     needs_registrations: bool = False
     """Whether the workers are to report their layouts. vLLM's handshake cannot carry them, because only one connector of
     an engine can use it, and NIXL does."""
-    is_empty: bool = False
-    """Whether the step computes no tokens."""
+    needs_report: bool = False
+    """Whether idle workers are to report their free staging memory too, because skipped segments wait for it."""
     failed_loads: set[str] = field(default_factory=set)
     """The requests that wait for a load which the scheduler could not plan."""
     cancelled_loads: set[str] = field(default_factory=set)
@@ -54,11 +54,9 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """The loads that have ended."""
     registrations: list[WorkerRegistration] = field(default_factory=list)
     """The layouts of the workers, if the plan has requested them."""
-    is_empty_step: bool = False
-    """Whether the step had no tokens. Its output may arrive after the next step is planned, and must not count for that one."""
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerReport":
-        """Merges the report of another worker into this one. vLLM calls this to combine the reports about one step.
+        """Merges the report of another worker into this one. vLLM also merges consecutive reports of one worker.
 
         A segment needs the parts of all workers, so the earliest skipped segment and the least free staging memory count.
         """

@@ -15,13 +15,13 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
 from ... import Job
-from ...client import KEYS_MAX, AdapterClient
+from ...client import KEYS_MAX, AdapterClient, LookupChain
 from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
 from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin
-from ...engine.jobs.lookup import ChainLookup
+from ...engine.jobs.lookup import ChainLookup, LookupRound
 from ...engine.jobs.tiers import slowest_tier
 from ...engine.reports.causes import EngineProblem, SkippedSaves
 from ...engine.reports.layouts import EngineLayout
@@ -36,6 +36,7 @@ from ..internals import (
     hash_tokens,
     hints_of,
     is_cached_page,
+    is_loading,
     keep_checkpoint,
     kept_checkpoint,
     match_tokens,
@@ -47,6 +48,7 @@ from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, check_adapter_files, has_adapter
 from ..requests.media import record_media, shared_tokens
 from ..requests.nan_reports import IsAffected, NanReports
+from ..requests.step_outputs import StepOutputs
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .caches import LayerGroups
@@ -186,6 +188,8 @@ class Scheduler:
         self._steps = EngineSteps()
         # Free staging memory of the workers at their last report.
         self._free_blocks = 0
+        # Whether a request of the step that is being planned has segments that wait for that memory.
+        self._has_skipped_saves = False
         self._skips = SkippedSaves()
         self._has_reported_released_pages = False
         # When a save began that other requests might repeat, by its first key.
@@ -200,6 +204,9 @@ class Scheduler:
         self._control_calls = ControlCalls(self._forget_load)
         self._held_saves = HeldSaves()
         self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests, self._held_saves.finish)
+        # The requests whose loads have ended before the answer to their claims was read.
+        self._loaded_early: list[TrackedRequest] = []
+        self._step_outputs = StepOutputs(self.finish_step, self._settle_claims)
 
     @property
     def has_loads(self) -> bool:
@@ -234,6 +241,9 @@ class Scheduler:
             self._record_foreign_blocks(tracked)
 
         tokens = self._count_loadable_tokens(tracked) if may_load else 0
+        if tokens is not None and tracked.cached_lookup:
+            # No second round has taken this lookup along.
+            tracked.cached_lookup.segments.round.start()
         tracked.is_early = self._format is None
         if tokens is not None and self._groups.states:
             self._request_first_state(tracked, cached_tokens + tokens)
@@ -345,15 +355,16 @@ class Scheduler:
         return end - first
 
     def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
-        """Starts to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
+        """Prepares to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
 
-        `_prepare_queues` later saves those that Hearth lacks, because no other engine can load a later segment without them.
+        `_prepare_queues` later saves those that Hearth lacks, because no other engine can load a later segment without them. The
+        check follows the first round of the lookup for a load, which it would delay.
         """
         end = min(end, self._geometry.hashed_tokens(tracked.request))
         if end == 0:
             return
         segment_keys = self._transfers.segment_keys(tracked, 0, end // self._geometry.segment_tokens)
-        lookup = RequestLookup(0, end, self._places, self._look_up(self._segments, segment_keys, tracked))
+        lookup = RequestLookup(0, end, self._places, self._look_up(self._new_round(), self._segments, segment_keys, tracked))
         tracked.cached_lookup = lookup
 
         prompt_end = self._places.prompt_end(tracked.request)
@@ -375,9 +386,12 @@ class Scheduler:
             lookup = self._begin_lookup(tracked, first, last)
             tracked.lookup = lookup
             is_new = True
-        # vLLM asks again in every step while the request waits for pages or for another load. The first choice stays valid.
+        # vLLM asks again in every step while the request waits for pages or for another load. The first choice stays valid,
+        # unless it was an early load that is no longer needed, or whose claim has an answer now.
         if lookup.chosen_end is not None:
-            return lookup.chosen_end
+            is_early_load = first < lookup.chosen_end and self._may_load_early(tracked)
+            if is_early_load or not tracked.has_open_claim:
+                return lookup.chosen_end
 
         is_finished = self._advance_lookup(tracked, lookup, is_new=is_new)
         now = time.monotonic()
@@ -398,7 +412,10 @@ class Scheduler:
             self._cost.record_lookup(waited_seconds, first, last, now)
         # Later calls, which only wait for the claim, must not record this lookup again.
         lookup.planned_steps = None
+        return self._choose_found_end(tracked, lookup, first, last)
 
+    def _choose_found_end(self, tracked: TrackedRequest, lookup: RequestLookup, first: int, last: int) -> int | None:
+        """Returns the result of `_choose_end` after the lookup has finished."""
         own_end = self._own_hit_end(tracked.request, lookup.first, last)
         ends = [end for end in lookup.ends() if end > own_end]
         loadable_end = ends[-1] if ends else own_end
@@ -408,13 +425,16 @@ class Scheduler:
             tracked.branch = stored_end - self._dropped_tokens
 
         # Only an engine that saves may claim blocks, because other engines then wait for it to store them.
+        may_compute = True
         if self._may_save(tracked):
-            may_start = self._advance_turn(tracked, stored_end // self._geometry.segment_tokens, loadable_end, last)
-            if not may_start:
-                return None
+            may_compute = self._advance_turn(tracked, stored_end // self._geometry.segment_tokens, loadable_end, last)
+        if not may_compute and not (ends and self._may_load_early(tracked)):
+            return None
         # Load only as much as saves time.
         runs = lookup.tiers(loadable_end) if ends else []
         best_end = self._cost.choose_load_end(own_end, runs, ends, time.monotonic())
+        if not may_compute and not self._is_early_load_useful(tracked, max(first, own_end), min(best_end, last)):
+            return None
         lookup.chosen_end = best_end if best_end > own_end else lookup.first
         tracked.own_hit_end = own_end
         tracked.causes = [
@@ -423,6 +443,37 @@ class Scheduler:
             ("late_or_failed", last) if lookup.has_failed() else ("unusable", min(stored_end, last)),
         ]
         return lookup.chosen_end
+
+    def _may_load_early(self, tracked: TrackedRequest) -> bool:
+        """Returns whether a request may load the stored blocks while its first claim is still unanswered.
+
+        `_settle_claims` takes its pages again if it then has to wait for another engine.
+        """
+        turn = tracked.turn
+        if turn is None or turn.job is None or turn.is_waiting or tracked.earlier_load:
+            return False
+        return not turn.job.done() and self._step_outputs.can_requeue
+
+    def _is_early_load_useful(self, tracked: TrackedRequest, first: int, end: int) -> bool:
+        """Returns whether a load from `first` to `end` has tokens, which vLLM's own cache can keep if the request has to wait."""
+        return first < end and self._shared_loads.can_keep(tracked, end)
+
+    def _settle_claims(self) -> None:
+        """Reads the claims of the requests that have loaded early. One that may not compute yet waits without pages."""
+        while self._loaded_early:
+            tracked = self._loaded_early.pop()
+            request = tracked.request
+            if tracked.turn is None or not is_loading(request):
+                continue
+            may_compute = self._shared_prefill.may_start(tracked.turn, time.monotonic())
+            # After a failed load, the request computes its prompt without a second deadline.
+            if tracked.has_failed or (may_compute and tracked.turn.stored == 0):
+                continue
+            if self._groups.needs_checkpoints:
+                keep_checkpoint(request, tracked.loaded_end_token)
+            if self._step_outputs.requeue(request):
+                self._admission.remove(request.request_id)
+                tracked.earlier_load = range(max(tracked.cached_tokens, tracked.own_hit_end), tracked.loaded_end_token)
 
     def _own_hit_end(self, request: "Request", first: int, last: int) -> int:
         """Returns where a request would continue without a load. vLLM reports that as `first`, rounded down to a block."""
@@ -434,11 +485,11 @@ class Scheduler:
         return first
 
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
-        """Starts the lookup of the segments that overlap the tokens from `first` to `last`, and of checkpoints among them."""
+        """Prepares the lookup of the segments that overlap the tokens from `first` to `last`, and of checkpoints among them."""
         now = time.monotonic()
         segment_tokens = self._geometry.segment_tokens
         keys = self._transfers.segment_keys(tracked, first // segment_tokens, ceil(last / segment_tokens))
-        segments = self._look_up(self._segments, keys, tracked)
+        segments = self._look_up(self._new_round(), self._segments, keys, tracked)
         lookup = RequestLookup(first, last, self._places, segments, began=now, planned_steps=self._steps.count)
         if self._groups.needs_checkpoints:
             # Few positions have a checkpoint, and each has many parts, so only the first part is looked up at first.
@@ -475,12 +526,16 @@ class Scheduler:
     def _look_up_checkpoints(
         self, tracked: TrackedRequest, lookup: RequestLookup, client: AdapterClient, ends: Sequence[int], *, is_use: bool = False
     ) -> None:
-        """Starts to look up the checkpoints at `ends`, in place of those that `lookup` has.
+        """Prepares to look up the checkpoints at `ends`, in place of those that `lookup` has.
 
         A search is no use of the checkpoints, which would keep those of all earlier turns from being evicted (ADR 52).
         """
         lookup.checkpoint_ends = ends
-        lookup.checkpoints = self._look_up(client, self._transfers.checkpoint_keys(tracked, ends), tracked, is_use=is_use)
+        # A round that has not started takes the checkpoints along, so that a request makes at most two calls.
+        rounds = [each.segments.round for each in (lookup, tracked.cached_lookup) if each]
+        lookup_round = next((each for each in rounds if not each.has_started), self._new_round())
+        keys = self._transfers.checkpoint_keys(tracked, ends)
+        lookup.checkpoints = self._look_up(lookup_round, client, keys, tracked, is_use=is_use)
 
     def _advance_turn(self, tracked: TrackedRequest, missing_segment: int, loadable_end: int, last: int) -> bool:
         """Advances the claim with which engines avoid computing the same prompt twice. Returns whether the request may start.
@@ -623,7 +678,7 @@ class Scheduler:
         if self._nan_reports.is_enabled:
             self._hold(saves, output)
         self._ended.clear()
-        # This starts the measurement of the step's duration, which `take_output` ends. The time to compute a prompt is
+        # This starts the measurement of the step's duration, which `finish_step` ends. The time to compute a prompt is
         # estimated from such durations, as a function of the step's tokens and its attention work (`count_pairs`).
         self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
 
@@ -636,7 +691,7 @@ class Scheduler:
             saves,
             new_format,
             needs_registrations=self._lacks_workers,
-            is_empty=step_tokens == 0,
+            needs_report=self._has_skipped_saves,
             cancelled_loads=cancelled_loads,
             held_step=self._planned_steps if self._nan_reports.is_enabled else None,
             released_steps=self._held_saves.take_released(),
@@ -652,6 +707,7 @@ class Scheduler:
     def _plan_requests(self, scheduled: ScheduledRequests, step_tokens: int) -> list[SegmentTransfer]:
         """Returns the saves of a step for all of its requests, except checkpoints with states, which `_plan_states` plans."""
         saves = []
+        self._has_skipped_saves = False
         retried_segments_max = self._count_retried_segments_max(step_tokens)
         for index in scheduled.indices_reaching(self._idle_until_token):
             tracked = self._requests.get(scheduled.names[index])
@@ -724,6 +780,7 @@ class Scheduler:
 
         # The next step may have to retry skipped segments, poll the lookup, move the claim, or record the hash of the first
         # block. Otherwise the request needs nothing until it completes a segment or reaches a checkpoint.
+        self._has_skipped_saves |= bool(save_queue.skipped)
         needs_every_step = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
         self._idle_until_token[request.request_id] = 0 if needs_every_step else next_save_end
         return transfers
@@ -804,16 +861,9 @@ class Scheduler:
             keep_checkpoint(tracked.request, int(checkpoints.next_position))
 
     def take_output(self, output: KVConnectorOutput) -> None:
-        """Processes what all workers have returned after a step: their report, and the loads that have finished or failed.
-
-        The arrival of the output also ends the measurement of that step's duration.
-        """
+        """Processes what all workers have returned after a step: their report, and the loads that have finished or failed."""
         now = time.monotonic()
         report = output.kv_connector_worker_meta
-        is_empty_step = isinstance(report, WorkerReport) and report.is_empty_step
-        # Steps without tokens are not measured, and their output must not end the measurement of a step that was planned later.
-        if not is_empty_step:
-            self._finish_step(now)
         if isinstance(report, WorkerReport):
             self._take_report(report)
 
@@ -829,9 +879,12 @@ class Scheduler:
         for name in output.finished_recving or ():
             self._finish_load(name, now, has_failed=name in failed_requests)
 
-    def _finish_step(self, now: float) -> None:
-        """Records the end of the oldest step with tokens, whose duration shows the speed of the engine."""
-        finished = self._steps.finish(now)
+    def finish_step(self, output: SchedulerOutput) -> None:
+        """Records that the step which vLLM has scheduled as `output` has ended. Its duration shows the speed of the engine."""
+        # Steps without tokens are not measured, and must not end the measurement of a step that was planned later.
+        if output.total_num_scheduled_tokens == 0:
+            return
+        finished = self._steps.finish(time.monotonic())
         if finished is None:
             return
         step, seconds = finished
@@ -850,6 +903,8 @@ class Scheduler:
             return
         load = tracked.load
         tracked.load = None
+        if tracked.has_open_claim:
+            self._loaded_early.append(tracked)
         # The flag makes `loadable_tokens` compute this request, and the requests that have waited for its load.
         if has_failed:
             tracked.has_failed = True
@@ -1077,6 +1132,7 @@ class Scheduler:
 
     def close(self) -> None:
         """Closes the connections."""
+        self._step_outputs.close()
         self._nan_reports.close()
         self._control_calls.close()
         self._weights.close()
@@ -1089,8 +1145,8 @@ class Scheduler:
         """Cancels and forgets everything for which a request waits: its lookups, its claim, and the load of another request."""
         for lookup in (tracked.lookup, tracked.cached_lookup):
             if lookup is not None:
-                for call in lookup.calls():
-                    call.cancel()
+                for lookup_round in lookup.rounds():
+                    lookup_round.cancel()
         if tracked.turn:
             self._shared_prefill.end(tracked.turn)
         tracked.lookup = None
@@ -1290,9 +1346,14 @@ class Scheduler:
         # The workers count the blocks of each shard separately, so a segment counts once for each of its parts.
         self._stats.count(save_skipped_blocks=segments * self._geometry.segment_blocks * self._segments.parts)
 
-    def _look_up(self, client: AdapterClient, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True) -> ChainLookup:
-        """Starts a lookup that belongs to the trace of a request."""
-        return ChainLookup(client.with_trace(tracked.traceparent), keys, self._settings.lookup_timeout_ms, is_use=is_use)
+    def _new_round(self) -> LookupRound:
+        return LookupRound(self._settings.lookup_timeout_ms)
+
+    def _look_up(
+        self, lookup_round: LookupRound, client: AdapterClient, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool = True
+    ) -> ChainLookup:
+        """Adds a chain to a round of lookups, under the trace of its request."""
+        return lookup_round.add(LookupChain(client.with_trace(tracked.traceparent), keys, is_use))
 
     def _tracked(self, request: "Request") -> TrackedRequest:
         """Returns the state of a request, which the first call creates."""

@@ -47,7 +47,6 @@ class Worker:
         self._caches: dict[CacheId, CachePages] = {}
         self._format: SegmentFormat | None = None
         self._needs_registration = False
-        self._is_empty_step = False
         self._loading_requests: set[str] = set()
         self._unplanned_loads: set[str] = set()
         self._invalid_pages: set[int] = set()
@@ -185,9 +184,9 @@ class Worker:
         """
         # The scheduler sends the format in only one plan.
         self._format = plan.segment_format or self._format
-        # At the end of the step, `take_report` sends the registration if requested, and reports whether the step was empty.
+        # At the end of the step, `take_report` sends the registration if requested.
         self._needs_registration |= plan.needs_registrations
-        self._is_empty_step = plan.is_empty
+        self._was_saver_idle &= not plan.needs_report
         # These requests wait for loads that the scheduler could not plan. `finished_loads` returns them as failed, so that vLLM
         # computes them.
         self._unplanned_loads |= plan.failed_loads
@@ -206,7 +205,7 @@ class Worker:
         transfers = []
         clients: list[Client] = []
         for transfer, part in self._own_transfers(load.transfers):
-            transfers.append(transfer)
+            transfers.append(replace(transfer, is_shared=part.writers > 1))
             clients.append(self._format.client_for_transfer(self._transfers.load_client, transfer, part))
         return replace(load, transfers=transfers), clients
 
@@ -306,10 +305,9 @@ class Worker:
         is_still_idle = self._was_saver_idle and saver.is_idle
         self._was_saver_idle = saver.is_idle
         has_content = bool(skipped or loads or registrations)
-        # An empty step is always reported, or the scheduler would take its output for that of a step with tokens.
-        if is_still_idle and not has_content and not self._is_empty_step:
+        if is_still_idle and not has_content:
             return None
-        return WorkerReport(skipped, self._count_free_blocks(), loads, registrations, self._is_empty_step)
+        return WorkerReport(skipped, self._count_free_blocks(), loads, registrations)
 
     def _count_free_blocks(self) -> int:
         """Returns how many blocks the engine can save before the staging memory of this worker is full."""

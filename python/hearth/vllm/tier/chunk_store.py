@@ -23,7 +23,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 from vllm.v1.request import Request
 
 from ... import CompletionQueue, Job
-from ...client import BLOCK_BYTES_MAX, AdapterClient, key_batches
+from ...client import BLOCK_BYTES_MAX, AdapterClient, LookupChain, key_batches
 from ...engine.hints import FinishedHints, Hints
 from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
@@ -221,7 +221,8 @@ class ChunkStore:
             for batch in key_batches(len(requested.keys)):
                 keys = requested.keys[batch]
                 salted_keys = self._salted_keys(keys, requested.context)
-                lookup = RetryingLookup(self._client_of(requested.context), salted_keys, self._settings.lookup_timeout_ms)
+                chain = LookupChain(self._client_of(requested.context), salted_keys)
+                lookup = RetryingLookup([chain], self._settings.lookup_timeout_ms)
                 self._lookups.append(RunningLookup(request, keys, lookup))
 
     def submit_load(self, job_metadata: TransferJob) -> None:

@@ -28,7 +28,7 @@ pub static PUT_SECONDS: LatencyMetric = LatencyMetric::new(
 /// Durations of lookups.
 pub static LOOKUP_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_lookup_seconds",
-    "Time to look up a chain, by index: the directory of stored blocks, or the router's index of engines",
+    "Time to look up a chain, by index: the directory of stored blocks, the same before a put, or the router's index of engines",
 );
 /// Durations of placements.
 pub static PLACE_SECONDS: LatencyMetric =

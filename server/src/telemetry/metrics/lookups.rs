@@ -18,6 +18,8 @@ static NAMESPACE_LABELS: LazyLock<BoundedLabel<NamespaceId>> = LazyLock::new(Bou
 static BLOCK_COUNTERS: LazyLock<Mutex<HashMap<Arc<str>, BlockCounters>>> = LazyLock::new(Mutex::default);
 static DIRECTORY_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
     LazyLock::new(|| LOOKUP_SECONDS.register(&[("index", "directory")]));
+static PUT_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
+    LazyLock::new(|| LOOKUP_SECONDS.register(&[("index", "put")]));
 
 /// The blocks of one namespace that were looked up.
 struct BlockCounters {
@@ -35,6 +37,11 @@ pub(crate) struct LookupOutcome {
 }
 
 impl LookupOutcome {
+    /// Adds a lookup that precedes a put to the metrics. Its misses are no misses of the cache.
+    pub(crate) fn record_before_put(started_at: Instant) {
+        PUT_LOOKUP_SECONDS.record(started_at.elapsed());
+    }
+
     /// Adds the lookup, which began at `started_at`, to the metrics.
     pub(crate) fn record(&self, cluster: &Cluster, started_at: Instant) {
         DIRECTORY_LOOKUP_SECONDS.record(started_at.elapsed());

@@ -6,7 +6,7 @@ No GPU is involved: the figures follow from the code under test and from these a
   other streams. A stream accepts any number of launches. No bytes move.
 - `clock.py`: each rank has a processor of its own. A launch takes a fixed time, to which the report adds real CPU time.
 - `engine.py`: a decoding step takes 25 ms, and a prompt of 128,000 tokens takes 11 s, for every model.
-- `store.py`: lookups take no time. Gets and puts take none either, or the measured time of the client's copies.
+- `store.py`: lookups, claims, gets and puts take no time, or their measured time if the scenario says so.
 
 `python -m gpu_host` prints the figures, and `test_limits.py` asserts their limits.
 """

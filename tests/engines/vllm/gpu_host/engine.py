@@ -62,7 +62,8 @@ class Step:
     forward_seconds: float
     prepared_ranks: int = 0
     ends_at: float = 0
-    outputs: dict[int, KVConnectorOutput] = field(default_factory=dict)
+    outputs: dict[int, Callable[[], KVConnectorOutput]] = field(default_factory=dict)
+    """For each rank, the function that yields its output at the end of the step."""
 
 
 class Engine:
@@ -98,9 +99,9 @@ class Engine:
         self.scheduler.connector = TimedConnector(self.scheduler.connector, lambda: self._timed(self.step_count))
         self._aggregator = KVOutputAggregator.from_connector(self.scheduler.connector, RANKS)
 
-    def add(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0) -> str:
-        """Adds a request whose prompt follows from its name, and returns that name."""
-        prompt = np.random.default_rng(list(name.encode())).integers(3, 32_000, tokens).tolist()
+    def add(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0, prompt_name: str = "") -> str:
+        """Adds a request whose prompt follows from `prompt_name` or else from its name, and returns that name."""
+        prompt = np.random.default_rng(list((prompt_name or name).encode())).integers(3, 32_000, tokens).tolist()
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True)
         self.scheduler.add_request(Request(name, prompt, sampling, None, priority=priority, block_hasher=self._hasher))
         return name
@@ -163,7 +164,7 @@ class Engine:
         clock.wait(lambda: len(step.outputs) == RANKS)
         clock.sleep(step.ends_at - now())
         names = list(step.plan.num_scheduled_tokens)
-        rank_outputs = [ModelRunnerOutput(names, step.sampled, kv_connector_output=step.outputs[rank]) for rank in range(RANKS)]
+        rank_outputs = [ModelRunnerOutput(names, step.sampled, kv_connector_output=step.outputs[rank]()) for rank in range(RANKS)]
         output = self._aggregator.aggregate(rank_outputs)
 
         for name in output.kv_connector_output.finished_recving or ():
@@ -198,7 +199,7 @@ class Engine:
         plan = copy(step.plan)
         with self._timed(step.index):
             plan.kv_connector_metadata = pickle.loads(step.metadata)
-        step.outputs[rank] = runner.execute(plan, RankModel(step))
+        step.outputs[rank] = runner.launch(plan, RankModel(step))
         step.ends_at = max(step.ends_at, now())
         if step.forward_seconds:
             # vLLM samples the tokens after the connector's work in the compute stream.

@@ -20,12 +20,23 @@ from pathlib import Path
 import numpy as np
 
 from .clock import RANKS, SCHEDULER, Counters, clock, contexts, counters, now
-from .engine import Engine
+from .engine import DECODE_SECONDS, Engine
 from .shapes import SHAPES, ModelShape
-from .store import GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND, Store, use_store
+from .store import (
+    CLAIM_SECONDS,
+    GET_BYTES_PER_SECOND,
+    LOOKUP_CALL_SECONDS,
+    LOOKUP_SECONDS_PER_BLOCK,
+    PUT_BYTES_PER_SECOND,
+    Store,
+    use_store,
+)
 
 PROMPT_TOKENS = 128_000
 PROMPTS = [f"stored {index}" for index in range(8)]
+HIT_TOKENS = 64_000
+TURN_TOKENS = 1_024
+"""The new tokens of a turn after `HIT_TOKENS` stored ones."""
 DECODES = 256
 DECODE_STEPS = 288
 BUS_BYTES_PER_SECOND = 50e9
@@ -117,6 +128,41 @@ class Scenarios:
             earlier_loads = [name for name in background if engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent]]
             yield "background loads that end earlier", len(earlier_loads)
 
+    def hit(self) -> Figures:
+        """Turns with a stored prefix arrive at an engine that decodes. Lookups and claims take their measured time."""
+        store = Store(
+            lookup_call_seconds=LOOKUP_CALL_SECONDS,
+            lookup_seconds_per_block=LOOKUP_SECONDS_PER_BLOCK,
+            claim_seconds=CLAIM_SECONDS,
+        )
+        first_token_ms = {}
+        # The first engine has the prefix in its own cache, and the second one loads it.
+        for source in "own cache", "Hearth":
+            with self._engine(store) as engine:
+                if source == "own cache":
+                    engine.answer(engine.add("prefix", HIT_TOKENS, prompt_name="session"))
+                engine.answer(*[engine.add(f"decode {index}", 17, new_tokens=100_000) for index in range(8)])
+                _begin_measurement(engine)
+                # The second engine must not find the new tokens of the first one.
+                stored_before = dict(store.sizes)
+                began = now()
+                steps_before = engine.step_count
+                engine.add("turn", HIT_TOKENS + TURN_TOKENS, prompt_name="session")
+                if source == "Hearth":
+                    engine.run_until(lambda engine=engine: "turn" in engine.load_ended_at)
+                    step_seconds = (now() - began) / (engine.step_count - steps_before)
+                engine.answer("turn")
+                first_token_ms[source] = 1e3 * (engine.first_token_at["turn"] - began)
+                loaded_bytes = counters[0].loaded_bytes
+            store.sizes = stored_before
+
+        bytes_ms = 1e3 * loaded_bytes / BUS_BYTES_PER_SECOND
+        yield "first token from the own cache ms", first_token_ms["own cache"]
+        yield "time of the bytes ms", bytes_ms
+        yield "first token from Hearth ms", first_token_ms["Hearth"]
+        yield "slower decoding during the load %", 100 * (step_seconds / DECODE_SECONDS - 1)
+        yield "further steps", (first_token_ms["Hearth"] - first_token_ms["own cache"] - bytes_ms) / (1e3 * DECODE_SECONDS)
+
     def stall(self) -> Figures:
         """The store finds all prompts, but delivers no block."""
         with self._engine(self._stored(get_bytes_per_second=0), "kv_consumer") as engine:
@@ -198,6 +244,7 @@ def main(folder: str, model: str, timing: str, *selected: str) -> None:
         "busy burst with copies": scenarios.burst(is_busy=True, **CLIENT_COPIES),
         "decode": scenarios.decode(),
         "urgent": scenarios.urgent(),
+        "hit": scenarios.hit(),
         "stall": scenarios.stall(),
         "contexts": scenarios.contexts(),
     }

@@ -23,6 +23,12 @@ GET_BYTES_PER_SECOND = 6e9
 PUT_BYTES_PER_SECOND = 3.9e9
 """The measured speed at which the client of one rank copies the blocks of puts."""
 
+LOOKUP_CALL_SECONDS = 0.0007
+LOOKUP_SECONDS_PER_BLOCK = 1.2e-6
+"""The time of a lookup of remote blocks, from bench/results/hits.md."""
+CLAIM_SECONDS = 0.012
+"""The measured time of a claim through three directory nodes, in a build without optimisation."""
+
 
 @dataclass
 class Store:
@@ -31,8 +37,14 @@ class Store:
     get_bytes_per_second: float = inf
     """Speed of the gets of each rank. With 0, the store answers lookups but no gets."""
     put_bytes_per_second: float = inf
+    lookup_call_seconds: float = 0
+    lookup_seconds_per_block: float = 0
+    claim_seconds: float = 0
     sizes: dict[tuple[bytes, bytes, int], int] = field(default_factory=dict)
     """The size of each entry, by its layout, key and part."""
+
+    def lookup_seconds(self, block_count: int) -> float:
+        return self.lookup_call_seconds + block_count * self.lookup_seconds_per_block
 
 
 class Results(list[bool]):
@@ -100,12 +112,20 @@ class Job:
         return self._results
 
 
+@dataclass
+class StoreLoad:
+    """The form of `NativeLoad` in the model, whose gets use staging memory and thus have no window."""
+
+    located_at: float
+
+
 class StoreClient:
     """The form of `NativeClient` in the model. It copies the blocks of one get and of one put at a time."""
 
     def __init__(self, store: Store, *_: object) -> None:
         self._store = store
         self._parts = range(1)
+        self._load: StoreLoad | None = None
         # When the last get and the last put end.
         self._idle_at: dict[str, float] = defaultdict(float)
 
@@ -116,6 +136,15 @@ class StoreClient:
 
     def with_trace(self, traceparent: str) -> Self:
         return self
+
+    def with_load(self, load: "StoreLoad", *_: object) -> Self:
+        other = copy(self)
+        other._load = load
+        return other
+
+    def begin_load(self, chains: list[tuple[Self, bytes, list[bytes]]], deadline_ms: int) -> "StoreLoad":
+        block_count = sum(len(keys) for _, _, keys in chains)
+        return StoreLoad(located_at=now() + self._store.lookup_seconds(block_count))
 
     def close(self) -> None:
         """Does nothing, because the model has no connections."""
@@ -133,11 +162,17 @@ class StoreClient:
             raise ClosedError
         return json.dumps({"cluster_formed_at_ms": 1, "latest": 1, "spared": [], "now_ms": 1 << 40})
 
-    def submit_lookup(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
-        keys = list(keys)
-        return self._answer(keys, partial(self._look_up, layout, keys))
+    def submit_lookup(self, chains: list[tuple[Self, bytes, list[bytes], bool]], deadline_ms: int) -> Job:
+        def look_up() -> Results:
+            return Results([status for client, layout, keys, _ in chains for status in client._look_up(layout, keys).statuses])
 
-    submit_locate = submit_lookup
+        block_count = sum(len(keys) * len(client._parts) for client, _, keys, _ in chains)
+        return self._answer(sum(len(keys) for _, _, keys, _ in chains), look_up, self._store.lookup_seconds(block_count))
+
+    def submit_demote(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
+        """Changes nothing, because the model evicts no block."""
+        keys = list(keys)
+        return self._answer(len(keys), partial(self._look_up, layout, keys), 0)
 
     def submit_claim(self, layout: bytes, keys: Iterable[bytes], *_: object) -> Job:
         """Grants every claim, because the model has one engine at a time."""
@@ -150,7 +185,7 @@ class StoreClient:
                 statuses[stored] = "claimed"
             return Results(statuses)
 
-        return self._answer(keys, claim)
+        return self._answer(len(keys), claim, self._store.lookup_seconds(len(keys)) + self._store.claim_seconds)
 
     def submit_get(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, urgency: str) -> Job:
         def get(keys: list[bytes], sizes: list[int]) -> Results:
@@ -174,11 +209,14 @@ class StoreClient:
             statuses.append("host" if has_all_parts else "not_stored")
         return Results(statuses)
 
-    def _answer(self, keys: list[bytes], execute: Callable[[], Results]) -> Job:
-        """Returns a job that has already ended with the results of `execute`."""
+    def _answer(self, key_count: int, execute: Callable[[], Results], seconds: float) -> Job:
+        """Returns a job that ends with the results of `execute` after `seconds`."""
         with clock.counting_cpu(counts_cpu=False):
-            job = Job(len(keys))
-            job.end(execute)
+            job = Job(key_count)
+            if seconds:
+                clock.call_at(now() + seconds, partial(job.end, execute))
+            else:
+                job.end(execute)
             return job
 
     def _transfer(
@@ -194,14 +232,14 @@ class StoreClient:
                 clock.call_at(deadline, job.cancel)
                 return job
 
-            starts_at = max(now(), self._idle_at[direction])
+            starts_at = max(now(), self._idle_at[direction], self._load.located_at if self._load else 0)
             ends_at = starts_at + sum(sizes) / bytes_per_second
             self._idle_at[direction] = min(ends_at, deadline)
 
             copy_blocks = partial(execute, keys, sizes)
             if ends_at > deadline:
                 clock.call_at(deadline, job.cancel)
-            elif bytes_per_second == inf:
+            elif ends_at <= now():
                 job.end(copy_blocks)
             else:
                 clock.call_at(ends_at, partial(job.end, copy_blocks))

@@ -44,6 +44,12 @@ def test_loads_do_not_use_the_compute_stream(model: str) -> None:
     assert figures(model)["burst"]["launches in the compute stream"] <= 8 * 10
 
 
+def test_a_hit_takes_the_time_of_its_bytes_and_two_steps() -> None:
+    hit = run_scenarios("Llama-70B", ["hit"])["hit"]
+    assert hit["further steps"] <= 2
+    assert hit["slower decoding during the load %"] <= 2
+
+
 @all_models
 def test_saves_hardly_slow_decoding(model: str) -> None:
     assert figures(model)["decode"]["saved / distinct bytes"] >= 0.8

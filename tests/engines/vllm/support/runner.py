@@ -1,5 +1,7 @@
 """The part of vLLM's second model runner that calls the connector. Tests use it so that their order of calls is the real one."""
 
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, Protocol
 from unittest.mock import patch
 
@@ -37,14 +39,31 @@ class Runner:
 
     def execute(self, plan: SchedulerOutput, model: Model) -> KVConnectorOutput:
         """Executes a step, and returns the output of the connector."""
+        return self.launch(plan, model)()
+
+    def launch(self, plan: SchedulerOutput, model: Model) -> Callable[[], KVConnectorOutput]:
+        """Queues the work of a step. The returned function yields the output of the connector once that work has ended."""
         # Earlier releases do this in `pre_forward`.
         if HAS_GROUP_MANAGERS:
             self._calls.handle_preemptions(plan)
         model.prepare_pages(plan)
         if not plan.total_num_scheduled_tokens:
-            return self._calls.no_forward(plan).kv_connector_output or KVConnectorOutput()
+            output = self._calls.no_forward(plan).kv_connector_output or KVConnectorOutput()
+            return lambda: output
 
         self._calls.pre_forward(plan)
         model.forward(plan)
         self._calls.finish_forward()
-        return self._calls.post_forward(plan.finished_req_ids)
+        output = self._calls.post_forward(plan.finished_req_ids)
+        # Earlier releases do not poll, and hold no results back.
+        take_results = self._calls.transfer_results_taker() if hasattr(self._calls, "poll") else None
+
+        def finish() -> KVConnectorOutput:
+            if take_results:
+                # A worker polls several times in a millisecond, so its last poll is just before the end of the step.
+                if self._calls.next_poll_time() is not None:
+                    self._calls.poll()
+                take_results(SimpleNamespace(kv_connector_output=output))
+            return output
+
+        return finish

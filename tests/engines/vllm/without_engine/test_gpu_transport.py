@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -23,13 +24,15 @@ from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 import hearth
 from hearth.engine.device import path_in_use, reserve, self_test, transport, worker_transfers
+from hearth.engine.device.loader import SegmentLoader
 from hearth.engine.device.pages import CachePages
-from hearth.engine.device.staging import StagingBuffer
+from hearth.engine.device.staging import UNIT_BYTES, DirectStream, StagingBuffer
+from hearth.engine.device.transfer import CacheId, PlannedLoad, SegmentTransfer
 from hearth.engine.device.transport import DeviceTransport
 from hearth.engine.interface import Guard, UnsupportedError
 from hearth.vllm import Settings, install_plugin
 from hearth.vllm.connector import reservation
-from hearth_testkit import Node
+from hearth_testkit import Node, until
 
 __all__ = ["engine"]
 
@@ -89,6 +92,30 @@ def test_both_paths_store_the_same_bytes_in_every_layout(start, layout: str):
     before[:, [8, 5, 7]] = before[:, [4, 2, 3]]
     assert torch.equal(layers, before)
     assert ours.take_loaded_bytes(0) == {"loopback": 0, "shm": portable.numel(), "gpudirect": 0, "rdma_host": 0, "tcp": 0}
+
+
+def test_a_load_is_located_once_and_advances_without_its_thread(start, cluster: list[Node]):
+    layers, keys = layers_in("LBHNC"), [os.urandom(32) for _ in range(4)]
+    cache = CachePages([list(layers)], [1])
+    ours = start(cache)
+    stream = DirectStream(CPU, cache.block_bytes, ours.gpu)
+    # The window has space for one get at a time.
+    loader = SegmentLoader({CacheId(): cache}, StagingBuffer(UNIT_BYTES, torch.device("meta")), stream, timeout_ms=30_000)
+    loader._staging.size_bytes = cache.block_bytes
+    receive, may_receive, results = loader._receive, threading.Event(), []
+    loader._receive = lambda *arguments: may_receive.wait() and receive(*arguments)
+
+    with ours.connect() as client, closing(loader):
+        assert client.put_from(keys, cache.gpu_blocks([[1, 2, 3, 4]], 4), deadline_ms=30_000).prefix == 4
+        lookup_count = cluster[0].count_lookups()
+        loader.submit([(PlannedLoad("request", [SegmentTransfer("request", keys, [[5, 6, 7, 8]])]), [client])], results.append)
+        try:
+            until(lambda: torch.equal(layers[:, 5:], layers[:, 1:5]))
+        finally:
+            may_receive.set()
+        until(lambda: results)
+    assert results[0].keys == 4
+    assert cluster[0].count_lookups() == lookup_count + 1
 
 
 def transport_lines(caplog: pytest.LogCaptureFixture) -> list[str]:

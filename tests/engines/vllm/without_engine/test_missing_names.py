@@ -67,8 +67,8 @@ UNUSED_HOOKS = {
     "One prompt is not divided among several connectors.": """get_loadable_window_group_ids load_range_alignment
         supports_load_range update_state_after_alloc_for_range""",
     "Hearth's own metrics have the sources of loads.": "get_external_cache_hit_sources",
-    "These could start a load sooner, end it sooner or shorten it. The gain is not measured.": """may_load_async
-        supports_divergent_local_hybrid_hits supports_transfer_polling""",
+    "These could start a load sooner or shorten it. The gain is not measured.": """may_load_async
+        supports_divergent_local_hybrid_hits""",
 }
 """The members of vLLM's interface that `HearthConnector` does not override, by the reason."""
 WARNING = f"does not work with vLLM {vllm.__version__}, so this engine serves without the store"
@@ -101,7 +101,7 @@ def stored_prompt(cluster: list[Node]) -> list[int]:
     return tokens
 
 
-REQUIRED_OVERRIDES = overrides(HearthConnector) - {"only_restores_canonical_kv"}
+REQUIRED_OVERRIDES = overrides(HearthConnector) - {"only_restores_canonical_kv", "supports_transfer_polling"}
 
 
 @pytest.mark.parametrize(("name", "is_needed"), cases(CONNECTOR_FILES, REQUIRED_OVERRIDES | HOOKS | HOOK_PARAMETERS))

@@ -2,6 +2,7 @@
 identify the token, the layer and the shard, and verifies all pages that a model would read (INV-SAME).
 """
 
+import json
 import os
 import random
 import time
@@ -12,7 +13,7 @@ from math import gcd, lcm
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import MagicMock, Mock
+from unittest.mock import MagicMock, Mock, create_autospec
 
 import pytest
 import torch
@@ -50,8 +51,11 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
 from hearth.client import AdapterClient
+from hearth.engine.device.load_deadline import LoadDeadline
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import CopyStream, DirectStream
+from hearth.engine.hints import FinishedHints
+from hearth.engine.jobs import lookup
 from hearth.vllm.connector.geometry import BlockGeometry
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.scheduling import shared_prefill
@@ -512,6 +516,73 @@ def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_compute
         first.wait_for_puts()
     until(lambda: second.step() or waiting.is_finished())
     assert second.computed_tokens <= PAGE_TOKENS
+
+
+@pytest.mark.parametrize("model", ["two KV heads", "states"])
+def test_a_claim_does_not_delay_the_stored_prefix_and_its_loser_holds_no_pages(engine, monkeypatch, model: str):
+    monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", ANSWER_SECONDS_MAX)
+    first, second = (engine(model, lookup_timeout_ms=1_000 * ANSWER_SECONDS_MAX) for _ in range(2))
+    make_claims_synchronous(first)
+    asked = prompt(2_000)
+    first.serve(asked[:700])
+    computing = first.add(asked)
+    until(lambda: first.step() or computing.num_computed_tokens > 700)
+    first.wait_for_puts()
+
+    # The first engine has the claim and takes no further step, so the claim of the second one gets no answer.
+    waiting = second.add(asked)
+    tracked = second.scheduler.connector._scheduler._tracked(waiting)
+    until(lambda: second.step() or tracked.earlier_load)
+    for _ in range(10):
+        second.step()
+    assert second.counters["loaded_blocks"] > 0
+    assert (second.used_pages, second.computed_tokens) == (0, 0)
+
+    until(lambda: first.step() or computing.is_finished())
+    first.finish_saves()
+    until(lambda: second.step() or waiting.is_finished())
+    assert second.computed_tokens <= PAGE_TOKENS
+
+
+@pytest.mark.parametrize("cached_tokens", [0, 700])
+@pytest.mark.parametrize("model", ["a head for each rank", "latent attention", "sliding window", "states"])
+def test_a_hit_makes_two_lookups_and_one_for_each_rank(engine, cluster: list[Node], monkeypatch, model: str, cached_tokens: int):
+    # Each segment is a get of its own, as it would be in a long prompt.
+    monkeypatch.setattr(LoadDeadline, "batch_bytes_max", 1)
+    # This follows the saves of a turn, and is no part of its hit.
+    monkeypatch.setattr(FinishedHints, "demote_superseded", Mock())
+    first, second = engine(model), engine(model)
+    asked = prompt(1_700)
+    first.serve(asked)
+    second.serve(asked[:cached_tokens] or [3])
+
+    lookup_count = cluster[0].count_lookups()
+    assert second.serve([*asked, *prompt(300)]) >= 1_700 - 2 * PAGE_TOKENS
+    assert cluster[0].count_lookups() - lookup_count <= 2 + RANKS
+
+
+def test_the_simulation_of_large_clusters_makes_the_calls_of_a_turn(engine, cluster: list[Node], monkeypatch):
+    monkeypatch.setattr(FinishedHints, "demote_superseded", demote := Mock())
+    first, second = (engine("a head for each rank", step_tokens=2_048) for _ in range(2))
+    asked = prompt(1_000)
+    first.serve(asked)
+    make_claims_synchronous(second)
+    demote.reset_mock()
+    calls = {}
+    for name, owner, method in [("scheduler", lookup, "submit_lookups"), ("claims", AdapterClient, "submit_claim")]:
+        calls[name] = create_autospec(getattr(owner, method), side_effect=getattr(owner, method))
+        monkeypatch.setattr(owner, method, calls[name])
+
+    lookups_before, put_lookups_before = cluster[0].count_lookups(), cluster[0].count_lookups("put")
+    assert second.serve([*asked, *prompt(1_024)]) >= 1_000 - PAGE_TOKENS
+    counts = {
+        "scheduler_lookups": calls["scheduler"].call_count,
+        "claims": calls["claims"].call_count,
+        "lookups_per_rank": (cluster[0].count_lookups() - lookups_before - calls["scheduler"].call_count) / RANKS,
+        "put_lookups_per_rank": (cluster[0].count_lookups("put") - put_lookups_before) / RANKS,
+        "demoted_checkpoints": demote.call_count,
+    }
+    assert counts == json.loads((Path(__file__).parents[4] / "chaos/src/scale/turn_calls.json").read_text())
 
 
 def test_a_pin_waits_for_the_checkpoint_and_names_only_existing_ones(engine: Callable[..., Engine], monkeypatch):

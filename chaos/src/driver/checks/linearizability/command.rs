@@ -113,8 +113,9 @@ pub(super) fn interpret_outcome(kind: &Kind) -> Option<Reply> {
 pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     let linearizable = freshness::Kind::Linearizable(v1::Linearizable {});
     v1::LookupBlocksRequest {
+        runs: Vec::new(),
+        preferred_node_id: 0,
         put_bytes: 0,
-        is_use: false,
         slow_node_ids: Vec::new(),
         keys: (0..SEQUENCE_BITS).map(|bit| block(key, bit)).collect(),
         freshness: Some(v1::Freshness { kind: Some(linearizable) }),

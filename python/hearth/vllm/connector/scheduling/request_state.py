@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ....engine.device.transfer import SegmentTransfer
 from ....engine.hints import Hints
-from ....engine.jobs.lookup import ChainLookup, RetryingLookup
+from ....engine.jobs.lookup import ChainLookup, LookupRound, RetryingLookup
 from ....engine.jobs.tiers import TIERS_FASTEST_FIRST
 from ....engine.reports.causes import CauseEnds
 from ..geometry import round_down
@@ -47,11 +47,15 @@ class RequestLookup:
     chosen_end: int | None = None
     """The end of the tokens to load, once it is known."""
 
+    def rounds(self) -> list[LookupRound]:
+        """Returns the one or two rounds that look up the segments and the checkpoints."""
+        if self.checkpoints is None or self.checkpoints.round is self.segments.round:
+            return [self.segments.round]
+        return [self.segments.round, self.checkpoints.round]
+
     def calls(self) -> list[RetryingLookup]:
-        """Returns the client's calls for the segments and for the checkpoints, so that the caller can wait for or cancel them."""
-        if self.checkpoints is None:
-            return self.segments.calls
-        return self.segments.calls + self.checkpoints.calls
+        """Starts the rounds unless that has happened, and returns their calls, so that the caller can wait for them."""
+        return [call for lookup_round in self.rounds() for call in lookup_round.start()]
 
     def is_finished(self) -> bool:
         """Returns whether all calls have results, which the methods that evaluate the lookup require.
@@ -206,6 +210,8 @@ class TrackedRequest:
     """When its load was first deferred for lack of pages."""
     loaded_end_token: int = 0
     """End of the tokens that were loaded."""
+    earlier_load: range = range(0)
+    """The tokens that it has loaded before it had to wait for the claim of another engine."""
     load: RequestLoad | None = None
     causes: CauseEnds = ()
     """Why it computes tokens that may be stored."""
@@ -233,3 +239,8 @@ class TrackedRequest:
     """For a model with states: the position at which its prompt leaves the engine's own cache, or 0."""
     awaited_load: SharedLoad | None = None
     """The load of another request for which it has waited last."""
+
+    @property
+    def has_open_claim(self) -> bool:
+        """Whether the request has sent a claim whose answer it has not read."""
+        return self.turn is not None and self.turn.job is not None

@@ -69,6 +69,13 @@ class SharedLoads:
         if self._places.groups.needs_checkpoints:
             keep_checkpoint(load.owner.request, load.end)
 
+    def can_keep(self, owner: TrackedRequest, end: int) -> bool:
+        """Returns whether vLLM's own cache can keep all that a request has loaded up to `end`."""
+        if not self._places.groups.needs_checkpoints:
+            return True
+        # Within a block, vLLM keeps windows and states only if that is the end of the prompt.
+        return end % self._geometry.block_tokens == 0 or end == self._places.prompt_end(owner.request)
+
     def has_missed(self, load: SharedLoad, tracked: TrackedRequest, first: int) -> bool:
         """Returns whether another request's `load` has failed, and should have delivered the token `first` that `tracked`
         needs.
@@ -92,9 +99,7 @@ class SharedLoads:
         """
         if self._places.groups.needs_checkpoints:
             # The load has windows and states only for its own end.
-            # Within a block, vLLM keeps these only if that is the end of the prompt.
-            is_kept = load.end % self._geometry.block_tokens == 0 or load.end == self._places.prompt_end(load.owner.request)
-            return is_kept and load.end <= end and self._have_same_prefix(load, tracked, load.end)
+            return self.can_keep(load.owner, load.end) and load.end <= end and self._have_same_prefix(load, tracked, load.end)
         # The two requests must have one segment's length of the load in common, or all blocks of the shorter load.
         needed_end = min(load.first + self._geometry.segment_tokens, load.end, end)
         return self._have_same_prefix(load, tracked, needed_end)

@@ -151,6 +151,10 @@ class SharedPrefill:
         The block after them is claimed now, so that the claim exists before other engines find the blocks of this step. Returns
         whether other engines may be waiting for these blocks, which is the case if the request held the claim.
         """
+        if turn.job and turn.job.done():
+            # The request has not waited for its claim, because its early load has failed.
+            turn.is_claimant = "claimed" in turn.job.result().statuses
+            turn.job = None
         if not turn.is_claimant:
             return False
         next_index = max(0, end - turn.first)
@@ -171,7 +175,11 @@ class SharedPrefill:
         """
         if turn.job:
             turn.job.cancel()
-        if turn.is_claimant:
+        # The cluster may have granted a claim whose answer the request has not read.
+        is_unanswered = turn.job is not None and not turn.is_waiting
+        if is_unanswered:
+            turn.claimed = turn.keys[0]
+        if turn.is_claimant or is_unanswered:
             while len(self._abandoned) >= ABANDONED_MAX:
                 oldest_key = next(iter(self._abandoned))
                 del self._abandoned[oldest_key]

@@ -13,8 +13,10 @@ IDLE_SECONDS = 0.005
 """Longest wait in a step of an engine without running requests. Without a wait, it would poll all the time."""
 WAIT_SHARE = 0.05
 """Longest wait in other steps, as a part of the shortest recent one."""
+OVERLAP_SHARE = 0.3
+"""Part of a running step in which a wait delays nothing, because the workers need only the rest to prepare the next step."""
 WAIT_SECONDS_MAX = 0.02
-"""Limit of that wait, because a step may be much shorter than those before it."""
+"""Limit of these waits, because a step may be much shorter than those before it."""
 
 
 @dataclass(frozen=True)
@@ -88,5 +90,13 @@ class EngineSteps:
                 self._wait_until = now + IDLE_SECONDS
             else:
                 # The wait delays all running requests. The fixed limit covers a step that is much shorter than the recent ones.
-                self._wait_until = now + min(WAIT_SECONDS_MAX, WAIT_SHARE * self.shortest_seconds)
+                seconds = max(WAIT_SHARE * self.shortest_seconds, self._overlap_seconds(now))
+                self._wait_until = now + min(WAIT_SECONDS_MAX, seconds)
         return max(0, self._wait_until - now)
+
+    def _overlap_seconds(self, now: float) -> float:
+        """Returns how long a wait is hidden behind a running step, which exists only with asynchronous scheduling."""
+        if not self._steps:
+            return 0
+        began = max(self._steps[0].planned_at, self._output_at)
+        return began + OVERLAP_SHARE * self.shortest_seconds - now

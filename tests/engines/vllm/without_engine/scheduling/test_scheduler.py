@@ -18,7 +18,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 import hearth
-from hearth.client import KEYS_MAX, AdapterClient
+from hearth.client import KEYS_MAX, LOOKUP_KEYS_MAX, AdapterClient
 from hearth.engine.device.transfer import CacheId, SegmentTransfer
 from hearth.engine.identity.epochs import EpochWatcher
 from hearth.engine.jobs.lookup import ATTEMPTS_MAX
@@ -303,14 +303,20 @@ class Busy:
     """A client that refuses its first lookups and then finds all blocks."""
 
     refuses: int = 0
-    parts: int = 2
+    parts: int = 8
     deadlines_ms: list[int] = field(default_factory=list)
+    layout = SimpleNamespace(id=b"")
+
+    @property
+    def _native(self) -> "Busy":
+        return self
 
     def with_trace(self, _traceparent: str) -> "Busy":
         return self
 
-    def submit_lookup(self, keys: list[bytes], *, deadline_ms: int, is_use: bool) -> SimpleNamespace:
-        assert len(keys) * self.parts <= KEYS_MAX
+    def submit_lookup(self, chains: list[tuple[Any, bytes, list[bytes], bool]], deadline_ms: int) -> SimpleNamespace:
+        keys = [key for _, _, chain_keys, _ in chains for key in chain_keys]
+        assert len(keys) * self.parts <= LOOKUP_KEYS_MAX
         self.deadlines_ms.append(deadline_ms)
         outcome = MagicMock(prefix=len(keys), statuses=["host"] * len(keys))
         if len(self.deadlines_ms) <= self.refuses:

@@ -3,16 +3,14 @@
 from unittest.mock import MagicMock
 
 import pytest
-from test_scheduler import BLOCK_TOKENS, BLOCKS, asked, make_scheduler, report, step, store
+from test_scheduler import BLOCK_TOKENS, BLOCKS, asked, make_scheduler, step, store
 from vllm import SamplingParams
-from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
-import hearth
 from hearth.vllm.connector.scheduler import Scheduler
 from hearth.vllm.connector.scheduling import steps as limits
 from hearth.vllm.connector.scheduling.load_cost import STEP_TOKENS_MIN
-from hearth.vllm.connector.scheduling.steps import IDLE_SECONDS, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
+from hearth.vllm.connector.scheduling.steps import IDLE_SECONDS, OVERLAP_SHARE, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
 from hearth_testkit import Node
 
 __all__ = ["asked"]
@@ -31,7 +29,12 @@ def after_steps(*durations: float) -> EngineSteps:
 def make_busy(scheduler: Scheduler) -> None:
     """Runs a step of another request."""
     step(scheduler, Request("running", [1], SamplingParams(), None), 0, 1)
-    scheduler.take_output(KVConnectorOutput())
+    finish(scheduler, 1)
+
+
+def finish(scheduler: Scheduler, tokens: int) -> None:
+    """Ends a step of this many tokens."""
+    scheduler.finish_step(MagicMock(total_num_scheduled_tokens=tokens))
 
 
 @pytest.mark.parametrize(
@@ -62,9 +65,9 @@ def test_the_output_of_an_empty_step_does_not_end_the_next_one(cluster: list[Nod
     scheduler = make_scheduler(cluster[0], 10_000)
     step(scheduler, asked, 0, 0)
     step(scheduler, asked, 0, STEP_TOKENS_MIN)
-    report(scheduler, is_empty_step=True)
+    finish(scheduler, 0)
     assert scheduler._cost.compute.seconds(0, 1) is None
-    report(scheduler)
+    finish(scheduler, STEP_TOKENS_MIN)
     assert scheduler._cost.compute.seconds(0, 1) > 0
     scheduler.close()
 
@@ -80,9 +83,16 @@ def test_a_new_request_of_a_busy_engine_misses_no_step(cluster: list[Node], aske
     scheduler.close()
 
 
+def test_a_wait_may_overlap_the_start_of_a_running_step():
+    for planned_after, seconds in (0, OVERLAP_SHARE * 0.01), (0.005, WAIT_SHARE * 0.01):
+        steps = after_steps(0.01)
+        steps.add(Step(10, tokens=1, pairs=1))
+        assert steps.wait_seconds(10 + planned_after) == pytest.approx(seconds)
+
+
 def test_a_slow_lookup_delays_only_one_step(cluster: list[Node], asked, monkeypatch):
     job = MagicMock(**{"done.return_value": False})
-    monkeypatch.setattr(hearth.Client, "submit_lookup", lambda *_, **__: job)
+    monkeypatch.setattr("hearth.engine.jobs.lookup.submit_lookups", lambda *_: job)
     scheduler, waited = make_scheduler(cluster[0], 10_000), []
     for _ in range(3):
         make_busy(scheduler)

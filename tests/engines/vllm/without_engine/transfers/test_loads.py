@@ -191,7 +191,8 @@ def test_loads_from_a_slow_store_end_with_a_correct_prefix(loads: Loads, cluster
 def test_a_load_from_a_stalled_node_does_not_hold_back_the_others(loads: Loads, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("hearth.engine.device.loader.FIRST_BYTES_MAX", UNIT_BYTES)
     transfer = SegmentTransfer("", loads.keys, [list(range(1, BLOCKS + 1))])
-    loads.loader.submit([(PlannedLoad("stalled", [transfer], urgency="urgent"), [Mock()])], loads.results.append)
+    stalled_client = Mock(**{"_with_load.return_value.submit_get.side_effect": lambda *_, **__: Mock()})
+    loads.loader.submit([(PlannedLoad("stalled", [transfer], urgency="urgent"), [stalled_client])], loads.results.append)
     loads.submit(("later", "normal"))
     assert loads.wait() == [("later", BLOCKS)]
 

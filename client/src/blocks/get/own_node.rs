@@ -1,0 +1,126 @@
+//! The fetch of remote blocks to the node on this host, for ranks that read the same blocks over one link (ADR 62).
+//!
+//! A fetch only adds replicas to a lookup. The get that follows still knows the remote ones, and turns to them if the own
+//! node fails or has evicted a copy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use hearth_fabric::Locality;
+use hearth_proto::limits::FETCH_BLOCKS_MAX;
+use hearth_proto::v1::retention_client::RetentionClient;
+use hearth_proto::v1::{self, FetchOutcome};
+use hearth_proto::{Incarnation, NodeId, Tier};
+
+use crate::blocks::lookup::{LookupResult, Replica};
+use crate::config::ClientConfig;
+use crate::health::had_time_to_answer;
+use crate::nodes::{ControlPeer, Distance, Topology};
+use crate::rpc::{PeerCaller, halfway_to, time_until};
+
+/// Time limit of one call. The node answers after half of it at the latest, even if its link is slow.
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Asks the node on this host for copies of remote blocks.
+pub(crate) struct OwnNodeFetcher {
+    config: Arc<ClientConfig>,
+    topology: Arc<Topology>,
+    peers: Arc<PeerCaller>,
+}
+
+impl OwnNodeFetcher {
+    pub(crate) fn new(config: &Arc<ClientConfig>, topology: &Arc<Topology>, peers: &Arc<PeerCaller>) -> Self {
+        Self { config: Arc::clone(config), topology: Arc::clone(topology), peers: Arc::clone(peers) }
+    }
+
+    /// Waits until the own node has the remote blocks of `lookup` or has given up on them, and adds its copies to `lookup`.
+    pub(crate) async fn fetch(&self, lookup: &mut LookupResult, block_bytes: usize, deadline: Instant) {
+        let Some(own_node) = self.topology.local_node() else { return };
+        let Some(own_peer) = self.topology.control_peer(own_node) else { return };
+        // With one GPU in this host, the other ranks are on other hosts.
+        let is_only_rank =
+            !self.config.memory.gpu_localities().is_empty() && Locality::of_all_gpus().len() == 1;
+        if is_only_rank || self.topology.distance(own_node) != Distance::OwnHost {
+            return;
+        }
+
+        let keys = lookup.chain.wire_keys();
+        // After a stall, half of the time is left to read the blocks directly.
+        let stall_ms = time_until(halfway_to(deadline)).as_millis() as u32;
+        // A source that still delivers gets longer, because direct loads would share its link. A quarter is left for the get.
+        let wait_end = deadline - time_until(deadline) / 4;
+        let blocks_by_source = self.group_by_source(lookup, own_node);
+        let mut positions = Vec::new();
+        let mut calls = Vec::new();
+        for (source, source_positions) in &blocks_by_source {
+            for call_positions in source_positions.chunks(FETCH_BLOCKS_MAX) {
+                let request = v1::FetchBlocksRequest {
+                    keys: call_positions.iter().map(|&position| keys[position].clone()).collect(),
+                    source_node_id: source.0,
+                    block_bytes: block_bytes as u32,
+                    stall_ms,
+                };
+                positions.push(call_positions);
+                calls.push(self.await_copies(&own_peer, request, wait_end));
+            }
+        }
+
+        // Incarnation 0 accepts any registration of the node.
+        let copy = Replica { node: own_node, incarnation: Incarnation(0), tier: Tier::Host };
+        for (call_positions, outcomes) in positions.into_iter().zip(join_all(calls).await) {
+            for (&position, outcome) in call_positions.iter().zip(outcomes) {
+                if outcome == FetchOutcome::Ready {
+                    lookup.replicas[position].push(copy);
+                }
+            }
+        }
+    }
+
+    /// Returns the positions of the blocks that are worth a copy, by the node that should send them.
+    fn group_by_source(&self, lookup: &LookupResult, own_node: NodeId) -> BTreeMap<NodeId, Vec<usize>> {
+        let mut blocks_by_source: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (position, replicas) in lookup.replicas.iter().enumerate() {
+            if replicas.iter().any(|replica| replica.node == own_node) {
+                continue;
+            }
+            // Hosts prefer different nodes among equal ones.
+            let cost = |replica: &&Replica| {
+                (self.topology.distance(replica.node), replica.tier, replica.node.0 ^ own_node.0)
+            };
+            if let Some(source) = replicas.iter().min_by_key(cost) {
+                blocks_by_source.entry(source.node).or_default().push(position);
+            }
+        }
+
+        blocks_by_source.retain(|source, _| match self.topology.data_peer(*source) {
+            Some(peer) => peer.health.current_failure().is_none() && !peer.has_nic_for_each_gpu(&self.config),
+            None => false,
+        });
+        blocks_by_source
+    }
+
+    /// Repeats a request while blocks are in flight, and returns the last outcomes. They are empty if the node has not answered.
+    async fn await_copies(
+        &self,
+        own_peer: &ControlPeer,
+        request: v1::FetchBlocksRequest,
+        deadline: Instant,
+    ) -> Vec<FetchOutcome> {
+        let call = async |channel, request| RetentionClient::new(channel).fetch_blocks(request).await;
+        let mut outcomes = Vec::new();
+        while had_time_to_answer(Instant::now(), deadline) && own_peer.health.admits(Instant::now()) {
+            let until = deadline.min(Instant::now() + CALL_TIMEOUT);
+            let answer =
+                self.peers.call_peer(own_peer, request.clone(), until, &call, |_, answer| answer.ok());
+            let Some(answer) = answer.await else { break };
+            own_peer.health.record_success();
+            outcomes = answer.outcomes().collect();
+            if !outcomes.contains(&FetchOutcome::InFlight) {
+                break;
+            }
+        }
+        outcomes
+    }
+}
