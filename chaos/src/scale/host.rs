@@ -279,6 +279,7 @@ impl Host {
     ) -> anyhow::Result<ClusterConfig> {
         let boot_id = (u128::from(start_count) << 64) | self.index as u128;
         Ok(ClusterConfig {
+            cpu_count: 1,
             dir: self.dir.clone(),
             node_id,
             cluster_id: CLUSTER_ID,

@@ -17,9 +17,20 @@ use crate::host::{Host, block_id, block_key, hosts};
 use crate::rng::Rng;
 use crate::scheduler::{now, post_task, sleep};
 
-/// Keys of a prompt with 128,000 tokens, if each segment has one part or eight.
-const PROMPT_BLOCKS: u64 = 500;
-const PROMPT_BLOCKS_MAX: u64 = 8 * PROMPT_BLOCKS;
+/// Ranks of an engine, each of which has its own part of a segment.
+const RANKS: u64 = 8;
+/// Keys of a prompt with 128,000 tokens: those of one rank, and those of all.
+pub(crate) const RANK_BLOCKS: u64 = 500;
+pub(crate) const PROMPT_BLOCKS: u64 = RANKS * RANK_BLOCKS;
+/// Keys of a lookup for the end of a prompt: the 16 positions within a segment at which a checkpoint may be, in all parts.
+const TAIL_BLOCKS: u64 = 16 * RANKS;
+/// Keys of a rank's put: the 1,024 new tokens of a turn.
+const PUT_BLOCKS: u64 = 4;
+/// Time after which the claim of a turn ends.
+const CLAIM_TTL_MS: u64 = 1_000;
+/// The calls of one turn. A test of vLLM's connector fails unless it makes exactly these.
+static TURN_CALLS: LazyLock<TurnCalls> =
+    LazyLock::new(|| serde_json::from_str(include_str!("turn_calls.json")).expect("the file is valid"));
 /// The blocks of the system prompt, with which every prompt begins.
 pub(crate) const SYSTEM_PROMPT: Range<u64> = 0..50;
 /// The hosts that store the system prompt.
@@ -45,19 +56,29 @@ pub(crate) struct Load {
     pub(crate) measures_visibility: bool,
     /// Whether hosts store one block after the other, instead of a whole turn at once.
     pub(crate) writes_single_blocks: bool,
-    /// Whether each segment of a prompt has eight parts, as with eight tensor-parallel ranks.
-    pub(crate) has_parts: bool,
     pub(crate) samples: LoadSamples,
     /// Answers that name a node that has never stored the block.
     pub(crate) wrong: u64,
+}
+
+/// How many calls an engine makes for a turn whose prefix is stored on another host.
+#[derive(serde::Deserialize)]
+struct TurnCalls {
+    /// The first is for the whole prompt, and the others are for its end.
+    scheduler_lookups: u64,
+    claims: u64,
+    lookups_per_rank: u64,
+    put_lookups_per_rank: u64,
+    /// Each takes a lookup of the new checkpoint, and one of the old checkpoint.
+    demoted_checkpoints: u64,
 }
 
 /// The results of one phase.
 #[derive(Default)]
 pub(crate) struct LoadSamples {
     pub(crate) lookups: u64,
-    /// Latency of each complete answer that was in time.
-    pub(crate) lookup_ms: Vec<f64>,
+    /// The number of keys and the latency of each complete answer that was in time.
+    pub(crate) lookup_ms: Vec<(u64, f64)>,
     pub(crate) visible_ms: Vec<f64>,
 }
 
@@ -165,9 +186,9 @@ async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     load().samples.visible_ms.push(visible_after.as_secs_f64() * 1e3);
 }
 
-/// Starts lookups of random prompts at random times, without waiting for earlier answers, until the host loses power. Does
+/// Starts turns with random prompts at random times, without waiting for earlier answers, until the host loses power. Does
 /// nothing on a directory node.
-async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options) {
+async fn start_turns(host: &'static Host, cluster: Cluster, options: Options) {
     if !host.is_storage_only() {
         return;
     }
@@ -175,8 +196,8 @@ async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options
     let mut rng = Rng::new(!(host.index as u64));
     loop {
         // Pauses of up to twice the mean give this rate. While the load is off, the loop keeps the normal pace.
-        let lookups_per_s = options.lookups_per_s * u64::from(load().factor.max(1));
-        let pause_us_max = 2_000_000 / lookups_per_s;
+        let turns_per_minute = options.turns_per_minute * u64::from(load().factor.max(1));
+        let pause_us_max = 120_000_000 / turns_per_minute;
         sleep(Duration::from_micros(rng.below(pause_us_max + 1))).await;
         if load().factor == 0 {
             continue;
@@ -184,16 +205,48 @@ async fn look_up_prompts(host: &'static Host, cluster: Cluster, options: Options
 
         let owner = rng.index(options.nodes);
         let sessions = session_blocks(owner, options);
-        let first = rng.between(sessions.start, sessions.end - PROMPT_BLOCKS_MAX);
-        tokio::spawn(look_up_prompt(cluster.clone(), owner, first));
+        let first = rng.between(sessions.start, sessions.end - PROMPT_BLOCKS);
+        tokio::spawn(make_turn_calls(cluster.clone(), owner, first));
     }
+}
+
+/// Makes the calls of one turn in the order of an engine: the scheduler's lookups and claims, then those of all ranks at once.
+async fn make_turn_calls(cluster: Cluster, owner: usize, first: u64) {
+    let calls = &*TURN_CALLS;
+    look_up_prompt(&cluster, owner, first, PROMPT_BLOCKS).await;
+    for _ in 1..calls.scheduler_lookups {
+        look_up_absent(&cluster, first, TAIL_BLOCKS).await;
+    }
+    for _ in 0..calls.claims {
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
+        // An engine computes its prompt whatever the answer is.
+        cluster
+            .claim(NamespaceId::DEFAULT, block_key(!first), "turn".into(), CLAIM_TTL_MS, deadline)
+            .await
+            .ok();
+    }
+    join_all(
+        (0..RANKS * calls.lookups_per_rank).map(|_| look_up_prompt(&cluster, owner, first, RANK_BLOCKS)),
+    )
+    .await;
+    join_all((0..RANKS * calls.put_lookups_per_rank).map(|_| look_up_absent(&cluster, first, PUT_BLOCKS)))
+        .await;
+    for _ in 0..2 * calls.demoted_checkpoints {
+        look_up_absent(&cluster, first, RANKS).await;
+    }
+}
+
+/// Looks up `count` blocks that are not stored. This only adds load, and is not measured.
+async fn look_up_absent(cluster: &Cluster, first: u64, count: u64) {
+    let keys: Vec<BlockKey> = (first..first + count).map(|number| block_key(!number)).collect();
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, &Freshness::Any, deadline).await.ok();
 }
 
 /// Looks up a prompt that consists of the system prompt, blocks of the host `owner` from `first` on, and one block that is
 /// not stored. Counts each block with a wrong location. Records the latency only if the answer is in time and locates all
 /// stored blocks.
-async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
-    let prompt_blocks = if load().has_parts { PROMPT_BLOCKS_MAX } else { PROMPT_BLOCKS };
+async fn look_up_prompt(cluster: &Cluster, owner: usize, first: u64, prompt_blocks: u64) {
     let session_block_count = prompt_blocks - SYSTEM_PROMPT.end - 1;
     let session = first..first + session_block_count;
     // The complement is above the numbers of all stored blocks.
@@ -229,7 +282,7 @@ async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
     }
 
     if is_complete && latency <= LOOKUP_TIMEOUT {
-        load.samples.lookup_ms.push(latency.as_secs_f64() * 1e3);
+        load.samples.lookup_ms.push((prompt_blocks, latency.as_secs_f64() * 1e3));
     }
 }
 
@@ -241,5 +294,5 @@ fn node_ids(indexes: Range<usize>) -> Vec<NodeId> {
 /// Starts the writes and lookups of a host in its runtime.
 pub(crate) fn start_load(host: &'static std::sync::Arc<Host>, cluster: &Cluster, options: Options) {
     tokio::spawn(write_turns(host, cluster.clone(), options));
-    tokio::spawn(look_up_prompts(host, cluster.clone(), options));
+    tokio::spawn(start_turns(host, cluster.clone(), options));
 }

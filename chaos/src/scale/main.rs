@@ -58,9 +58,9 @@ struct Options {
     /// Blocks that each node stores and evicts per second, as one chain. 100 blocks of 10 MiB are 1 GB/s.
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u64).range(1..))]
     writes_per_s: u64,
-    /// Prompts of 500 blocks that each storage node looks up per second.
-    #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..))]
-    lookups_per_s: u64,
+    /// Turns of each host that load 128,000 tokens from another host. With Llama-70B, 15 fill a link of 100 Gbit/s.
+    #[arg(long, default_value_t = 15, default_value_if("quick", "true", "60"), value_parser = value_parser!(u64).range(1..))]
+    turns_per_minute: u64,
     /// Share of their used processor time that directory nodes keep in the test of admission.
     #[arg(long, default_value_t = 0.3, default_value_if("quick", "true", "0.6"))]
     starved_share: f64,
@@ -103,13 +103,13 @@ impl Options {
             groups,
             cores,
             writes_per_s,
-            lookups_per_s,
+            turns_per_minute,
             election_timeout_ms,
             starved_share,
         } = self;
         format!(
             "hearth-bench scale --nodes {nodes} --blocks {blocks} --groups {groups} --cores {cores} --writes-per-s \
-             {writes_per_s} --lookups-per-s {lookups_per_s} --election-timeout-ms {election_timeout_ms} \
+             {writes_per_s} --turns-per-minute {turns_per_minute} --election-timeout-ms {election_timeout_ms} \
              --starved-share {starved_share}"
         )
     }

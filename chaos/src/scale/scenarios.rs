@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use crate::Options;
 use crate::host::{block_key, hosts};
 use crate::load::{
-    LoadSamples, SYSTEM_PROMPT, SYSTEM_PROMPT_HOSTS, VISIBLE_TIMEOUT, load, session_blocks, start_load,
-    turn_blocks,
+    LoadSamples, PROMPT_BLOCKS, RANK_BLOCKS, SYSTEM_PROMPT, SYSTEM_PROMPT_HOSTS, VISIBLE_TIMEOUT, load,
+    session_blocks, start_load, turn_blocks,
 };
 use crate::network::LATENCY;
 use crate::scheduler::{DIRECTORY_NODES, Scheduler, now, post_task, sleep, thread_cpu};
@@ -183,18 +183,14 @@ impl Scenarios {
         self.figures.push(scaled_memory(bytes_per_block, DIRECTORY_NODES));
     }
 
-    /// Measures the normal load, and then the latency of prompts with eight times the keys.
+    /// Measures the normal load, and the latency of the lookups of ranks and of schedulers.
     fn steady_load(&mut self) -> anyhow::Result<()> {
         load().factor = 1;
         // Evictions begin after a few turns.
         self.scheduler.run_ms(3_000);
-        let mut samples = self.measure_writes("steady load", 3)?;
-        self.record_latency(500, &mut samples)?;
-
-        load().has_parts = true;
-        let mut measured = self.measure_load(1);
-        load().has_parts = false;
-        self.record_latency(4_000, &mut measured.samples)
+        let samples = self.measure_writes("steady load", 3)?;
+        self.record_latency(RANK_BLOCKS, &samples)?;
+        self.record_latency(PROMPT_BLOCKS, &samples)
     }
 
     /// Measures the steady load while hosts store their blocks one by one, which is the worst case for announcements and
@@ -212,7 +208,7 @@ impl Scenarios {
     /// higher load must not lower the rate of answers. Restores the cores and the load at the end.
     fn overload(&mut self) -> anyhow::Result<()> {
         load().factor = 10;
-        self.scheduler.run_ms(1_000);
+        self.scheduler.run_ms(self.pause_ms_max(1));
         let with_all_cores = self.measure_load(1);
         self.record_load("ten times the lookups", &with_all_cores, Goal::AtLeast(80.0));
 
@@ -236,10 +232,15 @@ impl Scenarios {
         Ok(())
     }
 
+    /// Returns the longest pause between two turns of a host at `factor` times the normal rate. A new rate applies after it.
+    fn pause_ms_max(&self, factor: u64) -> usize {
+        (120_000 / (self.options.turns_per_minute * factor)) as usize
+    }
+
     /// Sets the rate of lookups to `factor` times the normal one, lets the cluster settle, and returns the next samples.
     fn measure_lookups_at(&mut self, factor: u32) -> LoadSamples {
         load().factor = factor;
-        self.scheduler.run_ms(1_500);
+        self.scheduler.run_ms(self.pause_ms_max(5).max(1_500));
         self.measure_load(2).samples
     }
 
@@ -398,12 +399,14 @@ impl Scenarios {
     }
 
     /// Records the median and the 99th percentile of lookups that have `keys` keys each.
-    fn record_latency(&mut self, keys: usize, samples: &mut LoadSamples) -> anyhow::Result<()> {
+    fn record_latency(&mut self, keys: u64, samples: &LoadSamples) -> anyhow::Result<()> {
         let round_trip_ms = 2.0 * LATENCY.as_secs_f64() * 1e3;
         let goal = Goal::AtMost(2.0 + round_trip_ms);
+        let of_length = samples.lookup_ms.iter().filter(|(key_count, _)| *key_count == keys);
+        let mut lookup_ms: Vec<f64> = of_length.map(|(_, latency_ms)| *latency_ms).collect();
         for (label, share) in [("p50", 0.5), ("p99", 0.99)] {
             let name = format!("lookup of {keys} keys from a storage node, with network, {label}");
-            let latency_ms = percentile(&mut samples.lookup_ms, share)?;
+            let latency_ms = percentile(&mut lookup_ms, share)?;
             self.record_with_goal(name, "ms", latency_ms, goal);
         }
         Ok(())
