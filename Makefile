@@ -227,7 +227,7 @@ check-all:
 check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm-recipes: test-vllm-recipes test-vllm-newest-server
 check-vllm-sharing: test-vllm-sharing
-check-vllm: test-vllm
+check-vllm: test-vllm-adapter test-vllm
 check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents

@@ -63,11 +63,16 @@ dynamo-environment: vllm-environment
 
 .PHONY: test-adapters test-vllm-adapter test-vllm-newest test-vllm-quick-recipes test-sglang test-lmcache-adapter
 # The longest suites come first, so that the jobs of a parallel make end together.
-test-adapters: test-sglang test-vllm-newest test-vllm-adapter test-vllm-quick-recipes test-lmcache-adapter
+test-adapters: test-sglang test-vllm-newest test-vllm-oldest test-vllm-quick-recipes test-lmcache-adapter
 
 # test-vllm-newest runs the tests with missing names, which concern later releases.
 test-vllm-adapter: vllm-environment
 	$(VLLM_TESTS) without_engine --ignore without_engine/test_missing_names.py $(PYTEST_FLAGS)
+
+# The part of test-vllm-adapter that is checked for every change. test-vllm-newest runs the other tests.
+.PHONY: test-vllm-oldest
+test-vllm-oldest: vllm-environment
+	$(VLLM_TESTS) $(addprefix without_engine/,test_gpu_transport.py test_features.py scheduling) $(PYTEST_FLAGS)
 
 # Of the GPU transport, only the plugin depends on the release.
 test-vllm-newest: vllm-newest-environment
