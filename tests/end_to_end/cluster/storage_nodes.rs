@@ -133,7 +133,7 @@ async fn a_located_load_and_own_blocks_need_no_directory() {
     let unknown = reader.lookup(&remote, Some(TIMEOUT)).await;
     let buffers = vec![(0, BlockBuf::with_capacity(BLOCK))];
     let is_unreachable = |_, result| {
-        assert!(matches!(result, GetResult::Miss { reason: MissReason::Unreachable, .. }), "{result:?}")
+        assert!(matches!(result, GetResult::Miss { reason: MissReason::Unreachable, .. }), "{result:?}");
     };
     reader.get(&unknown, buffers, GetOptions::default(), is_unreachable).await.expect("a valid get");
 }
