@@ -1,6 +1,9 @@
 //! Tests of storage nodes, which hold no directory and ask the directory nodes.
 
-use hearth_client::{BlockBuf, Chain, Client, GetOptions, GetResult, LookupRun, MissReason, NodeRemoval};
+use hearth_client::{
+    BlockBuf, Chain, Client, GetOptions, GetResult, LookupRun, MissReason, NodeRemoval, PrefetchResult,
+    PrefetchTarget,
+};
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{TIMEOUT, http_get};
 use hearth_proto::{AckLevel, NodeId, v1};
@@ -69,11 +72,11 @@ async fn a_load_finds_other_replicas_after_its_own_node_has_died() {
     let mut cluster = start_with_storage_nodes().await;
     let reader = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(5, 4);
-    for node in [3, 4] {
-        cluster.put_on(node, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
-    }
-    wait_until("both replicas are listed", async || {
-        reader.locate(&prompt, None).await.replicas().iter().all(|replicas| replicas.len() >= 2)
+    cluster.put_on(3, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
+    let own_node = PrefetchTarget { node: Some(NodeId(5)), ..PrefetchTarget::default() };
+    wait_until("the own node has a second replica", async || {
+        let results = reader.prefetch(&prompt, own_node, None).await.expect("a valid prefetch");
+        results.iter().all(|result| *result == PrefetchResult::Ready)
     })
     .await;
     let locations = reader.locate_load(prompt.keys(), None).await;
