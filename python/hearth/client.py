@@ -38,7 +38,7 @@ class Client:
     `CompletionQueue`, whose eventfd works with any event loop.
 
     **Keys** are the engine's hashes of all tokens up to the end of a block: `bytes` with a length of 8 to 64, and at
-    most 4,096 keys per call.
+    most 4,096 keys per call, or 32,768 for a lookup.
 
     **Buffers** are the memory of each block: any object with the buffer protocol (`bytearray`, numpy arrays, `mmap`, a
     row of a large array), DLPack (torch tensors on the host or a CUDA GPU) or `__cuda_array_interface__`. A block that

@@ -52,7 +52,7 @@ def test_unusable_buffers_are_refused(client, name):
     assert client.exists([KEY]) == [False]
 
 
-@pytest.mark.parametrize("keys", [[b"short"], [b"l" * 65], ["k" * 32], [None], 7, b"k" * 32, [KEY] * 4_097])
+@pytest.mark.parametrize("keys", [[b"short"], [b"l" * 65], ["k" * 32], [None], 7, b"k" * 32, [KEY] * 32_769])
 def test_invalid_keys_are_refused(client, keys):
     with pytest.raises(hearth.RequestError):
         client.exists(keys)
@@ -65,7 +65,10 @@ def test_invalid_parts_are_refused(client):
     with pytest.raises(hearth.RequestError, match="single part"):
         client.with_parts(2).put_from([KEY], [bytes(BLOCK_BYTES)])
     with pytest.raises(hearth.RequestError, match="split it"):
-        client.with_parts(1_024).exists([KEY] * 5)
+        client.with_parts(1_024).exists([KEY] * 33)
+    assert client.with_parts(1_024).exists([KEY] * 32) == client.exists([KEY] * 32_768)[:32] == [False] * 32
+    with pytest.raises(hearth.RequestError, match="split it"):
+        client.with_parts(1_024).remove([KEY] * 5)
 
 
 def test_invalid_options_are_refused(client):
