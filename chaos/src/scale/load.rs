@@ -93,7 +93,7 @@ pub(crate) fn load() -> MutexGuard<'static, Load> {
 pub(crate) fn session_blocks(host: usize, options: Options) -> Range<u64> {
     let first = (host as u64 + 1) << 40;
     // The longest prompt must fit into the blocks of one host.
-    let count = (options.blocks / options.nodes as u64).max(PROMPT_BLOCKS_MAX);
+    let count = (options.blocks / options.nodes as u64).max(PROMPT_BLOCKS);
     first..first + count
 }
 
