@@ -18,6 +18,7 @@ use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::planted_bug;
 
 use super::memory::ScatterList;
+use super::paths::{GpuPath, GpuPaths};
 use super::revocation::{InFlightCopy, WritePermission};
 use super::ring::{Ring, RingSlot};
 use super::upload_buffer::UploadBuffer;
@@ -53,13 +54,22 @@ pub(super) type PlaceResult = Result<Option<u32>, GpuError>;
 /// Takes the result of a job.
 pub(super) type OnPlaced = Box<dyn FnOnce(PlaceResult) + Send>;
 
+/// How a block has come from its node.
+pub(crate) struct BlockOrigin {
+    /// The checksum with which the block was stored. Other bytes are replaced by zeros.
+    pub(crate) crc32: u32,
+    pub(crate) path: GpuPath,
+    /// The statistics and the health of the GPU's paths.
+    pub(crate) paths: Arc<GpuPaths>,
+}
+
 /// A block to place.
 pub(crate) struct LoadJob {
     pub(super) block: ArrivedBlock,
     /// Length of the block in bytes. It is not zero, and fits into the ring and the scatter list.
     pub(super) len: usize,
-    /// The checksum with which the block was stored. Other bytes are replaced by zeros. `None` accepts any bytes.
-    pub(super) expected_crc32: Option<u32>,
+    /// `None` for bytes that no node has sent. They are neither verified nor counted.
+    pub(super) origin: Option<BlockOrigin>,
     pub(super) scatter_list: ScatterList,
     pub(super) permission: Arc<WritePermission>,
     pub(super) on_placed: OnPlaced,
@@ -269,8 +279,8 @@ impl Loader {
         load.in_flight = Some(copy);
 
         // The kernel clears a damaged block itself. A later launch for that could overwrite the block of a later get.
-        let direction = match load.job.expected_crc32 {
-            Some(crc32) => Direction::ScatterVerified { crc32 },
+        let direction = match &load.job.origin {
+            Some(origin) => Direction::ScatterVerified { crc32: origin.crc32 },
             None => Direction::Scatter,
         };
         // SAFETY: `launch` needs valid memory, and a stream that waits for the upload of the pieces. The waiter keeps the
@@ -315,6 +325,15 @@ impl Loader {
 }
 
 impl ReservedLoad {
+    /// Counts the block for its path, if a kernel has placed it. The GPU must have finished with the load.
+    fn record_path(&self) {
+        if self.in_flight.is_some()
+            && let Some(origin) = &self.job.origin
+        {
+            origin.paths.record(origin.path, self.job.len, self.launch.crc32() == origin.crc32);
+        }
+    }
+
     /// Reads the result of the kernel, and releases all memory of the load. The GPU must have finished with it.
     fn into_ended(self) -> EndedLoad {
         let crc32 = if self.in_flight.is_some() { Some(self.launch.crc32()) } else { None };
@@ -334,6 +353,13 @@ fn finish_loads(batch: Vec<ReservedLoad>, end_event: EndEvent) {
 /// Releases the memory of a batch that the GPU has finished, and then calls the callback of each job with its checksum.
 /// If `completed` is an error, every job receives that error instead.
 fn report_loads(batch: Vec<ReservedLoad>, completed: Result<(), GpuError>) {
+    // A revocation ends with the copies. Blocks that were counted later would appear in the metrics of the next load.
+    if completed.is_ok() {
+        for load in &batch {
+            load.record_path();
+        }
+    }
+
     // All memory is released first, because a callback may wait for a thread that revokes a later block.
     let ended: Vec<EndedLoad> = batch.into_iter().map(ReservedLoad::into_ended).collect();
     for EndedLoad { on_placed, crc32 } in ended {

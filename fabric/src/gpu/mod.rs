@@ -42,7 +42,7 @@ use revocation::WritePermission;
 use save::Saver;
 
 pub use crate::drivers::cuda::GpuError;
-pub(crate) use load::ArrivedBlock;
+pub(crate) use load::{ArrivedBlock, BlockOrigin};
 pub use memory::{DeviceMemory, PageRun, PagedCache, ScatterList};
 pub use paths::{GpuPath, GpuPaths};
 pub use planted_bugs::PlantedBug;
@@ -398,17 +398,17 @@ impl GpuTarget {
     /// was queued, and the refused job if the queue is full.
     ///
     /// `on_placed` receives the crc32 of the placed bytes, or `None` if the engine has revoked the memory or the block's
-    /// lease has ended. If the crc32 differs from `expected_crc32`, the kernel replaces the block by zeros.
+    /// lease has ended. If the crc32 differs from that of `origin`, the kernel replaces the block by zeros.
     pub(crate) fn place(
         self,
         block: ArrivedBlock,
         len: usize,
-        expected_crc32: Option<u32>,
+        origin: Option<BlockOrigin>,
         on_placed: impl FnOnce(PlaceResult) + Send + 'static,
     ) -> Option<LoadJob> {
         let Self { gpu, scatter_list, permission } = self;
         let on_placed = Box::new(on_placed);
-        let job = LoadJob { block, len, expected_crc32, scatter_list, permission, on_placed };
+        let job = LoadJob { block, len, origin, scatter_list, permission, on_placed };
         gpu.inner.loads.push(job)
     }
 }

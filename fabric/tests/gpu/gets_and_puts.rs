@@ -198,9 +198,11 @@ pub(crate) async fn a_stalled_gpu_keeps_the_lease_and_delays_the_revocation(fixt
     until(|| fixture.driver().launch_count() > 0).await;
     drop(stream);
     let (begins, begun) = tokio::sync::oneshot::channel();
+    let paths = Arc::clone(fixture.gpu.paths());
     let mut revoked = tokio::task::spawn_blocking(move || {
         begins.send(()).expect("the test waits for it");
         buf.revoke();
+        paths.loaded_bytes(GpuPath::Shm)
     });
     begun.await.expect("the thread runs");
     let waited = tokio::time::timeout(Duration::from_millis(200), &mut revoked).await;
@@ -208,7 +210,8 @@ pub(crate) async fn a_stalled_gpu_keeps_the_lease_and_delays_the_revocation(fixt
     fixture.driver().resume();
     waited.expect_err("a kernel is in flight");
     assert_eq!(leases, 1, "the lease lasts as long as the copy");
-    revoked.await.expect("it does not panic");
+    let counted_bytes = revoked.await.expect("it does not panic");
+    assert_eq!(counted_bytes, len as u64, "nothing is counted after the revocation");
     assert!(bytes_of(&memory) == payload(1, len), "the kernel is done");
     node.finish().await;
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::state::SharedState;
 use crate::buffer::BlockBuf;
 use crate::connection::io::parallel::PARALLEL_BYTES_MIN;
-use crate::gpu::{ArrivedBlock, GpuPath, GpuTarget};
+use crate::gpu::{ArrivedBlock, BlockOrigin, GpuPath, GpuTarget};
 use crate::session::IncomingBlock;
 
 /// Bytes of blocks that are received from shared memory before they are delivered together.
@@ -120,8 +120,7 @@ pub(super) fn deliver_to_gpu(
 ) {
     incoming.buffer().set_gpu_path(path);
     let len = incoming.payload_len();
-    let expected_crc32 = incoming.crc32();
-    let paths = Arc::clone(target.gpu().paths());
+    let origin = BlockOrigin { crc32: incoming.crc32(), path, paths: Arc::clone(target.gpu().paths()) };
     let callback_state = Arc::clone(state);
 
     // The lock is held from the check until the block is queued, so the get cannot end in between. The GPU places blocks
@@ -130,11 +129,8 @@ pub(super) fn deliver_to_gpu(
     if !session.is_wanted(&incoming) {
         return;
     }
-    let refused_job = target.place(block, len, Some(expected_crc32), move |placed| match placed {
-        Ok(Some(crc32)) => {
-            paths.record(path, len, incoming.has_checksum(crc32));
-            callback_state.session().finish_block(incoming, crc32);
-        }
+    let refused_job = target.place(block, len, Some(origin), move |placed| match placed {
+        Ok(Some(crc32)) => callback_state.session().finish_block(incoming, crc32),
         // No caller awaits a block whose destination the engine has revoked, or whose lease has ended.
         Ok(None) => {}
         Err(error) => {
