@@ -88,6 +88,10 @@ async fn an_infiniband_port_that_is_down_is_left_out() {
     worker.load_until(SEED, GpuPath::GpuDirect).await;
     assert_eq!(scenario.nics_of(worker.process_id(), |_| true), ["mlx5_1"]);
     assert_one_warning(&worker, &["mlx5_0 is down", "cable"]);
+
+    let mut restricted = scenario.worker(0, &[("HEARTH_RDMA", "mlx5_0")]);
+    restricted.load_until(SEED, GpuPath::Tcp).await;
+    assert_eq!(scenario.nics_of(restricted.process_id(), |_| true), [""; 0], "no other NIC is permitted");
 }
 
 #[tokio::test]

@@ -134,7 +134,11 @@ pub(super) fn plan_routes(
             ordered.push(route_of(&pairings, position, attempt));
         }
     }
-    let has_nic_for_each_gpu = !gpus.is_empty() && pairings.len() >= host_gpus.len();
+    // A pod with some of the host's GPUs may open only their NICs.
+    let has_own_rail = in_use.iter().map(|position| pairings[*position].nic).any(|nic| {
+        nic.rail.count >= host_gpus.len() && gpus.iter().any(|gpu| nic.locality.shares_switch_with(*gpu))
+    });
+    let has_nic_for_each_gpu = !gpus.is_empty() && (pairings.len() >= host_gpus.len() || has_own_rail);
     RdmaRoutes { ordered, wanted: in_use.len(), has_nic_for_each_gpu }
 }
 

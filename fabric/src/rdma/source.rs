@@ -171,7 +171,7 @@ impl RdmaDevices {
         selected.iter().map(|port| port.device_name.clone()).collect()
     }
 
-    /// Returns the NICs of this host that this setting selects. If a list of names selects no usable NIC, the result is
+    /// Returns the NICs of this host that this setting selects. If a list of names names no device of this host, the result is
     /// that of `Auto`.
     fn nics(&self) -> Vec<LocalNic> {
         let ports = RdmaPort::all();
@@ -188,8 +188,9 @@ impl RdmaDevices {
                 addresses.iter().map(|address| nic_with_address(*address)).collect()
             }
             Self::Names(names) => {
-                let nics = names.select_nics(&ports);
-                if nics.is_empty() { Self::Auto.nics() } else { nics }
+                // Blocks travel unencrypted, so no other device replaces a selected one that is down.
+                let names_no_device = !names.is_exclusion && names.select(&ports).is_empty();
+                if names_no_device { Self::Auto.nics() } else { names.select_nics(&ports) }
             }
         }
     }
@@ -258,10 +259,10 @@ impl DeviceNames {
 
     /// Returns the selected ports, and warns of each name that selects none.
     fn select<'a>(&self, ports: &'a [RdmaPort]) -> Vec<&'a RdmaPort> {
+        self.warn_of_unknown_names(ports);
         if self.is_exclusion {
             return ports.iter().filter(|port| !self.contains(port)).collect();
         }
-        self.warn_of_unknown_names(ports);
         ports.iter().filter(|port| self.contains(port)).collect()
     }
 
@@ -276,7 +277,7 @@ impl DeviceNames {
             }
             let host_devices: Vec<&str> = ports.iter().map(|port| port.device_name.as_str()).collect();
             warn_once(format!(
-                "this host has no RDMA device {}, so others are used; choose among {} in {RDMA_VARIABLE}, \
+                "this host has no RDMA device {}; choose among {} in {RDMA_VARIABLE}, \
                  {NCCL_VARIABLE} or --rdma-devices",
                 name.device,
                 host_devices.join(", ")

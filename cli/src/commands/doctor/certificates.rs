@@ -22,6 +22,17 @@ pub(super) enum CertificateUser {
     Node,
     /// This program, for which any role is valid.
     Client,
+    /// `hearthd` or this program, which both read `HEARTH_TLS_DIR`. An operator's certificate is meant for this program.
+    NodeOrOperator,
+}
+
+impl CertificateUser {
+    /// Returns the user of the folder `dir`, which the settings of the node name.
+    pub(super) fn of_setting(dir: &Path) -> Self {
+        let is_from_environment =
+            std::env::var_os("HEARTH_TLS_DIR").is_some_and(|value| Path::new(&value) == dir);
+        if is_from_environment { Self::NodeOrOperator } else { Self::Node }
+    }
 }
 
 #[derive(Debug)]
@@ -61,7 +72,12 @@ impl CertificateFacts {
 
         let role = certificate.role.name();
         let fits_node = certificate.has_node_name && certificate.role == CertificateRole::Node;
-        if user == CertificateUser::Node && !fits_node {
+        let fits_user = match user {
+            CertificateUser::Node => fits_node,
+            CertificateUser::NodeOrOperator => fits_node || certificate.role == CertificateRole::Operator,
+            CertificateUser::Client => true,
+        };
+        if !fits_user {
             return Finding::error(
                 "certificates",
                 format!("the certificate in {dir} (role {role}) is not that of a node"),
@@ -160,6 +176,7 @@ mod tests {
             (Ok(node()), Node, Level::Ok, "(role node) expires in 14 days"),
             (Ok(operator()), Client, Level::Ok, "role operator"),
             (Ok(operator()), Node, Level::Error, "not that of a node"),
+            (Ok(operator()), CertificateUser::NodeOrOperator, Level::Ok, "role operator"),
             (Ok(Certificate { has_node_name: false, ..node() }), Node, Level::Error, "DNS:hearth"),
             (Ok(Certificate { expires_at: now + DAY, ..node() }), Node, Level::Warning, "in 24 h"),
             (Ok(Certificate { authority_expires_at: Some(now), ..node() }), Node, Level::Warning, "ca.crt"),

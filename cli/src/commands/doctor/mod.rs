@@ -147,7 +147,7 @@ impl Examination {
         let synchronization = clock::read_synchronization(self.timeout).await;
         self.findings.push(synchronization.finding());
         match &config.tls_dir {
-            Some(dir) => self.check_certificates(dir.clone(), CertificateUser::Node).await,
+            Some(dir) => self.check_certificates(dir.clone(), CertificateUser::of_setting(dir)).await,
             None => self.findings.push(certificates::finding_without_tls(&config)),
         }
 

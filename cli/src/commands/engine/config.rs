@@ -4,6 +4,7 @@ use std::path::Path;
 
 use hearth_client::Client;
 use hearth_proto::v1::NodeState;
+use hearth_tls::{CertificateRole, Tls};
 use serde_json::{Map, Value, json};
 
 use crate::args::{EngineCommand, EngineRole, KvEventsArgs, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs};
@@ -74,6 +75,15 @@ pub(crate) async fn engine_config(
     let mut store = json!({ "addr": addresses });
     if let Some(dir) = tls_dir {
         store["tls_dir"] = json!(std::path::absolute(dir)?);
+        let role = Tls::read(dir)?.role();
+        if matches!(role, CertificateRole::Node | CertificateRole::Operator) {
+            eprintln!(
+                "hearth: the certificate in {} has the role {}, with which the engine could change the whole cluster; \
+                 pass --tls-dir with a folder from `hearth certs issue namespace/default engine`",
+                dir.display(),
+                role.name()
+            );
+        }
     }
     let (flags, advice) = match command {
         EngineCommand::Vllm(args) => (vllm(&args, store), VLLM_ADVICE),

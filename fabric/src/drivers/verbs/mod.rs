@@ -45,7 +45,7 @@ pub enum VerbsError {
     /// The device or the kernel refused to register memory.
     #[error(
         "the RDMA device cannot register {len} bytes ({source}): raise the limit of locked memory (`ulimit -l \
-         unlimited`; for a container the capability IPC_LOCK)"
+         unlimited`; for a container the capability IPC_LOCK), or use less memory than `max_mr_size` in `ibv_devinfo -v`"
     )]
     Registration {
         /// Length of the memory in bytes.
