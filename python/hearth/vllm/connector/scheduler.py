@@ -285,8 +285,21 @@ class Scheduler:
                 self._reporter.set_problem("workers", UNREGISTERED_WORKERS)
             tracked.causes = [("not_allowed", request.num_tokens)]
             return 0
+        return self._count_stored_tokens(tracked)
 
+    def _count_stored_tokens(self, tracked: TrackedRequest) -> int | None:
+        """Returns the result of `loadable_tokens` for a request that is allowed to load."""
+        request = tracked.request
         first = tracked.cached_tokens
+        if tracked.turn and self._has_earlier_load(tracked):
+            # Only the claim is open. A further lookup is needed only if another engine stores blocks meanwhile.
+            if tracked.turn.job:
+                self._wait_for(tracked.turn.job, is_new=False)
+            if not self._shared_prefill.may_start(tracked.turn, time.monotonic()):
+                return None
+            if tracked.turn.stored == 0:
+                return 0
+
         # An engine that saves also checks whether Hearth lacks the blocks from vLLM's own cache, to save them later: other
         # engines cannot load the new blocks without them. A request with a save queue has run before, and does not check again.
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
@@ -302,6 +315,13 @@ class Scheduler:
             tracked.causes = [("not_allowed", request.num_tokens)]
             return 0
         return self._decide_load(tracked, first, last)
+
+    def _has_earlier_load(self, tracked: TrackedRequest) -> bool:
+        """Returns whether vLLM's own cache still has all that a request loaded before its claim, and the request has not run."""
+        if not tracked.earlier_load or tracked.save_queue is not None:
+            return False
+        end = tracked.earlier_load.stop
+        return self._own_hit_end(tracked.request, tracked.cached_tokens, end) >= end
 
     def _follow_weight_changes(self, tracked: TrackedRequest) -> None:
         """Updates what a waiting request knows about its weights: the id of its LoRA adapter, and whether it is stale.

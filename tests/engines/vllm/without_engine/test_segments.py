@@ -561,6 +561,42 @@ def test_a_hit_makes_two_lookups_and_one_for_each_rank(engine, cluster: list[Nod
     assert cluster[0].count_lookups() - lookup_count <= 2 + RANKS
 
 
+@pytest.mark.parametrize("model", ["a head for each rank", "sliding window", "states"])
+def test_a_claim_that_is_won_after_the_load_costs_no_lookup(engine, cluster: list[Node], monkeypatch, model: str):
+    monkeypatch.setattr(FinishedHints, "demote_superseded", Mock())
+    monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", ANSWER_SECONDS_MAX)
+    first, second = (engine(model, lookup_timeout_ms=1_000 * ANSWER_SECONDS_MAX) for _ in range(2))
+    asked = prompt(2_000)
+    first.serve(asked[:700])
+    second.serve([3])
+    scheduler = second.scheduler.connector._scheduler
+    submit_claim = scheduler._shared_prefill._claim
+
+    def claim_slowly(*arguments: Any) -> Mock:
+        job = submit_claim(*arguments)
+        return Mock(wraps=job, done=lambda: bool(tracked.earlier_load) and job.done())
+
+    scheduler._shared_prefill._claim = claim_slowly
+    lookup_count = cluster[0].count_lookups()
+    request = second.add(asked)
+    tracked = scheduler._tracked(request)
+    until(lambda: second.step() or request.is_finished())
+    second.finish_saves()
+    assert tracked.earlier_load and tracked.first_token == tracked.earlier_load.stop
+    assert cluster[0].count_lookups() - lookup_count <= 2 + RANKS
+    assert first.serve(asked) >= 2_000 - 2 * PAGE_TOKENS, "the new blocks are saved"
+
+
+@pytest.mark.parametrize(("model", "is_shared"), [("a head for each rank", False), ("latent attention", True)])
+def test_only_ranks_with_equal_data_load_through_their_node(engine, monkeypatch, model: str, *, is_shared: bool):
+    begin_load = Mock(wraps=hearth.client.Load)
+    monkeypatch.setattr("hearth.engine.device.loader.Load", begin_load)
+    asked = prompt(700)
+    for _ in range(2):
+        engine(model).serve(asked)
+    assert {chain.is_shared for call in begin_load.call_args_list for chain in call.args[0]} == {is_shared}
+
+
 def test_the_simulation_of_large_clusters_makes_the_calls_of_a_turn(engine, cluster: list[Node], monkeypatch):
     monkeypatch.setattr(FinishedHints, "demote_superseded", demote := Mock())
     first, second = (engine("a head for each rank", step_tokens=2_048) for _ in range(2))
