@@ -64,7 +64,7 @@ release-programs: setup
 
 # Cargo unifies features within one command. The simulations need virtual time and planted bugs, so they get their own.
 build: release-programs
-	cargo build --release $(CARGO_FLAGS) -p hearth-chaos -p hearth-bench --features hearth-chaos/scale,hearth-bench/sim \
+	cargo build --release $(CARGO_FLAGS) -p hearth-chaos -p hearth-bench --features scale,sim \
 		--bin hearth-chaos --bin hearth-chaos-cluster --bin hearth-bench-scale --bin hearth-bench-pool
 	@echo 'To use the programs, run: export PATH="$(RELEASE_DIR):$$PATH"'
 
@@ -172,7 +172,7 @@ sim-directory: setup
 	$(SWEEP) --tests -- state::tests::properties block_table:: $(TEST_FLAGS)
 
 sim-eviction: setup
-	$(SWEEP) --tests -- eviction::lirs $(TEST_FLAGS)
+	$(SWEEP) --tests -- eviction::tests $(TEST_FLAGS)
 
 sim-fabric: setup
 	$(SWEEP) --tests -- --include-ignored session::network_tests every_missing_wait_is_found $(TEST_FLAGS)

@@ -18,6 +18,9 @@ tokio::task_local! {
 /// Outside of `with_trace`, each lookup, get, put, placement and change has a new trace id, except that a get has the id
 /// of its lookup.
 ///
+/// Use one trace for the calls of one request. Nodes count all its blocks as used at its start, and so evict the end of
+/// the prompt first.
+///
 /// ```no_run
 /// # async fn example(client: hearth_client::Client, chain: hearth_client::Chain) {
 /// let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".parse().ok();

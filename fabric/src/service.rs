@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Instant;
 
 use hearth_proto::frame::{BlockStatus, CopyHead, RequestTrace, TierBits};
-use hearth_proto::{AckLevel, BlockKey, Generation, NamespaceId, Retention, Tier, Urgency};
+use hearth_proto::{AckLevel, BlockKey, Generation, NamespaceId, Retention, Tier, TraceParent, Urgency};
 use hearth_tls::{CertificateRole, Tls};
 
 use crate::shm::Arena;
@@ -17,6 +17,8 @@ pub struct GetRequest {
     pub key: BlockKey,
     /// Priority among requests that wait for the same device.
     pub urgency: Urgency,
+    /// The trace of the client's call, which names its request.
+    pub trace: Option<TraceParent>,
 }
 
 /// A stored block, with a lease on its bytes.
@@ -49,6 +51,10 @@ pub struct PutRequest {
     pub depth: u32,
     /// Purpose and rank of a copy sent by another node; `None` for a block sent by a client.
     pub copy_of: Option<CopyHead>,
+    /// Whether the client's own node has directed the block to another node, for lack of space.
+    pub is_overflow: bool,
+    /// The trace of the client's call, which names its request.
+    pub trace: Option<TraceParent>,
 }
 
 /// The outcome of a get or a put whose client has named its trace.

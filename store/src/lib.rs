@@ -66,11 +66,6 @@ mod sync;
 mod tiers;
 mod writer;
 
-/// The eviction policy, for measurements.
-pub mod policy {
-    pub use crate::eviction::lirs;
-}
-
 pub use arena::{Lease, NumaNode, SlotMut};
 pub use error::{CapacityError, DeviceError, GetError, OpenError, PinError, PutError, ReserveError};
 pub use index::{EvictionReason, EvictionRecord, LocalTier};

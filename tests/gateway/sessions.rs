@@ -198,7 +198,7 @@ async fn a_marker_within_a_message_retains_only_the_parts_before_it() {
 }
 
 #[tokio::test]
-async fn each_part_of_an_agents_prompt_has_its_longest_retention() {
+async fn the_instructions_of_an_agent_have_their_longest_retention_and_its_conversation_has_none() {
     let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
     let mut body = agent_request(PATHS[2], &["a"]);
     let text = |letter: &str| json!({ "type": "text", "text": letter.repeat(1_000) });
@@ -206,17 +206,14 @@ async fn each_part_of_an_agents_prompt_has_its_longest_retention() {
     for (is_marked, instructions_s) in [(false, 600), (true, 3_600)] {
         body["system"][0]["cache_control"] = is_marked.then(|| json!({ "ttl": "1h" })).into();
         let (_, request) = fixture.exchange(PATHS[2], &body, &[]).await;
-        let (instructions, all) = (request.tokens.len() as u64 - 1_000, request.tokens.len() as u64);
-        let [(0, Some(end), first_s), (start, Some(prompt_end), 45), (answer_start, None, 45)] =
-            retained(&request.body)[..]
-        else {
+        let instructions = request.tokens.len() as u64 - 1_000;
+        let [(0, Some(end), first_s)] = retained(&request.body)[..] else {
             panic!("{:?}", retained(&request.body))
         };
         assert!(
             (instructions - 30..instructions).contains(&end) && first_s == instructions_s,
             "{end}, {first_s}"
         );
-        assert_eq!([start, prompt_end, answer_start], [end, all, all]);
     }
 }
 

@@ -53,7 +53,7 @@ enum RetentionCause {
 pub(super) struct AgentHints {
     /// Demotes the blocks of a session when it ends, except for the setup that sessions share.
     pub(super) demotes_ended: bool,
-    /// Retains the shared setup and each conversation, as the gateway does for requests with tools.
+    /// Retains the shared setup, as the gateway does.
     pub(super) retains_unmarked: bool,
     /// Retains each prompt for five minutes, as the markers `cache_control` of Claude Code request.
     pub(super) retains_marked: bool,
@@ -67,8 +67,6 @@ const REMEMBERED_BLOCKS: usize = 2_048;
 const MARKED_MS: u64 = 300_000;
 /// The gateway's retention of instructions.
 const SETUP_MS: u64 = 600_000;
-/// The gateway's retention of a conversation with tools.
-const TOOL_CALL_MS: u64 = 45_000;
 /// The gateway's default budget, in percent of the capacity.
 const RETAINED_PERCENT: usize = 5;
 /// Interval at which expired retentions leave the budget.
@@ -202,7 +200,6 @@ impl SimulatedCache for HearthPolicy<'_> {
         }
         if self.hints.retains_unmarked {
             self.retain(setup, SETUP_MS, RetentionCause::Unmarked, now_us);
-            self.retain(chain, TOOL_CALL_MS, RetentionCause::Unmarked, now_us);
         }
 
         if self.hints.demotes_replaced {

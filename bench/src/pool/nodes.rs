@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use hearth_client::{
     BlockBuf, Chain, Client, ClientConfig, GetOptions, GetResult, Hit, LookupResult, NodeRemoval, PutBlock,
-    PutOptions, PutResult,
+    PutOptions, PutResult, with_trace,
 };
 use hearth_harness::blocks::chain;
 use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
@@ -301,7 +301,9 @@ impl EngineClient {
             content::fill(key, &mut payload[..VERIFIED_BYTES]);
             new_blocks.push(PutBlock::new(index, payload));
         }
-        for result in self.client.put(&chain, &new_blocks, PutOptions::default()).await? {
+        for result in
+            with_trace(lookup.trace(), self.client.put(&chain, &new_blocks, PutOptions::default())).await?
+        {
             if let PutResult::Stored { node, existed: false } = result {
                 served.outcome.put_blocks += 1;
                 if node != self.home {

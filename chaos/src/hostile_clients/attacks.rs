@@ -437,6 +437,7 @@ fn put(key: BlockKey, crc32: u32) -> Body {
     Body::PutBlock(PutBlock {
         index: 0,
         ack: AckLevel::Host,
+        is_overflow: false,
         retention: Retention::default(),
         depth: 0,
         deadline_ms: CALL_DEADLINE_MS_MAX as u32,

@@ -276,7 +276,7 @@ pub(crate) struct PutArgs {
     /// Eviction priority, 0 to 100. Blocks with the lowest priority are evicted first.
     #[arg(long, default_value_t = 35, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) priority: u8,
-    /// Seconds after which the priority falls back to 35. Default: never.
+    /// Seconds after which the priority falls back to 35. Default: never, or above 35 a day after the last use.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
     #[command(flatten)]

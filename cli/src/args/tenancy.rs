@@ -76,7 +76,7 @@ pub(crate) struct NamespacePutArgs {
     /// Default eviction priority of its blocks, 0 to 100.
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) priority: Option<u8>,
-    /// Seconds after which that priority falls back to 35; 0 is never.
+    /// Seconds after which that priority falls back to 35; 0 is never, or above 35 a day after the last use.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
     /// Seconds after its first put by which a block is removed and then overwritten, even if it is used or pinned. At most
@@ -113,7 +113,7 @@ pub(crate) struct RetainArgs {
     /// New eviction priority, 0 to 100.
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) priority: u8,
-    /// Seconds after which the priority falls back to 35. Default: never.
+    /// Seconds after which the priority falls back to 35. Default: never, or above 35 a day after the last use.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
     #[command(flatten)]

@@ -227,6 +227,7 @@ fn send_request(
             let block = hearth_proto::frame::PutBlock {
                 index,
                 ack: item.ack,
+                is_overflow: false,
                 retention: item.retention,
                 depth: 0,
                 deadline_ms: remaining_ms(now, until),

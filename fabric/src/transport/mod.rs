@@ -85,6 +85,8 @@ pub struct PutItem {
     /// True if the node is expected to store the block already. The connection then sends only the length of the payload,
     /// and the block completes with `Miss` if the node lacks it. A copy with this flag completes with `BadRequest`.
     pub is_stored: bool,
+    /// Whether the client's own node has directed the block to another node, for lack of space.
+    pub is_overflow: bool,
 }
 
 impl PutItem {
@@ -99,6 +101,7 @@ impl PutItem {
             depth: 0,
             copy_of: None,
             is_stored: false,
+            is_overflow: false,
         }
     }
 }

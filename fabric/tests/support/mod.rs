@@ -287,7 +287,7 @@ impl BlockService for MemoryService {
     async fn get(
         &self,
         namespace: NamespaceId,
-        GetRequest { key, urgency }: GetRequest,
+        GetRequest { key, urgency, .. }: GetRequest,
         _deadline: Instant,
     ) -> Result<GetHit<Lease>, BlockStatus> {
         self.urgencies.lock().insert(key, urgency);
@@ -434,7 +434,7 @@ pub fn copy_head(namespace: NamespaceId) -> CopyHead {
     CopyHead {
         namespace,
         purpose: CopyPurpose::Replica,
-        queue: v1::EvictionQueue::Probation,
+        queue: v1::EvictionQueue::Normal,
         idle_ms: 1_234,
         age_ms: 5_678,
         is_pinned: true,

@@ -20,12 +20,6 @@ const RETAINED_PRIORITY: u32 = 90;
 /// Time after an answer for which the tools and the instructions of its prompt are retained. They outlive the conversation,
 /// because other conversations begin with them too.
 const INSTRUCTIONS_DURATION: Duration = Duration::from_secs(600);
-/// Time after an answer for which a conversation with tools is retained. Most tools return within 30 seconds.
-const TOOL_CALL_DURATION: Duration = Duration::from_secs(45);
-const _: () = assert!(
-    TOOL_CALL_DURATION.as_millis() < INSTRUCTIONS_DURATION.as_millis(),
-    "`retained_ranges` recognises a conversation with tools by its duration"
-);
 /// Largest number of cache markers in the conversation that have an effect, as in Anthropic's API. Each marker may cost one
 /// rendering of its prefix.
 const MARKERS_MAX: usize = 4;
@@ -57,8 +51,7 @@ pub(super) struct ContinuedPrompt {
 }
 
 /// Returns the prefixes of a prompt whose blocks should be evicted later than others: those that the client has marked,
-/// the tools with the instructions, and the whole prompt if a tool call may continue it. The tenant's budget is not
-/// applied yet.
+/// and the tools with the instructions. The tenant's budget is not applied yet.
 ///
 /// `prefix_tokens(item_count, part_count)` returns the number of tokens up to that [`MarkerPosition::Items`].
 pub(super) fn prefixes_to_retain(
@@ -94,14 +87,6 @@ pub(super) fn prefixes_to_retain(
     if has_tools || instruction_count > 0 {
         let tokens = prefix_tokens(instruction_count, ALL);
         prefixes.push(RetainedPrefix { tokens, duration: INSTRUCTIONS_DURATION, is_marked: false });
-    }
-    // Engines accept hints only with a request, before it is known whether the answer calls a tool.
-    if has_tools && !request.hints.ends_conversation() {
-        prefixes.push(RetainedPrefix {
-            tokens: prompt_tokens,
-            duration: TOOL_CALL_DURATION,
-            is_marked: false,
-        });
     }
     prefixes
 }
@@ -184,23 +169,16 @@ impl BlockHints {
             let token_end = prompt.engine_position(prefix.tokens);
             let duration = prefixes[index..].iter().map(|longer| longer.duration).max().unwrap_or_default();
             if token_end != token_start {
-                ranges.push(retained_range(token_start, Some(token_end), duration));
+                ranges.push(retained_range(token_start, token_end, duration));
             }
             token_start = token_end;
-        }
-
-        // After a tool call, the next prompt contains the answer too, so the last range has no end.
-        let may_call_tool =
-            prefixes.iter().any(|prefix| !prefix.is_marked && prefix.duration == TOOL_CALL_DURATION);
-        if may_call_tool {
-            ranges.push(retained_range(token_start, None, TOOL_CALL_DURATION));
         }
         ranges
     }
 }
 
 /// Returns the payload of an action `kv.retain`.
-fn retained_range(token_start: usize, token_end: Option<usize>, duration: Duration) -> Value {
+fn retained_range(token_start: usize, token_end: usize, duration: Duration) -> Value {
     // A duration of 0 would never end.
     let duration_ms = (duration.as_millis() as u64).max(1);
     json!({

@@ -134,7 +134,7 @@ impl<H: Host> IncomingCopies<H> {
             CopyPurpose::Prefetch | CopyPurpose::Popular => return Ok(()),
             CopyPurpose::Drain | CopyPurpose::Replica => tier.free_bytes,
             CopyPurpose::Move => {
-                if self.node.accepting_node().is_none() || self.exceeds_quota(copy) {
+                if tier.is_behind || self.node.accepting_node().is_none() || self.exceeds_quota(copy) {
                     return Err(BlockStatus::Full);
                 }
                 self.node.with_member(|member, space, now| member.offered_bytes(space, now))

@@ -150,9 +150,10 @@ impl<H: Host> Moves<H> {
     /// Chooses about `bytes_max` of the blocks that wait in memory because this node has used up its write budget.
     /// Chooses none if all targets are beyond their budgets too.
     fn choose_deferred(&self, bytes_max: u64) -> Vec<RankedBlock> {
-        let are_all_over_budget =
-            self.node.with_member(|member, _, _| member.targets().iter().all(|target| target.is_over_budget));
-        if are_all_over_budget {
+        let are_all_limited = self
+            .node
+            .with_member(|member, _, _| member.targets().iter().all(|target| target.is_write_limited));
+        if are_all_limited {
             return Vec::new();
         }
         self.node.store.deferred(bytes_max, |id| self.must_stay(id))

@@ -87,7 +87,7 @@ impl<H: Host> Prefetcher<H> {
         let _permits = self.permits.acquire(id.namespace).await;
         // An engine is about to need the block, so the prefetch counts as a use. The call returns false if the block is
         // not stored.
-        if !self.node.store.mark_used(&id) {
+        if !self.node.store.mark_used(&id, None) {
             return PrefetchOutcome::NotStored;
         }
 

@@ -6,7 +6,7 @@ mod usage;
 use std::sync::Arc;
 
 use hearth_proto::limits::{BLOCK_BYTES_MAX, RECORD_FOOTER_BYTES, SECTOR_BYTES};
-use hearth_proto::{BlockDelta, BlockKey, NamespaceId, v1};
+use hearth_proto::{BlockDelta, BlockKey, NamespaceId, TraceParent, v1};
 use hearth_store::Store;
 
 pub use self::reports::SpaceReports;
@@ -143,25 +143,32 @@ impl<H: Host> PoolNode<H> {
         }
     }
 
-    /// Records the lookup of an engine, which counts as a use of the stored blocks. `blocks` has the replicas of each key.
-    pub fn record_lookup(&self, namespace: NamespaceId, keys: &[BlockKey], blocks: &[v1::BlockReplicas]) {
-        self.ranks.record_uses(namespace, keys, blocks);
+    /// Records the lookup of an engine, which counts as a use of the stored blocks. `blocks` has the replicas of each key,
+    /// and `request` is the trace of the engine's request.
+    pub fn record_lookup(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        blocks: &[v1::BlockReplicas],
+        request: Option<TraceParent>,
+    ) {
+        self.ranks.record_uses(namespace, keys, blocks, request);
         self.popular.record_demand(namespace, keys, blocks);
     }
 
-    /// Returns how many payload bytes of new blocks this node takes without directing some of them to other nodes. A
-    /// client whose put is no larger need not ask for [`PoolNode::overflow`].
-    pub fn put_space_bytes(&self) -> u64 {
+    /// Returns how many payload bytes of new blocks a client may put here without asking for [`PoolNode::overflow`].
+    pub fn put_space_bytes(&self, namespace: NamespaceId) -> u64 {
         if self.node.store.last_tier().has_deferred_writes {
             // `overflow` directs no put elsewhere while writes are deferred.
             return u64::MAX;
         }
         let lowest = self.node.rank_to_evict();
-        self.node.with_member(|member, space, now| member.put_space_bytes(space, &lowest, now))
+        self.node
+            .with_member(|member, space, now| member.unannounced_put_bytes(namespace, space, &lowest, now))
     }
 
     /// Decides which other nodes should take the part of a put that would evict blocks here. The put has `new_blocks`
-    /// blocks of `block_bytes` each.
+    /// blocks of `block_bytes` each. The space for the rest is reserved here.
     ///
     /// Returns each of these nodes with the payload bytes to send there. The result is empty if the put fits, or if no
     /// other node has less valuable blocks.
@@ -182,7 +189,10 @@ impl<H: Host> PoolNode<H> {
         let record_bytes = (block_bytes + RECORD_FOOTER_BYTES as u64).next_multiple_of(SECTOR_BYTES as u64);
         let lowest = self.node.rank_to_evict();
         let mut parts = self.node.with_member(|member, space, now| {
-            member.overflow(namespace, record_bytes * new_blocks, space, &lowest, now)
+            let parts = member.overflow(namespace, record_bytes * new_blocks, space, &lowest, now);
+            let overflow_blocks: u64 = parts.iter().map(|part| part.bytes.div_ceil(record_bytes)).sum();
+            member.reserve(namespace, new_blocks.saturating_sub(overflow_blocks) * block_bytes, now);
+            parts
         });
 
         // The parts are in bytes of records, and the client counts payload bytes.

@@ -88,7 +88,7 @@ impl<H: Host> SpaceReports<H> {
         let Some(record) = self.node.accepting_node() else {
             return v1::NodeSpace { node_id, ..Default::default() };
         };
-        let is_over_budget = self.node.store.last_tier().is_over_budget;
+        let tier = self.node.store.last_tier();
         self.node.with_member(|member, space, now| v1::NodeSpace {
             node_id,
             zone: record.zone,
@@ -97,7 +97,7 @@ impl<H: Host> SpaceReports<H> {
             free_bytes: if self.node.is_directory_full() { 0 } else { member.offered_bytes(space, now) },
             lowest,
             turnover: member.turnover(),
-            is_over_budget,
+            is_write_limited: tier.is_over_budget || tier.is_behind,
         })
     }
 

@@ -12,6 +12,7 @@ use hearth_proto::v1::{BlockRank, NodeSpace, PutOverflow};
 
 use crate::policy::decaying_sum::{DecayingSum, remaining_weight};
 use crate::policy::rank::{EvictionOrder, eviction_order, is_clearly_below, is_outranked};
+use crate::policy::reservations::PutReservations;
 
 /// Interval at which each node reports its space to the coordinator. A node's view of its targets is about this old.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,6 +42,8 @@ const BUSIER_FACTOR: f64 = 1.5;
 const EQUAL_LOAD_AGE_FACTOR: u64 = 5;
 /// A put may displace up to 1/N of a target whose next victim is less valuable, where N is this value.
 const DISPLACED_DIVISOR: u64 = 4;
+/// Number of clients whose simultaneous puts fit without a reservation: several for each GPU of a host.
+const UNANNOUNCED_PUTS: u64 = 32;
 
 /// The space in the last tier of a node: its disks, or its memory if it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +76,7 @@ pub struct PoolMember {
     /// own count, because a client announces a put in a lookup and need not send it. One namespace could otherwise use
     /// up the targets of the others (INV-TENANT).
     overflow_bytes: BTreeMap<(NamespaceId, u64), u64>,
+    reservations: PutReservations,
 }
 
 impl PoolMember {
@@ -88,6 +92,7 @@ impl PoolMember {
             targets: Vec::new(),
             targets_set_at: Duration::ZERO,
             overflow_bytes: BTreeMap::new(),
+            reservations: PutReservations::default(),
         }
     }
 
@@ -99,6 +104,7 @@ impl PoolMember {
     /// Records `bytes` of new blocks of clients and of new replicas. Blocks that other nodes have moved here do not
     /// count. `now` is the time since the start of this node.
     pub fn record_puts(&mut self, bytes: u64, space: TierSpace, now: Duration) {
+        self.reservations.release(bytes, now);
         self.recent_put_bytes.add(bytes, now);
         self.burst_bytes.add(bytes, now);
         self.long_term_put_bytes.add(bytes, now);
@@ -200,16 +206,42 @@ impl PoolMember {
         usable.min_by_key(|target| target_order(target, &self.zone))
     }
 
+    /// Keeps space for a put of `payload_bytes` that a client has announced, so that simultaneous puts do not count on
+    /// the same free space.
+    pub fn reserve(&mut self, namespace: NamespaceId, payload_bytes: u64, now: Duration) {
+        self.reservations.add(namespace, payload_bytes, now);
+    }
+
+    /// Returns how many bytes one client may put on this node without announcing them. `lowest` is the rank of the block
+    /// that this node evicts next.
+    pub fn unannounced_put_bytes(
+        &self,
+        namespace: NamespaceId,
+        space: TierSpace,
+        lowest: &BlockRank,
+        now: Duration,
+    ) -> u64 {
+        self.put_space_bytes(namespace, space, lowest, now) / UNANNOUNCED_PUTS
+    }
+
     /// Returns how many bytes of a put this node takes itself, before the rest overflows to other nodes. `lowest` is
     /// the rank of the block that this node evicts next.
-    pub fn put_space_bytes(&self, space: TierSpace, lowest: &BlockRank, now: Duration) -> u64 {
+    fn put_space_bytes(
+        &self,
+        namespace: NamespaceId,
+        space: TierSpace,
+        lowest: &BlockRank,
+        now: Duration,
+    ) -> u64 {
         let has_usable_target = self.targets.iter().any(|target| self.usable_bytes(target, lowest) > 0);
         if !has_usable_target {
             // No target has free space or less valuable blocks, so this node takes the whole put and evicts for it.
             return u64::MAX;
         }
-        // A quarter of the headroom stays free for concurrent puts.
-        space.free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4)
+        let reserved_bytes =
+            self.reservations.bytes_for(namespace, space.capacity_bytes / BURST_HEADROOM_DIVISOR);
+        // A quarter of the headroom stays free for puts without a reservation, and for the padding of records.
+        space.free_bytes.saturating_sub(reserved_bytes).saturating_sub(self.headroom_bytes(space, now) / 4)
     }
 
     /// Divides the part of a put of `put_bytes` that would cause evictions on this node among other nodes. Returns
@@ -226,7 +258,7 @@ impl PoolMember {
         lowest: &BlockRank,
         now: Duration,
     ) -> Vec<PutOverflow> {
-        let local_bytes = self.put_space_bytes(space, lowest, now);
+        let local_bytes = self.put_space_bytes(namespace, space, lowest, now);
         let mut unassigned_bytes = put_bytes.saturating_sub(local_bytes);
         if unassigned_bytes == 0 {
             return Vec::new();
@@ -277,7 +309,7 @@ impl PoolMember {
     /// offers a part of its capacity if its next victim is clearly less valuable than the blocks. Its later victims are
     /// unknown, and are assumed to be similar.
     pub fn usable_bytes(&self, target: &NodeSpace, rank: &BlockRank) -> u64 {
-        if target.is_over_budget {
+        if target.is_write_limited {
             return 0;
         }
         if has_free_space(target) {
@@ -327,7 +359,7 @@ pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
 /// The key that sorts targets, the best first. The fields are compared in their order, and `false` is better than `true`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TargetOrder {
-    is_over_budget: bool,
+    is_write_limited: bool,
     is_full: bool,
     /// Free space on disks is used before free memory.
     has_only_free_memory: bool,
@@ -342,7 +374,7 @@ pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> TargetOrder {
     let is_full = !has_free_space(target);
     let victim = if is_full { target.lowest.as_ref().map(eviction_order) } else { None };
     TargetOrder {
-        is_over_budget: target.is_over_budget,
+        is_write_limited: target.is_write_limited,
         is_full,
         has_only_free_memory: !is_full && !target.is_durable,
         is_in_other_zone: target.zone != zone,
@@ -446,6 +478,23 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_put_keeps_its_space_until_it_arrives_or_is_abandoned() {
+        let mut member = writer(vec![node(2, 800, 0)]);
+        let space_for =
+            |member: &PoolMember, id| member.put_space_bytes(NamespaceId(id), space(3_025), &idle(100), NOW);
+        member.reserve(NamespaceId(1), 2_500, NOW);
+        assert_eq!([space_for(&member, 1), space_for(&member, 2)], [500, 2_200], "INV-TENANT");
+        member.record_puts(1_000, space(0), NOW);
+        assert_eq!(space_for(&member, 1), 1_500);
+
+        for now in (1..=6).map(Duration::from_secs) {
+            member.reserve(NamespaceId(1), 2_000, now);
+            member.record_puts(2_000, space(0), now);
+        }
+        assert_eq!(space_for(&member, 1), 3_000, "the rest has expired beside other puts");
+    }
+
+    #[test]
     fn puts_overflow_for_a_limited_time_without_a_coordinator() {
         let mut member = writer(Vec::new());
         let answered_at = Duration::from_secs(60);
@@ -462,8 +511,8 @@ pub(crate) mod tests {
 
     #[test]
     fn a_node_beyond_its_write_budget_gets_neither_moves_nor_puts() {
-        let member = writer(vec![NodeSpace { is_over_budget: true, ..node(2, 800, 0) }]);
+        let member = writer(vec![NodeSpace { is_write_limited: true, ..node(2, 800, 0) }]);
         assert_eq!(member.target_for(&idle(100), |_| true), None);
-        assert_eq!(member.put_space_bytes(space(0), &idle(100), NOW), u64::MAX);
+        assert_eq!(member.put_space_bytes(NamespaceId::DEFAULT, space(0), &idle(100), NOW), u64::MAX);
     }
 }

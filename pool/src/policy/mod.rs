@@ -26,6 +26,7 @@ mod decaying_sum;
 mod member;
 mod rank;
 mod release;
+mod reservations;
 mod shares;
 mod summary;
 

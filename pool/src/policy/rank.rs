@@ -18,26 +18,17 @@ pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
         return class(victim) < class(block);
     }
 
-    let margin_ms = (block.idle_ms / 100 * OLDER_PERCENT).max(OLDER_MS_MIN);
-    match (victim.queue(), block.queue()) {
-        // The classes are equal, so both blocks are demoted. Neither is worth a transfer.
-        (EvictionQueue::Demoted, _) => false,
-        // The victim is on probation, so that queue exceeds its share. A store then evicts it before any protected block,
-        // whatever their ages.
-        (EvictionQueue::Probation, EvictionQueue::Protected) => true,
-        _ => victim.idle_ms > block.idle_ms.saturating_add(margin_ms),
+    // The classes are equal, so both blocks are demoted or neither is. A demoted block is not worth a transfer.
+    if block.queue() == EvictionQueue::Demoted {
+        return false;
     }
+    let margin_ms = (block.idle_ms / 100 * OLDER_PERCENT).max(OLDER_MS_MIN);
+    victim.idle_ms > block.idle_ms.saturating_add(margin_ms)
 }
 
 /// Whether one large cache would evict `block` before `victim`, the block that a full node evicts next. That node
 /// refuses such a block.
 pub fn is_outranked(block: &BlockRank, victim: &BlockRank) -> bool {
-    // Within one priority, a store evicts from an overfull probation queue before any protected block, whatever their ages.
-    let is_protected_over_probation =
-        block.queue() == EvictionQueue::Protected && victim.queue() == EvictionQueue::Probation;
-    if is_protected_over_probation && block.priority == victim.priority {
-        return false;
-    }
     eviction_order(block) < eviction_order(victim)
 }
 
@@ -90,14 +81,12 @@ pub(crate) mod tests {
 
     #[test]
     fn a_full_node_refuses_what_it_would_evict_first() {
-        let on_probation = BlockRank { queue: EvictionQueue::Probation.into(), ..idle(1) };
         for (block, victim, expected) in [
             (idle(101), idle(100), true),
             (idle(100), idle(100), false),
             (BlockRank { priority: 36, ..idle(900) }, idle(100), false),
             (BlockRank { priority: 34, ..idle(1) }, idle(100), true),
             (BlockRank { queue: EvictionQueue::Demoted.into(), ..idle(1) }, idle(100), true),
-            (idle(900), on_probation, false),
         ] {
             assert_eq!(is_outranked(&block, &victim), expected, "{block:?} against {victim:?}");
         }

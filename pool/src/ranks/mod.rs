@@ -12,7 +12,9 @@ use std::time::Duration;
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::v1::{BlockRank, EvictionQueue, RankSource};
-use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, NodeId, Retention, planted_bug, v1};
+use hearth_proto::{
+    BlockDelta, BlockId, BlockKey, NamespaceId, NodeId, Retention, TraceParent, planted_bug, v1,
+};
 use hearth_store::Store;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -124,6 +126,7 @@ impl<H: Host> RankExchange<H> {
         namespace: NamespaceId,
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
+        request: Option<TraceParent>,
     ) {
         let own_id = self.node.host.node_id().0;
         let mut remote = Vec::new();
@@ -131,7 +134,7 @@ impl<H: Host> RankExchange<H> {
             let id = BlockId { namespace, key };
             let is_listed_here = block.replicas.iter().any(|replica| replica.node_id == own_id);
             if is_listed_here {
-                self.node.store.mark_used(&id);
+                self.node.store.mark_used(&id, request);
             }
 
             // The store records the use of a replica as a changed rank, which the next round sends anyway. An additional
@@ -256,7 +259,7 @@ impl<H: Host> RankExchange<H> {
                 // This node has no rank of the block, and knows only the time of the lookup. The receiver applies only
                 // that use.
                 let idle_ms = looked_up_at.elapsed().as_millis() as u64;
-                let rank = BlockRank::new(Retention::default(), EvictionQueue::Protected, idle_ms);
+                let rank = BlockRank::new(Retention::default(), EvictionQueue::Normal, idle_ms);
                 for target in self.replica_nodes(replicas, required_count) {
                     of_lookups.push(OutgoingRank { target, id: change.id, rank });
                 }
@@ -323,7 +326,7 @@ impl<H: Host> RankExchange<H> {
         let mut ranks = Vec::new();
         for (id, replicas) in ids.iter().zip(&replicas) {
             let Some(retention) = self.awaited.lock().find(id, read_at) else { continue };
-            let rank = BlockRank::new(retention, EvictionQueue::Protected, 0);
+            let rank = BlockRank::new(retention, EvictionQueue::Normal, 0);
             for target in self.replica_nodes(replicas, usize::MAX) {
                 ranks.push(OutgoingRank { target, id: *id, rank });
             }

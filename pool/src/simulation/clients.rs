@@ -7,8 +7,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use hearth_proto::v1::NodeState;
-use hearth_proto::{AckLevel, BlockId, BlockKey, NamespaceId, NodeId, Retention, v1};
-use hearth_store::PutMeta;
+use hearth_proto::{
+    AckLevel, BlockId, BlockKey, NamespaceId, NodeId, Retention, TraceId, TraceParent, Urgency, v1,
+};
+use hearth_store::{GetOutcome, PutMeta, PutOrigin};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -33,7 +35,8 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
     let requests = stream::iter(scenario.requests.iter().enumerate()).map(async |(index, request)| {
         tokio::time::sleep_until(first_at + scenario.request_interval * index as u32).await;
         started.send_modify(|latest| *latest = index.max(*latest));
-        (index, run_request(world, request).await)
+        let trace = TraceParent::without_span(TraceId((index as u128 + 1).to_be_bytes()));
+        (index, run_request(world, request, trace).await)
     });
     let mut outcomes: Vec<(usize, RequestOutcome)> =
         requests.buffer_unordered(scenario.concurrency).collect().await;
@@ -43,16 +46,18 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
 
 /// Simulates one request of an engine: looks its chain up, reads the stored prefix, and puts the remaining blocks.
 /// Returns what it has found and stored. The request is skipped if the engine's own node does not run.
-async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcome {
+async fn run_request(world: &World, request: &SimulatedRequest, trace: TraceParent) -> RequestOutcome {
     let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
     let home_id = home.host().id;
     let chain: Vec<BlockId> = request.blocks.iter().map(|number| block_id(*number)).collect();
-    let locations = look_up(world, &home, &chain).await;
-    let space_bytes = home.put_space_bytes();
+    let locations = look_up(world, &home, &chain, trace).await;
+    let space_bytes = home.put_space_bytes(NamespaceId::DEFAULT);
 
     let stored_count = locations.iter().take_while(|nodes| !nodes.is_empty()).count();
-    let reads =
-        chain[..stored_count].iter().zip(&locations).map(|(id, nodes)| read_block(world, &home, id, nodes));
+    let reads = chain[..stored_count]
+        .iter()
+        .zip(&locations)
+        .map(|(id, nodes)| read_block(world, &home, id, nodes, trace));
     // The hits end with the first read that fails.
     let sources: Vec<NodeId> = join_all(reads).await.into_iter().map_while(|source| source).collect();
     let hit_count = sources.len();
@@ -73,11 +78,11 @@ async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcom
     let puts = if was_missed && put_bytes <= space_bytes {
         (hit_count..chain.len()).map(|depth| PlannedPut { depth, target: home_id }).collect()
     } else {
-        plan_puts(world, &home, &chain, hit_count).await
+        plan_puts(world, &home, &chain, hit_count, trace).await
     };
     tokio::time::sleep(LATENCY).await;
     for PlannedPut { depth, target } in puts {
-        let Some(node) = put_block(world, target, &chain[depth], depth as u32).await else { continue };
+        let Some(node) = put_block(world, target, &chain[depth], depth as u32, trace).await else { continue };
         outcome.put_blocks += 1;
         if node != home_id {
             outcome.overflow_blocks += 1;
@@ -88,7 +93,12 @@ async fn run_request(world: &World, request: &SimulatedRequest) -> RequestOutcom
 
 /// Simulates a lookup on the engine's own node `home`, and returns the nodes that store each block, `home` first. The
 /// lookup counts as a use, both on the node and in the records against which the invariants are checked.
-async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> Vec<Vec<NodeId>> {
+async fn look_up(
+    world: &World,
+    home: &SimulatedPoolNode,
+    chain: &[BlockId],
+    trace: TraceParent,
+) -> Vec<Vec<NodeId>> {
     tokio::time::sleep(LATENCY).await;
     let locations: Vec<Vec<NodeId>> = chain.iter().map(|id| locate(world, home, id)).collect();
     let mut blocks = Vec::new();
@@ -100,7 +110,7 @@ async fn look_up(world: &World, home: &SimulatedPoolNode, chain: &[BlockId]) -> 
         state.removed.remove(id);
     }
     let keys: Vec<BlockKey> = chain.iter().map(|id| id.key).collect();
-    home.record_lookup(NamespaceId::DEFAULT, &keys, &blocks);
+    home.record_lookup(NamespaceId::DEFAULT, &keys, &blocks, Some(trace));
     tokio::time::sleep(LATENCY).await;
     locations
 }
@@ -123,10 +133,12 @@ async fn read_block(
     home: &SimulatedPoolNode,
     id: &BlockId,
     nodes: &[NodeId],
+    trace: TraceParent,
 ) -> Option<NodeId> {
     for node in nodes.iter().copied().chain(locate(world, home, id)) {
         let Some(source) = world.running(node) else { continue };
-        let Some(lease) = source.store().get_host(id) else { continue };
+        let read = source.store().get_with(id, Urgency::Normal, Some(trace), Instant::now().into_std()).await;
+        let Ok(GetOutcome::Hit(lease)) = read else { continue };
         if lease[..id.key.0.len()] != id.key.0 {
             world.fail(format!("INV-BYTES: node {node} has served other bytes for {}", id.key));
         }
@@ -147,8 +159,9 @@ async fn plan_puts(
     home: &SimulatedPoolNode,
     chain: &[BlockId],
     first_depth: usize,
+    trace: TraceParent,
 ) -> Vec<PlannedPut> {
-    let locations = look_up(world, home, &chain[first_depth..]).await;
+    let locations = look_up(world, home, &chain[first_depth..], trace).await;
     let mut puts = Vec::new();
     for (offset, nodes) in locations.iter().enumerate() {
         if nodes.is_empty() {
@@ -170,7 +183,13 @@ async fn plan_puts(
 
 /// Puts a block on the node `preferred`, or on the next node if that one is not up. Returns the node that has stored the
 /// new block; `None` if the put has failed or the node had the block before.
-async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -> Option<NodeId> {
+async fn put_block(
+    world: &World,
+    preferred: NodeId,
+    id: &BlockId,
+    depth: u32,
+    trace: TraceParent,
+) -> Option<NodeId> {
     let node = writable_node(world, preferred)?;
     let deadline = (Instant::now() + PUT_TIMEOUT).into_std();
     let mut slot = node.store().reserve(PAYLOAD_BYTES, deadline).await.ok()?;
@@ -179,7 +198,8 @@ async fn put_block(world: &World, preferred: NodeId, id: &BlockId, depth: u32) -
     slot[..id.key.0.len()].copy_from_slice(&id.key.0);
     let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth };
     node.incoming.record_client_put(id);
-    let outcome = node.store().put(*id, slot, meta, AckLevel::Host, deadline).await.ok()?;
+    let origin = PutOrigin::Client(Some(trace));
+    let outcome = node.store().put_with(*id, slot, meta, AckLevel::Host, origin, deadline).await.ok()?;
 
     let mut state = world.state();
     state.removed.remove(id);

@@ -180,6 +180,8 @@ pub struct PutBlock {
     pub index: u32,
     /// What the node waits for before it answers.
     pub ack: AckLevel,
+    /// Whether the client's own node has directed the block here. That node stores the block if this one refuses it.
+    pub is_overflow: bool,
     /// How long the block is kept.
     pub retention: Retention,
     /// Position of the block in its chain.
@@ -193,9 +195,13 @@ pub struct PutBlock {
 }
 
 impl PutBlock {
+    /// The bit for `is_overflow` in the byte of `ack`.
+    const OVERFLOW_BIT: u8 = 0x80;
+
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.index.to_le_bytes());
-        out.push(self.ack as u8);
+        let overflow_bit = if self.is_overflow { Self::OVERFLOW_BIT } else { 0 };
+        out.push(self.ack as u8 | overflow_bit);
         put_retention(out, self.retention);
         out.extend_from_slice(&self.depth.to_le_bytes());
         out.extend_from_slice(&self.deadline_ms.to_le_bytes());
@@ -218,13 +224,14 @@ impl PutBlock {
     pub(super) fn read_without_payload(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
         let ack = fields.u8("ack")?;
-        let ack = AckLevel::from_wire(ack).ok_or_else(|| fields.invalid("ack"))?;
+        let is_overflow = ack & Self::OVERFLOW_BIT != 0;
+        let ack = AckLevel::from_wire(ack & !Self::OVERFLOW_BIT).ok_or_else(|| fields.invalid("ack"))?;
         let retention = fields.retention()?;
         let depth = fields.u32("depth")?;
         let deadline_ms = fields.u32("deadline_ms")?;
         let key = fields.key()?;
         let crc32 = fields.u32("crc32")?;
-        Ok(Self { index, ack, retention, depth, deadline_ms, key, crc32 })
+        Ok(Self { index, ack, is_overflow, retention, depth, deadline_ms, key, crc32 })
     }
 }
 

@@ -19,6 +19,10 @@ pub const DIRECTORY_GROUPS_MAX: u32 = 64;
 pub const CHAIN_BLOCKS_MAX: usize = 4_096;
 /// Maximum number of blocks in a lookup, in which a key may stand for several parts: a million tokens on eight ranks.
 pub const LOOKUP_BLOCKS_MAX: usize = 8 * CHAIN_BLOCKS_MAX;
+
+/// Longest time for which an unused block keeps a priority above the default: a day, as for the longest retention in
+/// OpenAI's API.
+pub const RAISED_PRIORITY_MS_MAX: u64 = 86_400_000;
 /// Maximum number of blocks in one fetch, which the node passes on in one call to their source.
 pub const FETCH_BLOCKS_MAX: usize = 1_024;
 /// Maximum number of parts of a segment. Each distinct shard of an engine's cache is one.

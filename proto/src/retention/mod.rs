@@ -161,5 +161,8 @@ pub struct Retention {
     pub priority: Priority,
     /// Milliseconds after which the priority returns to [`Priority::DEFAULT`]; `None` means never. A block that had the
     /// default priority already counts as no longer needed after this time, and is evicted before others.
+    ///
+    /// For a priority above the default, each use restarts the duration, which is at most
+    /// [`RAISED_PRIORITY_MS_MAX`](crate::limits::RAISED_PRIORITY_MS_MAX).
     pub duration_ms: Option<u64>,
 }

@@ -9,10 +9,11 @@ use hearth_cluster::{Cluster, Freshness, LookupResult, Member, ReadError, Replic
 use hearth_proto::limits::{DIRECTORY_GROUPS_MAX, LOOKUP_BLOCKS_MAX};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
-use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
+use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, TraceParent, v1};
 use hearth_service_common::grpc::request::{deadline_of, key_of, namespace_of};
 use hearth_service_common::grpc::status::malformed;
 use hearth_store::Store;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::findings::NodeObserver;
@@ -53,6 +54,7 @@ impl Directory for DirectoryService {
         let deadline = deadline_of(request.metadata());
         let namespace = namespace_of(&request);
         let precedes_put = request.metadata().contains_key(PUT_LOOKUP_HEADER);
+        let trace = trace_of(request.metadata());
         let request = request.into_inner();
         let LookupBlocks { keys, runs } = LookupBlocks::parse(&request.keys, &request.runs)?;
         let freshness = freshness_of(request.freshness)?;
@@ -74,10 +76,10 @@ impl Directory for DirectoryService {
         self.pool.usage.record_slow_nodes(&request.slow_node_ids);
         let mut put_space_bytes = 0;
         for run in runs.iter().filter(|run| run.is_use) {
-            self.pool.record_lookup(namespace, &keys[run.blocks.clone()], &blocks[run.blocks.clone()]);
+            self.pool.record_lookup(namespace, &keys[run.blocks.clone()], &blocks[run.blocks.clone()], trace);
         }
         if runs.iter().any(|run| run.is_use) {
-            put_space_bytes = self.pool.put_space_bytes();
+            put_space_bytes = self.pool.put_space_bytes(namespace);
         }
 
         let mut overflow = Vec::new();
@@ -197,6 +199,11 @@ fn least_available(parts: &[v1::BlockReplicas]) -> v1::BlockReplicas {
     parts.iter().max_by_key(fastest_tier).cloned().unwrap_or_default()
 }
 
+/// Returns the trace of a call; `None` if it has no valid one.
+fn trace_of(metadata: &MetadataMap) -> Option<TraceParent> {
+    metadata.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
+}
+
 fn group_index((group, index): &(GroupId, LogIndex)) -> v1::GroupIndex {
     v1::GroupIndex { group_id: group.0, index: index.0 }
 }
@@ -220,7 +227,7 @@ impl DirectoryService {
         let node_id = self.member.node_id.0;
         let mut blocks = Vec::with_capacity(keys.len());
         for &key in keys {
-            let tiers = self.store.contains(&BlockId { namespace, key });
+            let tiers = self.store.readable_tiers(&BlockId { namespace, key });
             let mut replicas = Vec::new();
             for (tier, has_block) in [(v1::Tier::Host, tiers.host), (v1::Tier::Nvme, tiers.nvme)] {
                 if has_block {

@@ -121,7 +121,7 @@ impl BlockService for StoreService {
             return Err(BlockStatus::Miss);
         }
         let started_at = Instant::now();
-        let miss_status = match self.store.get_with(&id, request.urgency, deadline).await {
+        let miss_status = match self.store.get_with(&id, request.urgency, request.trace, deadline).await {
             Ok(GetOutcome::Hit(lease)) => return Ok(self.record_hit(&id, lease, started_at)),
             Ok(GetOutcome::Miss(MissReason::Corrupt)) => BlockStatus::Corrupt,
             Ok(GetOutcome::Miss(MissReason::Unreadable)) => BlockStatus::IoError,
@@ -133,7 +133,8 @@ impl BlockService for StoreService {
         Err(miss_status)
     }
 
-    /// Lets the pool refuse a copy from another node before memory is reserved for it. Puts of clients always pass.
+    /// Lets the pool refuse a copy from another node before memory is reserved for it. The put of a client passes,
+    /// unless it overflows from another node and would displace blocks that the disks have not written.
     fn admit(&self, namespace: NamespaceId, request: &PutRequest, len: usize) -> Result<(), BlockStatus> {
         match incoming_copy(BlockId { namespace, key: request.key }, request, len) {
             // A repair would otherwise bring back a block that this node has just removed for its age.
@@ -141,6 +142,7 @@ impl BlockService for StoreService {
                 Err(BlockStatus::BadRequest)
             }
             Some(copy) => self.pool.incoming.admit(&copy),
+            None if request.is_overflow && self.store.last_tier().is_behind => Err(BlockStatus::Full),
             None => Ok(()),
         }
     }
@@ -227,7 +229,7 @@ impl BlockService for StoreService {
             retention: self.retention_of(namespace, &request),
             depth: request.depth,
             ack: request.ack,
-            origin: PutOrigin::Client,
+            origin: PutOrigin::Client(request.trace),
         };
         match self.repeat_put(id, put, deadline).await {
             Ok(Some(outcome)) => Ok(PutAck { generation: outcome.generation, existed: true }),
@@ -250,7 +252,7 @@ impl BlockService for StoreService {
         if self.is_withheld(&id) {
             return TierBits::NONE;
         }
-        let tiers = self.store.contains(&id);
+        let tiers = self.store.readable_tiers(&id);
         let mut bits = TierBits::NONE;
         if tiers.host {
             bits = bits.with(Tier::Host);
@@ -319,7 +321,8 @@ impl StoreService {
         self.pool.incoming.record_client_put(&id);
         let retention = self.retention_of(id.namespace, request);
         let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
-        let outcome = self.put_block(id, slot, meta, request.ack, PutOrigin::Client, deadline).await?;
+        let outcome =
+            self.put_block(id, slot, meta, request.ack, PutOrigin::Client(request.trace), deadline).await?;
         if !outcome.existed {
             self.cluster.announce(id, self.announce_timeout).await;
         }

@@ -346,6 +346,7 @@ impl Node {
         self.spawn_until_stopped(async move { cluster.sync_pins(keeper).await });
 
         let source = Arc::new(StoreSource {
+            is_disk_unlisted: false.into(),
             store: self.store.clone(),
             cluster: self.cluster.clone(),
             pool: Arc::clone(&self.pool),

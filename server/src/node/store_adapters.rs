@@ -5,17 +5,21 @@
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, PinTarget};
 use hearth_proto::router_nodes::EvictionRecord;
-use hearth_proto::{BlockDelta, BlockId, RemoteDurability, router};
+use hearth_proto::{BlockDelta, BlockId, RemoteDurability, Tier, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
 
 use crate::pool::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
+
+/// Interval at which an idle node checks whether its disks have begun or ceased to hang.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
 /// receive them here too.
@@ -25,21 +29,47 @@ pub(crate) struct StoreSource {
     pub(crate) cluster: Cluster,
     /// Replicates blocks that were added, and frees space.
     pub(crate) pool: Arc<Pool>,
+    /// Whether the reports leave out the blocks on disk. Engines then store them elsewhere, instead of waiting for them.
+    pub(crate) is_disk_unlisted: AtomicBool,
+}
+
+impl StoreSource {
+    fn is_listed(&self, replica: &BlockDelta) -> bool {
+        replica.tier != Tier::Nvme || !self.is_disk_unlisted.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the store has changes, or its disks have begun or ceased to hang.
+    async fn wait_for_change(&self) {
+        while self.store.is_disk_hung() == self.is_disk_unlisted.load(Ordering::Relaxed) {
+            if tokio::time::timeout(DISK_CHECK_INTERVAL, self.store.deltas_ready()).await.is_ok() {
+                return;
+            }
+        }
+    }
 }
 
 impl BlockSource for StoreSource {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
-        self.store.for_each_replica(visit)
+        self.store.for_each_replica(|replica| {
+            if self.is_listed(&replica) { visit(replica) } else { ControlFlow::Continue(()) }
+        })
     }
 
     /// Takes the store's next changes for the block reports. The store hands out each change only once, so this also
     /// passes them to the pool, and has the pins of added blocks applied.
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let first_new_index = out.len();
-        let status = self.store.take_deltas(max, out);
-        let new_deltas = &out[first_new_index..];
+        let is_hung = self.store.is_disk_hung();
+        let was_hung = self.is_disk_unlisted.swap(is_hung, Ordering::Relaxed);
+        if is_hung != was_hung {
+            // The reporter then replaces this node's whole inventory in the directory.
+            return DeltaStatus::Overflowed;
+        }
 
-        self.pool.observe_deltas(new_deltas);
+        let mut new_deltas = Vec::new();
+        let status = self.store.take_deltas(max, &mut new_deltas);
+        out.extend(new_deltas.iter().filter(|delta| self.is_listed(delta)));
+
+        self.pool.observe_deltas(&new_deltas);
         let added_ids: Vec<BlockId> =
             new_deltas.iter().filter(|delta| delta.added).map(|delta| delta.id).collect();
         if !added_ids.is_empty() {
@@ -61,7 +91,7 @@ impl BlockSource for StoreSource {
     }
 
     fn ready<'a>(&'a self) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
-        Box::pin(self.store.deltas_ready())
+        Box::pin(self.wait_for_change())
     }
 }
 

@@ -9,7 +9,7 @@
 mod codec;
 #[path = "../../src/nvme/format/entry.rs"]
 mod entry;
-#[path = "../../src/eviction/lirs/segment.rs"]
+#[path = "../../src/eviction/queue_kind.rs"]
 mod eviction;
 #[path = "../../src/nvme/format/footer.rs"]
 mod footer;

@@ -1,23 +1,31 @@
 //! Eviction: which block leaves a full tier, and which blocks are written to NVMe.
 //!
-//! Blocks of the lowest effective priority are evicted first, without exception, because retention is a
-//! contract. The module `lirs` orders the blocks within a priority. A hit changes only the index entry of its
+//! Blocks of the lowest effective priority are evicted first. Within a priority, demoted blocks go first, and then
+//! the least recently used ones (LRU). All nodes can compare this order. A hit changes only the index entry of its
 //! block; the queues follow when space is needed.
 //!
 //! These modules do no I/O. Time and random seeds come from the caller, and so does the state of the
 //! candidates.
 
 mod block;
-pub mod lirs;
+mod candidates;
+mod position;
 mod priority;
+mod queue_kind;
+mod queues;
+mod recency;
+mod requests;
 mod retention;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use block::{EntryHandle, EvictionGoal, QueuedBlock};
-pub(crate) use lirs::{
-    BlockValue, CandidateState, ChainLink, EvictionCandidates, EvictionQueues, LirsPolicy, QueuePosition,
-    Segment, Tick,
-};
+pub(crate) use candidates::{BlockValue, CandidateState, EvictionCandidates};
+pub(crate) use position::{QueuePosition, Tick};
 pub(crate) use priority::{EffectivePriority, PriorityLevel};
+pub(crate) use queue_kind::QueueKind;
+pub(crate) use queues::EvictionQueues;
+pub(crate) use requests::RecentRequests;
 pub(crate) use retention::{BlockRetention, is_worth_writing};
 
 /// A pseudorandom number generator (splitmix64): equal seeds give equal numbers.

@@ -25,6 +25,11 @@ impl PriorityLevel {
         Self(priority.value())
     }
 
+    /// True above the default, except for pinned blocks, which have their own limits.
+    pub(crate) fn is_raised(self) -> bool {
+        Self::DEFAULT < self && self < Self::PINNED
+    }
+
     /// The next higher level.
     pub(crate) fn next(self) -> Self {
         Self(self.0 + 1)

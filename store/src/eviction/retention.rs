@@ -1,5 +1,6 @@
 //! Retention of blocks, and the rule for writing them to NVMe.
 
+use hearth_proto::limits::RAISED_PRIORITY_MS_MAX;
 use hearth_proto::{AckLevel, Priority, Retention};
 
 /// Difference from which the ends of two retentions count as different, in microseconds. An end is rounded up with each
@@ -20,8 +21,13 @@ pub(crate) struct BlockRetention {
 }
 
 impl BlockRetention {
+    /// Starts a retention at `now_us`. A priority above the default lasts at most [`RAISED_PRIORITY_MS_MAX`].
     pub(crate) fn new(retention: Retention, depth: u32, now_us: u64) -> Self {
-        let expires_at_us = retention.duration_ms.map(|ms| now_us.saturating_add(ms.saturating_mul(1_000)));
+        let mut duration_ms = retention.duration_ms;
+        if retention.priority > Priority::DEFAULT {
+            duration_ms = Some(duration_ms.unwrap_or(u64::MAX).min(RAISED_PRIORITY_MS_MAX));
+        }
+        let expires_at_us = duration_ms.map(|ms| now_us.saturating_add(ms.saturating_mul(1_000)));
         Self { priority: retention.priority, expires_at_us, depth }
     }
 
@@ -56,8 +62,7 @@ impl BlockRetention {
         other_ms > remaining_ms.saturating_add(END_TOLERANCE_US / 1_000)
     }
 
-    /// True if this retention promises a priority above the default for a limited time, and that time ends after `at_us`.
-    /// A retention without an end is no such promise.
+    /// True if this retention promises a priority above the default until after `at_us`.
     pub(crate) fn is_promised_after(&self, at_us: u64) -> bool {
         self.priority > Priority::DEFAULT && self.expires_at_us.is_some_and(|end_us| end_us > at_us)
     }

@@ -7,7 +7,7 @@ use hearth_proto::v1::BlockRank;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
 use crate::eviction::{
-    BlockRetention, ChainLink, EffectivePriority, PriorityLevel, QueuePosition, QueuedBlock, Segment, Tick,
+    BlockRetention, EffectivePriority, PriorityLevel, QueueKind, QueuePosition, QueuedBlock, Tick,
 };
 use crate::sync::Clock;
 
@@ -166,11 +166,6 @@ impl IndexEntry {
         BlockVersion { id: self.id(), generation: self.generation() }
     }
 
-    /// Returns the names by which the eviction policy recognises this block and its predecessor in the chain.
-    pub(crate) fn chain_link(&self) -> ChainLink {
-        ChainLink::by_position(self.namespace, self.depth)
-    }
-
     /// Returns the values under which the block is filed in the eviction queues of `tier`, given its `queue_position`
     /// there. The evictor needs equal values to insert the block and to remove it again.
     pub(crate) fn queued(&self, tier: LocalTier, queue_position: QueuePosition) -> QueuedBlock {
@@ -193,7 +188,7 @@ impl IndexEntry {
     /// its demotion if the block was not used since.
     pub(crate) fn last_use(&self) -> QueuePosition {
         let position = self.queue_position().after_use(self.used_at);
-        if position.segment == Segment::Demoted {
+        if position.queue == QueueKind::Demoted {
             return position;
         }
         // A block that was busy when it was to be evicted is queued later than it was used.
@@ -203,10 +198,10 @@ impl IndexEntry {
     /// Returns the eviction rank of the block for other nodes. It has an idle time and a remaining retention instead of
     /// moments, because each store has its own clock.
     pub(crate) fn rank(&self, now_us: u64) -> BlockRank {
-        let QueuePosition { segment, queued_at } = self.last_use();
+        let QueuePosition { queue, queued_at } = self.last_use();
         let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
         let age_ms = self.age(now_us).as_millis() as u64;
-        BlockRank { age_ms, ..BlockRank::new(self.retention().remaining(now_us), segment.into(), idle_ms) }
+        BlockRank { age_ms, ..BlockRank::new(self.retention().remaining(now_us), queue.into(), idle_ms) }
     }
 
     /// The time of the block's first put on any node, on the store's clock.
@@ -385,19 +380,54 @@ impl IndexEntry {
     }
 
     /// Updates whether the retention counts as expired in `tier`, and returns the resulting priority. The caller does
-    /// this before it inserts the block into the eviction queues of that tier.
-    pub(crate) fn refresh_priority(&mut self, tier: LocalTier, now_us: u64) -> EffectivePriority {
-        self.flags &= !tier.expired_bit();
-        if self.retention().has_expired(now_us) {
-            self.expire(tier);
+    /// this before it inserts the block into the eviction queues of that tier. Each tier has its own mark, because the
+    /// queues of each tier notice an expiry at a different time.
+    ///
+    /// A raised priority applies only in the store's `last_tier`, so that idle blocks cannot fill the memory above it.
+    pub(crate) fn refresh_priority(
+        &mut self,
+        tier: LocalTier,
+        last_tier: LocalTier,
+        now_us: u64,
+    ) -> EffectivePriority {
+        let is_ignored = tier != last_tier && self.retention_priority() > Priority::DEFAULT;
+        if is_ignored || self.retention().has_expired(now_us) {
+            self.flags |= tier.expired_bit();
+        } else {
+            self.flags &= !tier.expired_bit();
         }
         self.effective_priority(tier)
     }
 
-    /// Marks the retention as expired in `tier`, which gives the block the default priority there. Each tier has its own
-    /// mark, because the queues of each tier notice the expiry at a different time.
-    pub(crate) fn expire(&mut self, tier: LocalTier) {
-        self.flags |= tier.expired_bit();
+    /// Replaces a priority above the default by the default. The caller requeues the block in the last tier.
+    pub(crate) fn end_raised_priority(&mut self) {
+        if self.retention_priority() > Priority::DEFAULT {
+            self.priority = Priority::DEFAULT.value();
+            self.expires = NEVER;
+        }
+    }
+
+    /// Advances the last use to `used_at`, unless it is later already. The end of a raised priority advances equally, so
+    /// that a use restarts its duration.
+    pub(crate) fn advance_use(&mut self, used_at: Tick, now_us: u64) {
+        if used_at <= self.used_at {
+            return;
+        }
+        if self.retention().is_promised_after(now_us) {
+            // Each time is rounded instead of their difference, so that many uses add up to no error.
+            let units = used_at.begin_us() / EXPIRY_UNIT_US - self.used_at.begin_us() / EXPIRY_UNIT_US;
+            self.expires = self.expires.saturating_add(units as u32);
+        }
+        self.used_at = used_at;
+    }
+
+    /// Records a use by a request that began at `began_at`. Any use cancels a demotion, even if its request began earlier.
+    pub(crate) fn record_use(&mut self, began_at: Tick, now_us: u64) {
+        let position = self.queue_position();
+        match position.queue {
+            QueueKind::Demoted => self.advance_use(began_at.max(position.queued_at.next()), now_us),
+            QueueKind::Normal => self.advance_use(began_at, now_us),
+        }
     }
 }
 
@@ -466,14 +496,14 @@ mod tests {
         let by_contract =
             EffectivePriority { level: PriorityLevel::of(Priority::MAX), until_us: Some(at_us) };
         let by_default = EffectivePriority { level: PriorityLevel::of(Priority::DEFAULT), until_us: None };
-        assert_eq!(entry.refresh_priority(LocalTier::Nvme, at_us - 1), by_contract);
-        assert_eq!(entry.refresh_priority(LocalTier::Nvme, at_us), by_default);
+        assert_eq!(entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, at_us - 1), by_contract);
+        assert_eq!(entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, at_us), by_default);
         assert_eq!(
             entry.effective_priority(LocalTier::Host),
             by_contract,
             "each tier checks the time separately"
         );
-        entry.expire(LocalTier::Host);
-        assert_eq!(entry.effective_priority(LocalTier::Host), by_default);
+        assert_eq!(entry.refresh_priority(LocalTier::Host, LocalTier::Host, at_us - 1), by_contract);
+        assert_eq!(entry.refresh_priority(LocalTier::Host, LocalTier::Nvme, at_us - 1), by_default);
     }
 }

@@ -13,7 +13,7 @@ pub use entry::LocalTier;
 pub(crate) use entry::{BlockVersion, IndexEntry, NewBlock, NvmeReplica, SECTORS_MAX};
 use eviction_history::EvictionHistory;
 pub use eviction_history::{EvictionReason, EvictionRecord};
-use hearth_proto::{BlockDelta, BlockId, Tier, Urgency};
+use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier, TraceParent, Urgency};
 use rustc_hash::FxHashMap;
 use table::{ENTRIES_MAX, Table};
 use tokio::sync::{oneshot, watch};
@@ -188,10 +188,12 @@ impl Index {
         self.shards[handle.shard()].lock()
     }
 
-    /// Returns the seeded hash of a block's id, which clients cannot predict. The eviction policies identify blocks by
-    /// it.
-    pub(crate) fn hash(&self, id: &BlockId) -> u64 {
-        self.seed.hash(id)
+    /// Returns the seeded hash of a request, which clients cannot predict.
+    pub(crate) fn hash_request(&self, namespace: NamespaceId, request: &TraceParent) -> u64 {
+        let mut key = [0; 32];
+        key[..16].copy_from_slice(&request.trace_id.0);
+        key[16..24].copy_from_slice(&request.span_id);
+        self.seed.hash(&BlockId { namespace, key: BlockKey(key) })
     }
 
     /// Locks the shard of an entry. With [`LockMode::Try`], returns `None` instead of waiting if the shard is locked.

@@ -14,8 +14,6 @@ use crate::nvme::format::codec::Compression;
 const EXTENT_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of slabs of one store.
 const SLABS_MAX: usize = 64;
-/// Typical size of a block, to estimate how many blocks a store will hold.
-const TYPICAL_BLOCK_BYTES: u64 = 256 << 10;
 
 /// Configuration of one store.
 #[derive(Clone, Debug)]
@@ -96,19 +94,6 @@ impl StoreConfig {
     /// The largest payload in bytes that this store accepts.
     pub(crate) fn payload_bytes_max(&self) -> usize {
         BLOCK_BYTES_MAX.min(self.extent_bytes.saturating_sub(FOOTER_BYTES))
-    }
-
-    /// Estimated number of blocks that the arena will hold, for the eviction policy.
-    pub(crate) fn host_blocks(&self) -> usize {
-        usize::try_from(self.arena_bytes / TYPICAL_BLOCK_BYTES).unwrap_or(usize::MAX)
-    }
-
-    /// Estimated number of blocks on NVMe, if they have the typical size.
-    pub(crate) fn nvme_blocks(&self) -> usize {
-        let Some(nvme) = &self.nvme else { return 0 };
-        let capacities = nvme.slabs.iter().map(|slab| slab.capacity_bytes);
-        let bytes = capacities.fold(0, u64::saturating_add);
-        usize::try_from(bytes / TYPICAL_BLOCK_BYTES).unwrap_or(usize::MAX)
     }
 
     /// Refuses a configuration whose sizes or slabs cannot work.

@@ -5,14 +5,16 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, Generation, Tier, Urgency, planted_bug};
+use hearth_proto::{BlockId, Generation, Tier, TraceParent, Urgency, planted_bug};
 use tokio::sync::watch;
 
 use crate::arena::{HostBlock, Lease, SlotMut};
 use crate::error::{GetError, ReserveError};
+use crate::eviction::{QueueKind, QueuePosition};
 use crate::index::{BlockVersion, EvictionReason, InFlightRead, IndexEntry, LocalTier, NvmeReplica, Shard};
 use crate::nvme::device::{ReadCompletion, Request};
 use crate::nvme::format::Footer;
@@ -95,7 +97,7 @@ pub(super) fn get_host(core: &Core, id: &BlockId) -> Option<Lease> {
         return None;
     }
     shard.prefetch_host(handle);
-    core.record_use(&mut shard, handle, now_us);
+    core.record_use(&mut shard, handle, None, now_us);
     shard.gets_host += 1;
     shard.host(handle).map(|host| Lease::new(host, Tier::Host))
 }
@@ -107,6 +109,7 @@ pub(super) async fn get(
     core: &Core,
     id: &BlockId,
     urgency: Urgency,
+    request: Option<TraceParent>,
     forced_promotion: Option<Promotion>,
     deadline: Instant,
 ) -> Result<GetOutcome, GetError> {
@@ -115,7 +118,7 @@ pub(super) async fn get(
         if core.is_closed() {
             return Err(GetError::Closed);
         }
-        match look_up(core, id, urgency, has_waited_for_read) {
+        match look_up(core, id, urgency, request, has_waited_for_read) {
             LookupResult::Host(lease) => return Ok(GetOutcome::Hit(lease)),
             LookupResult::Miss => {
                 core.counters.gets_missed.add(1);
@@ -208,14 +211,20 @@ impl Drop for ReadGuard<'_> {
 
 /// Records a use of a block, and leases the block if it is in the arena. Otherwise registers the caller for the block's
 /// read from NVMe. `has_waited_for_read` is true if the caller has already waited for another call's read of this block.
-fn look_up(core: &Core, id: &BlockId, urgency: Urgency, has_waited_for_read: bool) -> LookupResult {
+fn look_up(
+    core: &Core,
+    id: &BlockId,
+    urgency: Urgency,
+    request: Option<TraceParent>,
+    has_waited_for_read: bool,
+) -> LookupResult {
     let now_us = core.clock.now_us();
     let mut shard = core.index.shard(id);
     let Some(handle) = shard.find(id) else { return LookupResult::Miss };
     shard.prefetch_host(handle);
     // The promotion depends on the time of the last use, which this use replaces.
     let promotion = promotion_of(core, shard.entry(handle));
-    core.record_use(&mut shard, handle, now_us);
+    core.record_use(&mut shard, handle, request, now_us);
 
     if let Some(host) = shard.host(handle) {
         // A block that the read of another call has brought into the arena counts as found on NVMe.
@@ -240,7 +249,8 @@ fn look_up(core: &Core, id: &BlockId, urgency: Urgency, has_waited_for_read: boo
 fn promotion_of(core: &Core, entry: &IndexEntry) -> Promotion {
     let preceding_bytes = u64::from(entry.depth()) * u64::from(entry.payload_len());
     let is_start = core.nvme.as_ref().is_some_and(|nvme| preceding_bytes < nvme.volume.extent_bytes());
-    let returns_soon = entry.was_streamed() && core.policies.host.is_recent(entry.used_at);
+    let is_recent = entry.used_at.begin_us() >= core.arena_victim_used_us.load(Ordering::Relaxed);
+    let returns_soon = entry.was_streamed() && is_recent;
     if is_start || returns_soon { Promotion::Always } else { Promotion::IfAwaited }
 }
 
@@ -436,8 +446,7 @@ fn promote(core: &Core, record: &StoredRecord, block: &Arc<HostBlock>) {
         return;
     }
     entry.set_verified();
-    let queue_position = core.admit(id, entry.depth(), LocalTier::Host, core.clock.now_us());
-    block.set_queue_position(queue_position);
+    block.set_queue_position(QueuePosition { queue: QueueKind::Normal, queued_at: entry.used_at });
 
     let handle = shard.find(id).expect("the shard is locked since the entry was found");
     shard.set_host(handle, Arc::clone(block));

@@ -23,7 +23,7 @@ pub use config::{NvmeConfig, SlabConfig, StoreConfig};
 pub use erase::{EraseError, Scrub};
 use get::Promotion;
 pub use get::{GetOutcome, MissReason};
-use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Priority, Retention, Urgency};
+use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Priority, Retention, TraceParent, Urgency};
 pub use pool::{LastTier, RankedBlock};
 pub use put::{PutMeta, PutOrigin, PutOutcome, RepeatedPut};
 pub use recovery::RecoveryReport;
@@ -172,10 +172,11 @@ impl Store {
     /// *Cancel safe*: the disk thread completes a read in flight, and other calls that waited for it start
     /// their own.
     pub async fn get(&self, id: &BlockId, deadline: Instant) -> Result<GetOutcome, GetError> {
-        self.get_with(id, Urgency::default(), deadline).await
+        self.get_with(id, Urgency::default(), None, deadline).await
     }
 
-    /// Like [`Store::get`], with an urgency that orders the reads of NVMe.
+    /// Like [`Store::get`], with an urgency that orders the reads of NVMe. All blocks that are read or put with one
+    /// `request` count as used at its start, so that the end of a chain is evicted first.
     ///
     /// A read that several calls share has the highest urgency of those that joined before it was queued at
     /// the device. Later calls do not change its place in that queue.
@@ -188,9 +189,10 @@ impl Store {
         &self,
         id: &BlockId,
         urgency: Urgency,
+        request: Option<TraceParent>,
         deadline: Instant,
     ) -> Result<GetOutcome, GetError> {
-        get::get(self.core(), id, urgency, None, deadline).await
+        get::get(self.core(), id, urgency, request, None, deadline).await
     }
 
     /// Like [`Store::get`] with the lowest urgency, but the block always stays in the arena.
@@ -200,7 +202,7 @@ impl Store {
     ///
     /// *Cancel safe*, as [`Store::get`] is.
     pub async fn prefetch(&self, id: &BlockId, deadline: Instant) -> Result<GetOutcome, GetError> {
-        get::get(self.core(), id, Urgency::Background, Some(Promotion::Always), deadline).await
+        get::get(self.core(), id, Urgency::Background, None, Some(Promotion::Always), deadline).await
     }
 
     /// The tiers that hold a block. Does not count as a use.
@@ -210,6 +212,26 @@ impl Store {
             Some(entry) => Tiers { host: entry.is_in_arena(), nvme: entry.is_on_nvme() },
             None => Tiers::default(),
         }
+    }
+
+    /// Like [`Store::contains`], but without NVMe while [`Store::is_disk_hung`].
+    pub fn readable_tiers(&self, id: &BlockId) -> Tiers {
+        let tiers = self.contains(id);
+        Tiers { nvme: tiers.nvme && !self.is_disk_hung(), ..tiers }
+    }
+
+    /// True if no drive completes its transfers. Such drives stay in service and keep their blocks, because the cause is
+    /// usually elsewhere and ends, like the outage of a file server.
+    pub fn is_disk_hung(&self) -> bool {
+        let mut has_hung_drive = false;
+        for drive in &self.inner.drives {
+            if drive.is_hung() {
+                has_hung_drive = true;
+            } else if drive.is_in_service() {
+                return false;
+            }
+        }
+        has_hung_drive
     }
 
     /// Length of a block's payload in bytes; `None` if no tier holds it. Does not count as a use.
@@ -250,10 +272,10 @@ impl Store {
         ack: AckLevel,
         deadline: Instant,
     ) -> Result<PutOutcome, PutError> {
-        self.put_with(id, slot, meta, ack, PutOrigin::Client, deadline).await
+        self.put_with(id, slot, meta, ack, PutOrigin::Client(None), deadline).await
     }
 
-    /// Like [`Store::put`], for blocks that another node sends.
+    /// Like [`Store::put`], for the blocks of a request, and for those that another node sends.
     ///
     /// # Errors
     /// The errors of [`Store::put`].
@@ -301,9 +323,14 @@ impl Store {
 
     /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the block.
     ///
-    /// A priority above the default that has an end is not shortened by a retention with an equal priority and an earlier
-    /// end, because another client may rely on the later end.
+    /// A priority above the default counts as a use, applies only in the last tier, and is renewed by each further use. It
+    /// ends early if such blocks exceed half of the tier. It is not shortened by a retention with an equal priority and an
+    /// earlier end, because another client may rely on the later end.
     pub fn retain(&self, id: &BlockId, retention: Retention) -> bool {
+        // A use renews a raised priority for the time between the previous use and the end, which must be the duration.
+        if retention.priority > Priority::DEFAULT {
+            self.mark_used(id, None);
+        }
         let is_stored = self.core().retain(id, retention);
         // The new retention must also reach the copies on other nodes, including a copy that is being made right now.
         self.core().mark_unshared(id);
@@ -330,7 +357,7 @@ impl Store {
     }
 
     /// Marks a block as no longer needed: it is evicted before all others of its priority. Any later use cancels this.
-    /// Returns false if no tier holds the block.
+    /// A priority above the default ends for good. Returns false if no tier holds the block.
     pub fn demote(&self, id: &BlockId) -> bool {
         let now = Tick::from_us(self.core().clock.now_us());
         self.core().demote(id, now)

@@ -7,10 +7,10 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{BlockId, Generation, NamespaceId, Priority, v1};
+use hearth_proto::{BlockId, Generation, NamespaceId, Priority, TraceParent, v1};
 
 use super::{Store, put};
-use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, Segment, Tick};
+use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueueKind, Tick};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica, SHARDS};
 use crate::sync::Clock;
 use crate::tiers::Core;
@@ -22,6 +22,8 @@ use crate::tiers::victims::{HostCandidates, NvmeCandidates};
 /// limited because the cause may end, such as a full file system.
 const FULL_US: u64 = 60_000_000;
 const _: () = assert!(FULL_US <= Clock::OPENED_US, "a tier without evictions does not count as full");
+/// Share of the arena that unwritten blocks may take before the disks count as behind.
+const PENDING_PERCENT_MAX: u64 = 75;
 
 /// The space of the last tier, and its puts and evictions since the store opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +43,8 @@ pub struct LastTier {
     pub evicted_idle_ms: u64,
     /// Whether the rest of the write budget is reserved for the puts of this node's clients.
     pub is_over_budget: bool,
+    /// Whether the disks hang, or are so far behind that further puts would soon evict unwritten blocks from memory.
+    pub is_behind: bool,
     /// Whether blocks wait in memory for the write budget.
     pub has_deferred_writes: bool,
 }
@@ -74,7 +78,7 @@ impl RankedBlock {
             is_pinned: entry.is_pinned(),
             generation: entry.generation(),
             used_at: entry.used_at,
-            is_demoted: entry.last_use().segment == Segment::Demoted,
+            is_demoted: entry.last_use().queue == QueueKind::Demoted,
             retention: entry.retention(),
         }
     }
@@ -122,6 +126,7 @@ impl Store {
         let now_us = core.clock.now_us();
 
         let mut is_over_budget = false;
+        let mut is_behind = false;
         let mut has_deferred_writes = false;
         let mut capacity_bytes = core.arena.len_bytes();
         let mut waiting_bytes = 0;
@@ -131,6 +136,8 @@ impl Store {
             let in_flight_bytes = nvme.write_queue.lock().in_flight_bytes();
             let pending_bytes = nvme.pending_writes.lock().record_bytes();
             waiting_bytes = pending_bytes.saturating_sub(in_flight_bytes);
+            is_behind =
+                pending_bytes > core.arena.len_bytes() / 100 * PENDING_PERCENT_MAX || self.is_disk_hung();
             if let Some(budget) = &mut *nvme.budget.lock() {
                 has_deferred_writes = budget.deferred_count() > 0;
                 is_over_budget = has_deferred_writes || budget.is_low(now_us);
@@ -153,6 +160,7 @@ impl Store {
             evictions: counters.evictions_for_space.value(),
             evicted_idle_ms: counters.evicted_idle_ms.value(),
             is_over_budget,
+            is_behind,
             has_deferred_writes,
         }
     }
@@ -262,12 +270,12 @@ impl Store {
         });
     }
 
-    /// Counts a use of a block without reading it. Returns false if no tier holds the block.
-    pub fn mark_used(&self, id: &BlockId) -> bool {
+    /// Counts a use of a block by `request`, without reading it. Returns false if no tier holds the block.
+    pub fn mark_used(&self, id: &BlockId, request: Option<TraceParent>) -> bool {
         let now_us = self.core().clock.now_us();
         let mut shard = self.core().index.shard(id);
         let Some(handle) = shard.find(id) else { return false };
-        self.core().record_use(&mut shard, handle, now_us);
+        self.core().record_use(&mut shard, handle, request, now_us);
         true
     }
 
@@ -281,8 +289,9 @@ impl Store {
         match source {
             v1::RankSource::Copy => {
                 core.merge_age(id, rank);
+                let is_stored = core.merge_last_use(id, rank);
                 core.merge_retention(id, rank);
-                core.merge_last_use(id, rank)
+                is_stored
             }
             v1::RankSource::Lookup => {
                 core.mark_unshared(id);

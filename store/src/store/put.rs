@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, Generation, Priority, Retention, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, Generation, Priority, Retention, TraceParent, v1};
 use tokio::sync::oneshot;
 
 use super::get::verify_recovered;
 use crate::arena::{HostBlock, SlotMut};
 use crate::error::PutError;
-use crate::eviction::{BlockRetention, QueuePosition, Segment, is_worth_writing};
+use crate::eviction::{BlockRetention, QueueKind, QueuePosition, is_worth_writing};
 use crate::index::{BlockVersion, DurabilityResult, IndexEntry, LocalTier, NewBlock, NvmeReplica, Shard};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::Codec;
@@ -30,8 +30,8 @@ pub struct PutMeta {
 /// Why a block is put. It determines the tiers of a new block and its place in their eviction order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PutOrigin {
-    /// A client has computed the block. The put counts as a use.
-    Client,
+    /// A client has computed the block. The put counts as a use by the request with this trace.
+    Client(Option<TraceParent>),
     /// Another node sends a copy, which keeps the rank that it has there (INV-RANK).
     Copy(CopyPurpose, v1::BlockRank),
 }
@@ -109,19 +109,15 @@ struct PutRequest {
 }
 
 impl PutRequest {
-    /// Returns the position at which the new block enters the eviction queues of `tier`. A client's put is recorded with
-    /// the tier's eviction policy, which chooses the position. A copy keeps the rank that it has on the other node.
-    fn queue_position(&self, core: &Core, tier: LocalTier) -> QueuePosition {
-        match &self.origin {
-            PutOrigin::Client => core.admit(&self.id, self.retention.packed_depth(), tier, self.now_us),
-            PutOrigin::Copy(_, rank) => {
-                let position = QueuePosition::from_rank(rank, self.now_us);
-                if tier == LocalTier::Host && self.ack == AckLevel::Durable {
-                    // A durable copy is in the arena only until it is on NVMe.
-                    return QueuePosition { segment: Segment::Demoted, ..position };
-                }
-                position
+    /// Returns the position at which the new block enters the eviction queues. A copy keeps the rank that it has on the
+    /// other node.
+    fn queue_position(&self, core: &Core) -> QueuePosition {
+        match self.origin {
+            PutOrigin::Client(request) => {
+                let queued_at = core.time_of_use(self.id.namespace, request, self.now_us);
+                QueuePosition { queue: QueueKind::Normal, queued_at }
             }
+            PutOrigin::Copy(_, rank) => QueuePosition::from_rank(&rank, self.now_us),
         }
     }
 
@@ -300,13 +296,13 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     }
 
     let write_time = request.schedule_write(core);
-    let host_position = request.queue_position(core, LocalTier::Host);
-    block.set_queue_position(host_position);
-    // The index entry has the position in the last tier that the block enters.
-    let queue_position = match write_time {
-        WriteTime::Now | WriteTime::Later => request.queue_position(core, LocalTier::Nvme),
-        WriteTime::Never => host_position,
-    };
+    let queue_position = request.queue_position(core);
+    if request.ack == AckLevel::Durable && matches!(request.origin, PutOrigin::Copy(..)) {
+        // A durable copy is in the arena only until it is on NVMe.
+        block.set_queue_position(QueuePosition { queue: QueueKind::Demoted, ..queue_position });
+    } else {
+        block.set_queue_position(queue_position);
+    }
     let handle = shard.insert(&NewBlock {
         id: request.id,
         generation: block.generation(),
@@ -315,10 +311,10 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         nvme: if write_time == WriteTime::Now { NvmeReplica::Pending } else { NvmeReplica::Absent },
         retention: request.retention,
         created_us: match &request.origin {
-            PutOrigin::Client => request.now_us,
+            PutOrigin::Client(_) => request.now_us,
             PutOrigin::Copy(_, rank) => rank.created_us(request.now_us),
         },
-        used_at: host_position.queued_at,
+        used_at: queue_position.queued_at,
         queue_position,
         verified: true,
     });
@@ -453,8 +449,8 @@ impl Shard {
             return Err(PutError::Conflict { stored: entry.crc32(), offered: offered_crc32 });
         }
 
-        if request.origin == PutOrigin::Client {
-            core.record_use(self, handle, request.now_us);
+        if let PutOrigin::Client(trace) = request.origin {
+            core.record_use(self, handle, trace, request.now_us);
         }
 
         let entry = self.entry_mut(handle);

@@ -1,7 +1,7 @@
 //! Evicts blocks of a tier until a record fits, and enforces the quotas of namespaces.
 //!
 //! Each namespace has eviction queues of its own, and the least valuable of their first blocks is evicted. If a namespace
-//! exceeds its quota, its blocks are evicted first.
+//! exceeds its quota, its blocks are evicted first. Raised priorities have a budget, so that they cannot take a whole tier.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -11,20 +11,29 @@ use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
 use crate::eviction::{
-    BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, LirsPolicy, QueuedBlock, Tick,
+    BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, PriorityLevel, QueueKind,
+    QueuePosition, QueuedBlock, Tick,
 };
 use crate::index::LockMode;
 
 /// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
 /// limit bounds how long other calls wait: evicting a block takes about a microsecond.
 const EVICTIONS_MAX: usize = 1_024;
+/// Blocks with a raised priority may take 1/N of a tier, and of a quota that is used up, where N is this value.
+const RAISED_DIVISOR: u64 = 2;
 /// Maximum number of blocks that one preview visits: the longest chain.
 const PREVIEWED_MAX: usize = hearth_proto::limits::CHAIN_BLOCKS_MAX;
 
 /// The blocks of a tier, for the evictor.
 pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
-    /// The eviction policy of the tier.
-    fn policy(&self) -> &LirsPolicy;
+    /// The size of the tier.
+    fn capacity_bytes(&self) -> u64;
+
+    /// Updates the priority of a block that is in no queue, after the time at which its retention was to end.
+    fn refresh_priority(&self, block: EntryHandle);
+
+    /// Gives the default priority to a block with a raised one that is in no queue.
+    fn end_raised_priority(&self, block: EntryHandle);
 
     /// The value of a block; `None` if the block cannot be evicted now, or if `mode` forbids waiting for its shard.
     fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue>;
@@ -48,6 +57,8 @@ pub(crate) struct Evictor {
 struct EvictableNamespace {
     queues: EvictionQueues<EntryHandle>,
     charged_bytes: u64,
+    /// The part of `charged_bytes` with a priority above the default.
+    raised_bytes: u64,
     /// `None` is unlimited.
     quota_bytes: Option<u64>,
     front: Front,
@@ -70,13 +81,58 @@ impl EvictableNamespace {
         self.quota_bytes.is_some_and(|quota_bytes| self.charged_bytes > quota_bytes)
     }
 
-    /// Ends the retentions of this namespace that have expired. Forgets the remembered value of the next victim if that
-    /// victim may have changed.
+    fn insert(&mut self, block: EntryHandle, queued: &QueuedBlock) {
+        self.front = Front::Unknown;
+        self.charged_bytes += u64::from(queued.charged_bytes);
+        if queued.priority.level.is_raised() {
+            self.raised_bytes += u64::from(queued.charged_bytes);
+        }
+        self.queues.insert(block, queued.priority, queued.queue_position, queued.depth);
+    }
+
+    fn remove(&mut self, block: EntryHandle, queued: &QueuedBlock) {
+        self.front = Front::Unknown;
+        self.charged_bytes -= u64::from(queued.charged_bytes);
+        if queued.priority.level.is_raised() {
+            self.raised_bytes -= u64::from(queued.charged_bytes);
+        }
+        self.queues.remove(block, queued.priority, queued.queue_position);
+    }
+
+    /// Ends the retentions of this namespace that have expired. Their blocks get the default priority. A block that
+    /// already had the default priority is demoted, because it is no longer needed.
     fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
-        let has_any_expired = self.queues.expire(now_us, blocks);
+        while let Some(block) = self.queues.next_expired(now_us) {
+            let before = blocks.queued(block);
+            self.remove(block, &before);
+            // If a use has renewed the retention, the block returns with its later end.
+            blocks.refresh_priority(block);
+            if before.priority.level == PriorityLevel::DEFAULT {
+                let queued_at = blocks.state(block).used_at;
+                blocks.set_queue_position(block, QueuePosition { queue: QueueKind::Demoted, queued_at });
+            }
+            self.insert(block, &blocks.queued(block));
+        }
         // Blocks that were busy may be free by now.
-        if has_any_expired || self.front == Front::Busy {
+        if self.front == Front::Busy {
             self.front = Front::Unknown;
+        }
+    }
+
+    /// Ends the raised priorities of the least valuable blocks until the others fit into `budget_bytes`, but at most
+    /// [`EVICTIONS_MAX`] of them.
+    fn limit_raised(&mut self, budget_bytes: u64, now_us: u64, blocks: &impl EvictableBlocks) {
+        let lowest_raised = PriorityLevel::DEFAULT.next();
+        for _ in 0..EVICTIONS_MAX {
+            if self.raised_bytes <= budget_bytes {
+                return;
+            }
+            let Some(block) = self.queues.next_from(lowest_raised, Tick::from_us(now_us), blocks) else {
+                return;
+            };
+            self.remove(block, &blocks.queued(block));
+            blocks.end_raised_priority(block);
+            self.insert(block, &blocks.queued(block));
         }
     }
 }
@@ -84,19 +140,14 @@ impl EvictableNamespace {
 impl Evictor {
     /// Adds a block to the eviction queues of its namespace, and charges its bytes to the namespace's quota.
     pub(crate) fn insert(&mut self, block: EntryHandle, queued: &QueuedBlock) {
-        let namespace = self.namespaces.entry(queued.namespace).or_default();
-        namespace.front = Front::Unknown;
-        namespace.charged_bytes += u64::from(queued.charged_bytes);
-        namespace.queues.insert(block, queued.priority, queued.queue_position, queued.depth);
+        self.namespaces.entry(queued.namespace).or_default().insert(block, queued);
     }
 
     /// Removes a block from the eviction queues and from the quota of its namespace. `queued` must describe the block as
     /// it is queued now.
     pub(crate) fn remove(&mut self, block: EntryHandle, queued: &QueuedBlock) {
         let namespace = self.namespaces.get_mut(&queued.namespace).expect("a queued block has a namespace");
-        namespace.front = Front::Unknown;
-        namespace.charged_bytes -= u64::from(queued.charged_bytes);
-        namespace.queues.remove(block, queued.priority, queued.queue_position);
+        namespace.remove(block, queued);
         if namespace.charged_bytes == 0 && namespace.quota_bytes.is_none() {
             self.namespaces.remove(&queued.namespace);
         }
@@ -116,6 +167,15 @@ impl Evictor {
     /// Evicts blocks of the namespaces that exceed their quotas. Returns true if it stopped after [`EVICTIONS_MAX`]
     /// blocks, so that the caller should call it again.
     pub(crate) fn enforce_quotas(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> bool {
+        for namespace in self.namespaces.values_mut() {
+            if let Some(quota_bytes) = namespace.quota_bytes
+                && namespace.exceeds_quota()
+            {
+                namespace.expire(now_us, blocks);
+                namespace.limit_raised(quota_bytes / RAISED_DIVISOR, now_us, blocks);
+            }
+        }
+
         for _ in 0..EVICTIONS_MAX {
             let Some(victim) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) else {
                 return false;
@@ -138,7 +198,6 @@ impl Evictor {
     }
 
     /// Compares the next victims of the namespaces for which `is_included` is true, and returns the least valuable one.
-    /// Also reports the oldest protected block of the chosen namespace to the eviction policy.
     ///
     /// Each namespace remembers the value of its next victim, so only the queues of the namespace with the lowest
     /// remembered value are read. A remembered value is a lower bound, because a use only makes a block more valuable,
@@ -163,12 +222,10 @@ impl Evictor {
             };
             let front = Front::Value(value);
             namespace.front = front;
-            let oldest_protected = namespace.queues.oldest_protected();
 
             // The real value may exceed its lower bound, so that another namespace is the lowest now.
             let mut included = self.namespaces.values().filter(|namespace| is_included(namespace));
             if included.all(|other| front <= other.front) {
-                blocks.policy().set_oldest_protected(oldest_protected);
                 return victim;
             }
         }
@@ -183,7 +240,7 @@ impl Evictor {
         mut visit: impl FnMut(EntryHandle) -> ControlFlow<()>,
     ) {
         self.expire(now_us, blocks);
-        // The order depends on the lengths of the queues and on the quotas, so the blocks leave the queues for a moment.
+        // The order depends on the quotas, so the blocks leave the queues for a moment.
         let mut taken = Vec::new();
         while taken.len() < PREVIEWED_MAX {
             let Some(next) = self.next(now_us, blocks) else { break };
@@ -197,9 +254,6 @@ impl Evictor {
         for (block, queued) in taken.iter().rev() {
             self.insert(*block, queued);
         }
-
-        // The searches above have advanced the policy's oldest protected block. One more search restores the true one.
-        self.next(now_us, blocks);
     }
 
     /// The bytes with which the blocks of a namespace count for its quota.
@@ -219,10 +273,20 @@ impl Evictor {
         namespace.queues.next(Tick::from_us(now_us), blocks)
     }
 
-    /// Ends the retentions whose time is over.
+    /// Ends the retentions whose time is over, and those beyond the budget for raised priorities.
     fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
+        let mut raised_bytes = Vec::new();
         for namespace in self.namespaces.values_mut() {
             namespace.expire(now_us, blocks);
+            if namespace.raised_bytes > 0 {
+                raised_bytes.push(namespace.raised_bytes);
+            }
+        }
+
+        if let Some(share_bytes) = fair_share(raised_bytes, blocks.capacity_bytes() / RAISED_DIVISOR) {
+            for namespace in self.namespaces.values_mut() {
+                namespace.limit_raised(share_bytes, now_us, blocks);
+            }
         }
     }
 
@@ -305,4 +369,18 @@ impl Evictor {
         }
         true
     }
+}
+
+/// Returns the highest limit for each of the `demands` with which all fit into `budget`; `None` if they fit without one.
+/// A namespace below an equal share thus loses nothing to the others (max-min fairness, INV-TENANT).
+fn fair_share(mut demands: Vec<u64>, mut budget: u64) -> Option<u64> {
+    demands.sort_unstable();
+    for (index, &demand) in demands.iter().enumerate() {
+        let share = budget / (demands.len() - index) as u64;
+        if demand > share {
+            return Some(share);
+        }
+        budget -= demand;
+    }
+    None
 }

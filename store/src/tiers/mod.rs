@@ -24,15 +24,15 @@ use std::sync::{Arc, OnceLock};
 
 use deltas::DeltaQueue;
 use evictor::Evictor;
-use hearth_proto::{BlockDelta, BlockId, Generation, RemoteDurability};
+use hearth_proto::{BlockDelta, BlockId, Generation, NamespaceId, RemoteDurability, TraceParent};
 pub(crate) use nvme::{GenerationAllocator, NvmeTier};
 use parking_lot::Mutex;
 use pins::Pins;
 use stats::StoreCounters;
 
 use crate::arena::Arena;
-use crate::eviction::{ChainLink, EntryHandle, LirsPolicy, QueuePosition, Tick};
-use crate::index::{Index, LocalTier, NvmeReplica, Shard};
+use crate::eviction::{EntryHandle, RecentRequests, Tick};
+use crate::index::{Index, LocalTier, Shard};
 use crate::sync::Clock;
 
 /// How an operator returns failed extents to service.
@@ -45,8 +45,9 @@ pub(crate) struct Core {
     /// Blocks that may be evicted from the arena. Those that wait to be written are added when nothing else can be evicted.
     pub(crate) host_evictor: Mutex<Evictor>,
     pub(crate) index: Index,
-    /// The eviction policy of each tier.
-    pub(crate) policies: TierPolicies,
+    pub(crate) requests: RecentRequests,
+    /// The last use of the latest block that the arena has evicted for its age. The arena holds blocks with later uses.
+    pub(crate) arena_victim_used_us: AtomicU64,
     pub(crate) pins: Mutex<Pins>,
     /// Parts of segments that have left the store, and whose other parts are not demoted yet.
     pub(crate) lost_parts: Mutex<Vec<BlockId>>,
@@ -62,21 +63,6 @@ pub(crate) struct Core {
     pub(crate) closed: AtomicBool,
 }
 
-/// The eviction policies of the arena and of NVMe.
-pub(crate) struct TierPolicies {
-    pub(crate) host: LirsPolicy,
-    pub(crate) nvme: LirsPolicy,
-}
-
-impl TierPolicies {
-    pub(crate) fn of(&self, tier: LocalTier) -> &LirsPolicy {
-        match tier {
-            LocalTier::Host => &self.host,
-            LocalTier::Nvme => &self.nvme,
-        }
-    }
-}
-
 /// Information about replicas on other nodes.
 pub trait RemoteReplicas: Send + Sync {
     /// Whether another node is known to have a replica of a block that is as durable as one here. Must not block.
@@ -88,7 +74,7 @@ impl Core {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Records that `tier` has gained a replica: updates the counters and the eviction policy, and queues a delta for the
+    /// Records that `tier` has gained a replica: updates the counters, and queues a delta for the
     /// store's caller. The caller holds the lock of the block's shard, which keeps the deltas of a block in order.
     pub(crate) fn report_addition(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
         match tier {
@@ -98,11 +84,10 @@ impl Core {
                 self.counters.nvme_payload_bytes.add(u64::from(payload_len));
             }
         }
-        self.policies.of(tier).record_insertion(self.index.hash(id));
         self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: true, payload_len });
     }
 
-    /// Records that `tier` has lost a replica: updates the counters and the eviction policy, and queues a delta for the
+    /// Records that `tier` has lost a replica: updates the counters, and queues a delta for the
     /// store's caller. The caller holds the lock of the block's shard, which keeps the deltas of a block in order.
     pub(crate) fn report_removal(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
         match tier {
@@ -112,29 +97,25 @@ impl Core {
                 self.counters.nvme_payload_bytes.subtract(u64::from(payload_len));
             }
         }
-        self.policies.of(tier).record_removal(self.index.hash(id));
         self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: false, payload_len });
     }
 
-    /// Reports a use of a block to the eviction policy of each tier that holds it, and advances the block's time of last
-    /// use. The eviction queues are not touched; they catch up when space is needed.
-    pub(crate) fn record_use(&self, shard: &mut Shard, handle: EntryHandle, now_us: u64) {
-        let host_position = shard.host(handle).map(|host| host.queue_position());
-        let entry = shard.entry_mut(handle);
-        let hash = self.index.hash(&entry.id());
-        let link = entry.chain_link();
-        let now = Tick::from_us(now_us);
+    /// The tier from which an evicted block leaves the store.
+    pub(crate) fn last_tier(&self) -> LocalTier {
+        if self.nvme.is_some() { LocalTier::Nvme } else { LocalTier::Host }
+    }
 
+    /// Records that `request` uses a block. The eviction queues are not touched; they catch up when space is needed.
+    pub(crate) fn record_use(
+        &self,
+        shard: &mut Shard,
+        handle: EntryHandle,
+        request: Option<TraceParent>,
+        now_us: u64,
+    ) {
+        let entry = shard.entry_mut(handle);
         let previous_use = entry.used_at;
-        if let Some(position) = host_position {
-            let used_at = self.policies.host.record_use(hash, link, entry.depth(), position, now);
-            entry.used_at = entry.used_at.max(used_at);
-        }
-        if entry.nvme() != NvmeReplica::Absent {
-            let position = entry.queue_position();
-            let used_at = self.policies.nvme.record_use(hash, link, entry.depth(), position, now);
-            entry.used_at = entry.used_at.max(used_at);
-        }
+        entry.record_use(self.time_of_use(entry.id().namespace, request, now_us), now_us);
 
         // The time of last use is part of the block's eviction rank. A changed rank is later saved to the index on disk
         // and sent to the copies on other nodes.
@@ -143,10 +124,18 @@ impl Core {
         }
     }
 
-    /// Records a new block with the policy of a tier, and returns the position at which it enters the eviction queues.
-    pub(crate) fn admit(&self, id: &BlockId, depth: u16, tier: LocalTier, now_us: u64) -> QueuePosition {
-        let link = ChainLink::by_position(id.namespace.0, depth);
-        self.policies.of(tier).record_put(self.index.hash(id), link, depth, Tick::from_us(now_us))
+    /// Returns the time at which a block counts as used: the start of its request, or now if there is no request.
+    pub(crate) fn time_of_use(
+        &self,
+        namespace: NamespaceId,
+        request: Option<TraceParent>,
+        now_us: u64,
+    ) -> Tick {
+        let now = Tick::from_us(now_us);
+        match request {
+            Some(request) => self.requests.start_of(self.index.hash_request(namespace, &request), now),
+            None => now,
+        }
     }
 
     /// Takes the generation for a new put. Returns `None` if the generations that the index on disk has reserved are used

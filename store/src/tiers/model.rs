@@ -1,9 +1,9 @@
 //! A model of one tier without bytes, to measure eviction policies with records of one size.
 //!
-//! The code of the store decides what is evicted: the evictor with its queues, the policy and the space map. The model
+//! The code of the store decides what is evicted: the evictor with its queues, and the space map. The model
 //! omits what does not affect these decisions: bytes, threads, a second tier, leases and other nodes.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Ref, RefCell, RefMut};
 use std::num::NonZeroU32;
 
 use hearth_proto::limits::SECTOR_BYTES;
@@ -11,10 +11,9 @@ use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Retention};
 use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
-use crate::eviction::lirs::Segment;
 use crate::eviction::{
-    BlockRetention, BlockValue, CandidateState, ChainLink, EntryHandle, EvictionCandidates, EvictionGoal,
-    LirsPolicy, PriorityLevel, QueuePosition, QueuedBlock, Tick,
+    BlockRetention, BlockValue, CandidateState, EntryHandle, EvictionCandidates, EvictionGoal, QueueKind,
+    QueuePosition, QueuedBlock, Tick,
 };
 use crate::index::{IndexEntry, LocalTier, LockMode, NewBlock, NvmeReplica};
 use crate::sync::Clock;
@@ -32,7 +31,7 @@ const SECTORS: u32 = 1;
 pub struct TierModel {
     evictor: Evictor,
     space: Mutex<SpaceMap>,
-    policy: LirsPolicy,
+    capacity_bytes: u64,
     entries: RefCell<Vec<Option<IndexEntry>>>,
     evictions: u64,
 }
@@ -40,7 +39,8 @@ pub struct TierModel {
 /// The blocks of the model, for the evictor.
 struct ModelTier<'a> {
     space: &'a Mutex<SpaceMap>,
-    policy: &'a LirsPolicy,
+    capacity_bytes: u64,
+    now_us: u64,
     entries: &'a RefCell<Vec<Option<IndexEntry>>>,
 }
 
@@ -53,7 +53,7 @@ impl TierModel {
         Self {
             evictor: Evictor::default(),
             space: Mutex::new(space),
-            policy: LirsPolicy::new(capacity as usize),
+            capacity_bytes: u64::from(capacity) * SECTOR_BYTES as u64,
             entries: RefCell::default(),
             evictions: 0,
         }
@@ -88,9 +88,7 @@ impl TierModel {
         let sector = self.allocate(now_us);
 
         let retention = BlockRetention::new(retention, depth, now_us);
-        let packed_depth = retention.packed_depth();
-        let link = ChainLink::by_position(0, packed_depth);
-        let queue_position = self.policy.record_put(hash(block), link, packed_depth, Tick::from_us(now_us));
+        let queue_position = QueuePosition { queue: QueueKind::Normal, queued_at: Tick::from_us(now_us) };
         let mut entry = IndexEntry::new(&NewBlock {
             id: BlockId { namespace: NamespaceId(0), key: BlockKey([0; 32]) },
             generation: Generation(0),
@@ -104,9 +102,8 @@ impl TierModel {
             verified: true,
         });
 
-        entry.refresh_priority(LocalTier::Nvme, now_us);
+        entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, now_us);
         self.evictor.insert(EntryHandle::from_bits(block), &entry.queued(LocalTier::Nvme, queue_position));
-        self.policy.record_insertion(hash(block));
         self.space.lock().set_owner(sector, Some(block));
 
         let mut entries = self.entries.borrow_mut();
@@ -118,7 +115,12 @@ impl TierModel {
 
     /// Allocates the record of a new block, after an eviction if the tier is full. Returns its sector.
     fn allocate(&mut self, now_us: u64) -> u64 {
-        let tier = ModelTier { space: &self.space, policy: &self.policy, entries: &self.entries };
+        let tier = ModelTier {
+            space: &self.space,
+            capacity_bytes: self.capacity_bytes,
+            now_us,
+            entries: &self.entries,
+        };
         if !self.space.lock().has_space(SECTORS) {
             let is_freed = self.evictor.free_space(&self.space, SECTORS, now_us, &tier);
             assert!(is_freed, "no block here is in use");
@@ -130,10 +132,8 @@ impl TierModel {
     /// Records a use of a block, if it is in the tier.
     pub fn used(&mut self, block: u32, now_us: u64) {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
-        let now = Tick::from_us(Clock::OPENED_US + now_us);
-        let position = entry.queue_position();
-        let used_at = self.policy.record_use(hash(block), entry.chain_link(), entry.depth(), position, now);
-        entry.used_at = entry.used_at.max(used_at);
+        let now_us = Clock::OPENED_US + now_us;
+        entry.record_use(Tick::from_us(now_us), now_us);
     }
 
     /// Changes the retention of a block and requeues it under its new priority. Does nothing if the block is not in the
@@ -146,7 +146,7 @@ impl TierModel {
 
         self.evictor.remove(handle, &entry.queued(LocalTier::Nvme, position));
         entry.set_retention(&BlockRetention::new(retention, entry.depth().into(), now_us));
-        entry.refresh_priority(LocalTier::Nvme, now_us);
+        entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, now_us);
         self.evictor.insert(handle, &entry.queued(LocalTier::Nvme, position));
     }
 
@@ -155,22 +155,21 @@ impl TierModel {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
         let handle = EntryHandle::from_bits(block);
         self.evictor.remove(handle, &entry.queued(LocalTier::Nvme, entry.queue_position()));
-        let demoted = QueuePosition { segment: Segment::Demoted, queued_at: entry.used_at };
+        let demoted = QueuePosition { queue: QueueKind::Demoted, queued_at: entry.used_at };
         entry.set_queue_position(demoted);
+        entry.end_raised_priority();
         self.evictor.insert(handle, &entry.queued(LocalTier::Nvme, demoted));
-        self.policy.record_demotion(hash(block));
     }
 }
 
-/// A hash of a block's number (splitmix64), in place of the hash of its key.
-fn hash(block: u32) -> u64 {
-    let word = (u64::from(block) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ word >> 31
-}
-
 impl ModelTier<'_> {
+    fn entry_mut(&self, block: EntryHandle) -> RefMut<'_, IndexEntry> {
+        let index = block.to_bits() as usize;
+        RefMut::map(self.entries.borrow_mut(), |entries| {
+            entries[index].as_mut().expect("a candidate is in the tier")
+        })
+    }
+
     fn entry(&self, block: EntryHandle) -> Ref<'_, IndexEntry> {
         let index = block.to_bits() as usize;
         Ref::map(self.entries.borrow(), |entries| {
@@ -186,23 +185,21 @@ impl EvictionCandidates<EntryHandle> for ModelTier<'_> {
     }
 
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
-        let mut entries = self.entries.borrow_mut();
-        let entry = entries[block.to_bits() as usize].as_mut();
-        entry.expect("a candidate is in the tier").set_queue_position(queue_position);
-    }
-
-    fn expire(&self, block: EntryHandle) -> PriorityLevel {
-        let mut entries = self.entries.borrow_mut();
-        let entry = entries[block.to_bits() as usize].as_mut().expect("a candidate is in the tier");
-        let previous_level = entry.effective_priority(LocalTier::Nvme).level;
-        entry.expire(LocalTier::Nvme);
-        previous_level
+        self.entry_mut(block).set_queue_position(queue_position);
     }
 }
 
 impl EvictableBlocks for ModelTier<'_> {
-    fn policy(&self) -> &LirsPolicy {
-        self.policy
+    fn capacity_bytes(&self) -> u64 {
+        self.capacity_bytes
+    }
+
+    fn refresh_priority(&self, block: EntryHandle) {
+        self.entry_mut(block).refresh_priority(LocalTier::Nvme, LocalTier::Nvme, self.now_us);
+    }
+
+    fn end_raised_priority(&self, block: EntryHandle) {
+        self.entry_mut(block).end_raised_priority();
     }
 
     fn value(&self, block: EntryHandle, _mode: LockMode) -> Option<BlockValue> {
@@ -219,7 +216,6 @@ impl EvictableBlocks for ModelTier<'_> {
         let taken = self.entries.borrow_mut()[block.to_bits() as usize].take();
         let entry = taken.expect("a candidate is in the tier");
         evictor.remove(block, &entry.queued(LocalTier::Nvme, entry.queue_position()));
-        self.policy.record_removal(hash(block.to_bits()));
         let NvmeReplica::Stored(sector) = entry.nvme() else { unreachable!("every block here has a record") };
         self.space.lock().release(sector);
         true

@@ -12,7 +12,9 @@ use super::victims::{HostCandidates, NvmeCandidates};
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
 use crate::error::PutError;
-use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueuePosition, QueuedBlock, Segment, Tick};
+use crate::eviction::{
+    BlockRetention, EntryHandle, EvictionGoal, QueueKind, QueuePosition, QueuedBlock, Tick,
+};
 use crate::index::{
     BlockVersion, DurabilityResult, EvictionReason, IndexEntry, LocalTier, NvmeReplica, Shard,
 };
@@ -62,7 +64,7 @@ impl Core {
         }
 
         let entry = shard.entry_mut(handle);
-        entry.refresh_priority(LocalTier::Host, self.clock.now_us());
+        entry.refresh_priority(LocalTier::Host, self.last_tier(), self.clock.now_us());
         evictor.insert(handle, &entry.queued(LocalTier::Host, block.queue_position()));
         self.arena.space().lock().set_owner(block.slot().sector(), Some(handle.to_bits()));
         drop(shard);
@@ -238,7 +240,7 @@ impl Core {
     ) {
         let entry = shard.entry_mut(handle);
         let NvmeReplica::Stored(sector) = entry.nvme() else { return };
-        entry.refresh_priority(LocalTier::Nvme, self.clock.now_us());
+        entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, self.clock.now_us());
         evictor.insert(handle, &entry.queued(LocalTier::Nvme, entry.queue_position()));
         nvme.space.lock().set_owner(sector, Some(handle.to_bits()));
     }
@@ -298,8 +300,8 @@ impl Core {
         self.arena.notify_waiters();
     }
 
-    /// Scales the quotas of the NVMe tier down to the size of the arena. Without quotas there, a namespace with a high
-    /// priority would displace all others from the arena.
+    /// Scales the quotas of the NVMe tier down to the size of the arena. Without quotas there, a busy
+    /// namespace would displace all others from the arena.
     fn scale_quotas_to_arena(
         &self,
         nvme: &NvmeTier,
@@ -315,20 +317,18 @@ impl Core {
         host_quotas
     }
 
-    /// Marks a block as no longer needed, so that each tier evicts it before the other blocks of its priority. A use
-    /// later than `at` cancels the demotion. Returns false if no tier holds the block.
+    /// Marks a block as no longer needed, so that each tier evicts it before the other blocks of its priority. A raised
+    /// priority ends. A use later than `at` cancels the demotion, but does not restore the priority.
+    /// Returns false if no tier holds the block.
     pub(crate) fn demote(&self, id: &BlockId, at: Tick) -> bool {
-        let hash = self.index.hash(id);
-        self.policies.host.record_demotion(hash);
-        self.policies.nvme.record_demotion(hash);
-
         let changed = self.requeue(id, |entry, host| {
             // Uses on other nodes arrive late. Those from before the demotion must not cancel it.
-            let demoted = QueuePosition { segment: Segment::Demoted, queued_at: entry.used_at.max(at) };
+            let demoted = QueuePosition { queue: QueueKind::Demoted, queued_at: entry.used_at.max(at) };
             if let Some(host) = host {
                 host.set_queue_position(demoted);
             }
             entry.set_queue_position(demoted);
+            entry.end_raised_priority();
             true
         });
 
@@ -359,17 +359,15 @@ impl Core {
         if remote.queued_at <= shard.entry(handle).last_use().queued_at {
             return true;
         }
-        match remote.segment {
-            Segment::Protected => {
-                shard.entry_mut(handle).used_at = remote.queued_at;
+        match remote.queue {
+            QueueKind::Normal => {
+                shard.entry_mut(handle).advance_use(remote.queued_at, self.clock.now_us());
                 shard.unsaved_ranks.insert(handle);
             }
-            Segment::Demoted => {
+            QueueKind::Demoted => {
                 drop(shard);
                 self.demote(id, remote.queued_at);
             }
-            // The other copy has not been used since its put.
-            Segment::Probation => {}
         }
         true
     }
@@ -385,10 +383,15 @@ impl Core {
     }
 
     /// Adopts the retention that `rank` reports for a copy on another node, if it has a higher priority than the block
-    /// has here, or an equal priority for a longer time.
+    /// has here, or an equal priority for a longer time. Call [`Core::merge_last_use`] first.
     pub(crate) fn merge_retention(&self, id: &BlockId, rank: &BlockRank) {
-        let stored = self.index.shard(id).get(id).map(IndexEntry::retention);
-        if stored.is_some_and(|stored| stored.is_weaker_than(rank.retention(), self.clock.now_us())) {
+        let shard = self.index.shard(id);
+        let Some(entry) = shard.get(id) else { return };
+        // A rank that was sent before a demotion must not restore the priority.
+        let is_demoted = entry.last_use().queue == QueueKind::Demoted;
+        let is_weaker = entry.retention().is_weaker_than(rank.retention(), self.clock.now_us());
+        drop(shard);
+        if is_weaker && !is_demoted {
             self.retain(id, rank.retention());
         }
     }
@@ -484,8 +487,8 @@ impl Core {
         if !has_changed {
             return None;
         }
-        entry.refresh_priority(LocalTier::Host, now_us);
-        entry.refresh_priority(LocalTier::Nvme, now_us);
+        entry.refresh_priority(LocalTier::Host, self.last_tier(), now_us);
+        entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, now_us);
         let host_after = queued_in_arena(entry, host.as_deref());
         let nvme_after = entry.queued(LocalTier::Nvme, entry.queue_position());
         let replica = entry.nvme();
@@ -612,7 +615,7 @@ impl Core {
 
         let has_other_parts = id.key.other_parts().next().is_some();
         // The other parts of a demoted part are demoted already, or have been stored again since.
-        let is_demoted = entry.last_use().segment == Segment::Demoted;
+        let is_demoted = entry.last_use().queue == QueueKind::Demoted;
         if has_other_parts && !is_demoted {
             let mut lost_parts = self.lost_parts.lock();
             if lost_parts.len() < LOST_PARTS_MAX {

@@ -70,6 +70,8 @@ pub struct StoreStats {
     pub deferred_blocks: u64,
     /// Blocks that were evicted from memory while they waited for the write budget.
     pub unwritten_blocks: u64,
+    /// Blocks that lost a raised priority early, because their namespace had too many of them.
+    pub retentions_over_budget: u64,
 }
 
 #[derive(Default)]
@@ -114,6 +116,7 @@ pub(crate) struct StoreCounters {
     pub(crate) nvme_dropped_writes: Counter,
     pub(crate) growth_failures: Counter,
     pub(crate) unwritten_blocks: Counter,
+    pub(crate) retentions_over_budget: Counter,
     /// Payload bytes of new blocks, without moved blocks and copies of popular ones.
     pub(crate) client_put_bytes: Counter,
     /// Evictions from the last tier for space.
@@ -179,6 +182,7 @@ impl Core {
             growth_failures: counters.growth_failures.value(),
             deferred_blocks: self.nvme.as_ref().map_or(0, NvmeTier::deferred_blocks),
             unwritten_blocks: counters.unwritten_blocks.value(),
+            retentions_over_budget: counters.retentions_over_budget.value(),
         }
     }
 }

@@ -1,13 +1,14 @@
 //! The blocks of each tier as candidates for eviction.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use hearth_proto::planted_bug;
 
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
 use crate::eviction::{
-    BlockValue, CandidateState, EntryHandle, EvictionCandidates, EvictionGoal, LirsPolicy, PriorityLevel,
+    BlockValue, CandidateState, EntryHandle, EvictionCandidates, EvictionGoal, PriorityLevel, QueueKind,
     QueuePosition, QueuedBlock,
 };
 use crate::index::{EvictionReason, IndexEntry, LocalTier, LockMode, Shard};
@@ -58,15 +59,20 @@ impl EvictionCandidates<EntryHandle> for HostCandidates<'_> {
             shard.entry_mut(block).set_queue_position(queue_position);
         }
     }
-
-    fn expire(&self, block: EntryHandle) -> PriorityLevel {
-        expire(self.core, block, LocalTier::Host)
-    }
 }
 
 impl EvictableBlocks for HostCandidates<'_> {
-    fn policy(&self) -> &LirsPolicy {
-        &self.core.policies.host
+    fn capacity_bytes(&self) -> u64 {
+        self.core.arena.len_bytes()
+    }
+
+    fn refresh_priority(&self, block: EntryHandle) {
+        let mut shard = self.core.index.shard_of(block);
+        shard.entry_mut(block).refresh_priority(LocalTier::Host, self.core.last_tier(), self.now_us);
+    }
+
+    fn end_raised_priority(&self, block: EntryHandle) {
+        end_raised_priority(self.core, block);
     }
 
     fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue> {
@@ -92,7 +98,12 @@ impl EvictableBlocks for HostCandidates<'_> {
             return false;
         }
         let used_at = shard.entry(block).used_at;
+        let level = shard.entry(block).effective_priority(LocalTier::Host).level;
         let Some(host) = core.evict_host(evictor, shard, block, goal, self.now_us) else { return false };
+        let is_ordinary = level == PriorityLevel::DEFAULT && host.queue_position().queue == QueueKind::Normal;
+        if is_ordinary && goal == EvictionGoal::Space {
+            core.arena_victim_used_us.store(used_at.begin_us(), Ordering::Relaxed);
+        }
         if core.nvme.is_none() {
             core.record_eviction(goal, used_at, self.now_us);
         }
@@ -127,15 +138,20 @@ impl EvictionCandidates<EntryHandle> for NvmeCandidates<'_> {
     fn set_queue_position(&self, block: EntryHandle, queue_position: QueuePosition) {
         self.core.index.shard_of(block).entry_mut(block).set_queue_position(queue_position);
     }
-
-    fn expire(&self, block: EntryHandle) -> PriorityLevel {
-        expire(self.core, block, LocalTier::Nvme)
-    }
 }
 
 impl EvictableBlocks for NvmeCandidates<'_> {
-    fn policy(&self) -> &LirsPolicy {
-        &self.core.policies.nvme
+    fn capacity_bytes(&self) -> u64 {
+        self.nvme.volume.capacity_bytes()
+    }
+
+    fn refresh_priority(&self, block: EntryHandle) {
+        let mut shard = self.core.index.shard_of(block);
+        shard.entry_mut(block).refresh_priority(LocalTier::Nvme, self.core.last_tier(), self.now_us);
+    }
+
+    fn end_raised_priority(&self, block: EntryHandle) {
+        end_raised_priority(self.core, block);
     }
 
     fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue> {
@@ -185,11 +201,10 @@ pub(crate) fn block_value(entry: &IndexEntry, tier: LocalTier, queue_position: Q
     BlockValue { level, queue_position: queue_position.after_use(entry.used_at) }
 }
 
-/// Gives a block the default priority in a tier, and returns its previous priority.
-fn expire(core: &Core, block: EntryHandle, tier: LocalTier) -> PriorityLevel {
+/// Ends the raised priority of a block because of the budget, and counts that.
+fn end_raised_priority(core: &Core, block: EntryHandle) {
     let mut shard = core.index.shard_of(block);
-    let entry = shard.entry_mut(block);
-    let previous_level = entry.effective_priority(tier).level;
-    entry.expire(tier);
-    previous_level
+    shard.entry_mut(block).end_raised_priority();
+    shard.unsaved_ranks.insert(block);
+    core.counters.retentions_over_budget.add(1);
 }

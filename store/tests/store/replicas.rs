@@ -225,7 +225,7 @@ async fn a_rank_from_another_copy_applies_only_if_it_is_newer_and_is_not_passed_
         put(&store, n, AckLevel::Host).await;
         tokio::time::sleep(2 * TICK).await;
     }
-    let rank = |idle_ms| v1::BlockRank::new(Retention::default(), v1::EvictionQueue::Protected, idle_ms);
+    let rank = |idle_ms| v1::BlockRank::new(Retention::default(), v1::EvictionQueue::Normal, idle_ms);
     assert!(store.update_rank(&id(1), &rank(0), v1::RankSource::Copy));
     assert!(store.update_rank(&id(3), &rank(u64::MAX), v1::RankSource::Copy));
     assert!(!store.update_rank(&id(4), &rank(0), v1::RankSource::Copy));
@@ -236,7 +236,7 @@ async fn a_rank_from_another_copy_applies_only_if_it_is_newer_and_is_not_passed_
     store.update_rank(&id(3), &rank(TICK.as_millis() as u64), v1::RankSource::Copy);
     assert_eq!(coldest(&store)[0], id(3), "the use was before the demotion");
 
-    store.mark_used(&id(2));
+    store.mark_used(&id(2), None);
     assert_eq!(take_changed_ranks(&store), [id(2)]);
     assert_eq!(take_changed_ranks(&store), []);
 }
@@ -251,7 +251,7 @@ async fn only_a_client_weakens_a_retention() {
         (90, v1::RankSource::Copy, 90),
         (20, v1::RankSource::Retention, 20),
     ] {
-        let rank = v1::BlockRank::new(retention(priority), v1::EvictionQueue::Protected, 0);
+        let rank = v1::BlockRank::new(retention(priority), v1::EvictionQueue::Normal, 0);
         store.update_rank(&id(1), &rank, source);
         assert_eq!(store.ranked(&id(1)).unwrap().rank.priority, expected, "{priority} from {source:?}");
     }
@@ -267,7 +267,7 @@ async fn a_put_without_bytes_makes_a_stored_block_durable_and_reads_nothing() {
         retention: retention(0),
         depth: 0,
         ack: AckLevel::Durable,
-        origin: PutOrigin::Client,
+        origin: PutOrigin::Client(None),
     };
     assert!(store.put_stored(id(1), again, soon()).await.unwrap().unwrap().existed);
     assert_eq!(store.contains(&id(1)), BOTH);

@@ -1,12 +1,14 @@
-//! A real block device that fails beneath a running node.
+//! Real block devices that fail or hang beneath a running node.
 
 use std::fs::File;
+use std::path::Path;
 use std::process::Command;
 
 use hearth_harness::blocks::{chain, get_all};
-use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::AckLevel;
 
+use super::small_nodes::{BLOCKS, assert_readable, count_durable, put_chains, small_node};
 use crate::support::{hearth, read_metrics, start_nodes_with, wait_until};
 
 const BLOCK: usize = 1 << 20;
@@ -88,4 +90,73 @@ async fn a_device_that_shrinks_to_nothing_leaves_service_and_is_replaced() {
         let got = get_all(&client, &chain(seed, 16), BLOCK, TIMEOUT).await.expect("INV-BYTES");
         assert!(!got.hits.is_empty() && got.misses.is_empty() == is_complete, "chain {seed}: {got:?}");
     }
+}
+
+/// A change of a file system that is undone when this is dropped.
+struct Undo(Command);
+
+impl Drop for Undo {
+    fn drop(&mut self) {
+        self.0.status().ok();
+    }
+}
+
+fn command(program: &str, option: &str, path: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.arg(option).arg(path);
+    command
+}
+
+fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_disk_hangs_loses_no_new_blocks_and_lists_none_that_it_cannot_read() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let image = folder.path().join("image");
+    let mount = folder.path().join("mount");
+    File::create(&image).and_then(|file| file.set_len(8 << 30)).expect("the folder is writable");
+    std::fs::create_dir(&mount).expect("the folder is writable");
+    if !succeeds(&mut command("mkfs.ext4", "-q", &image))
+        || !succeeds(command("mount", "-oloop", &image).arg(&mount))
+    {
+        hearth_seeds::report_skip("a file system on a loop device needs root and mkfs.ext4");
+        return;
+    }
+    let _unmount = Undo(command("umount", "--lazy", &mount));
+
+    let slab = format!("--nvme-slab={}/slab:1GiB", mount.display());
+    let node = |index: usize| match index {
+        0 => NodeOptions { nvme_capacity: "256MiB".into(), ..small_node(&[]) },
+        _ => NodeOptions { nvme_capacity: String::new(), ..small_node(&[&slab]) },
+    };
+    let cluster = TestCluster::start_each(ClusterOptions { nodes: 2, ..Default::default() }, node).await;
+    let cluster = cluster.expect("the nodes start");
+    let client = cluster.client(0).await.expect("the node answers");
+    cluster.put_on(1, &chain(0, BLOCKS), BLOCK, AckLevel::Durable).await.expect("stored on node 1");
+    wait_until("the first chain is listed", async || count_durable(&client, [0]).await == BLOCKS).await;
+    put_chains(&client, 1..64, AckLevel::Durable).await;
+
+    assert!(succeeds(&mut command("fsfreeze", "--freeze", &mount)));
+    let thaw = Undo(command("fsfreeze", "--unfreeze", &mount));
+    // The first node alone would hold these 240 blocks. The memory of the other one holds half of them.
+    for seed in 100..160 {
+        put_chains(&client, seed..seed + 1, AckLevel::Host).await;
+        wait_until("the first node has written its blocks", async || {
+            cluster
+                .status(0)
+                .await
+                .expect("the node answers")
+                .store
+                .is_some_and(|store| store.pending_writes == 0)
+        })
+        .await;
+    }
+    assert_readable(&client, 100..160).await;
+    wait_until("the hung disk is not listed", async || count_durable(&client, [0]).await == 0).await;
+
+    drop(thaw);
+    wait_until("INV-RECOVER", async || count_durable(&client, [0]).await == BLOCKS).await;
+    assert_readable(&client, [0]).await;
 }

@@ -20,9 +20,6 @@ const AGING: Duration = Duration::from_millis(1_500);
 /// Pause after each chain that fills a cluster. On a fast machine, it keeps the eviction age far above the time that a use
 /// needs to reach other nodes.
 const FILL_PAUSE: Duration = Duration::from_millis(30);
-/// Time after which a store no longer takes a put for the continuation of an earlier request. Before that, the tail of a
-/// chain that overflows to a node inherits the age of the last chain that was put there.
-const REQUEST_GAP: Duration = Duration::from_secs(11);
 const HOUR_MS: i64 = 3_600_000;
 
 #[derive(Clone, Copy)]
@@ -198,7 +195,7 @@ async fn check_drain(drained_options: NodeOptions) -> usize {
     let old_writer = cluster.put_on(2, &pinned, MIB, AckLevel::Durable).await.expect("stored on node 2");
     old_writer.pin([1; 16], &pinned, Duration::from_secs(600), None).await.expect("pinned");
     put_chains(&old_writer, 1..30, AckLevel::Durable).await;
-    tokio::time::sleep(REQUEST_GAP).await;
+    tokio::time::sleep(AGING).await;
 
     // The 232 young blocks fit on the two remaining nodes, but not together with the 120 old ones.
     let clients = [connect(&cluster, 0).await, connect(&cluster, 1).await];

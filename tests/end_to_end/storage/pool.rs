@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use hearth_client::{BlockBuf, Client, ClientConfig, GetOptions, GetResult};
+use hearth_client::{
+    BlockBuf, Client, ClientConfig, GetOptions, GetResult, PutBlock, PutOptions, new_trace, with_trace,
+};
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, v1};
@@ -118,6 +120,48 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         assert_eq!(cache["capacity_bytes"], 512 * MIB, "{cache}");
         assert!(cache["moved_bytes"].as_u64() <= Some(320 * MIB as u64), "{cache}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn simultaneous_puts_evict_nothing_while_the_pool_has_space() {
+    const PROMPT_BLOCKS: usize = 24;
+    let cluster = start(&[(128, 0); 4]).await;
+    // Each prompt fits on the own node, but the eight together do not.
+    let mut engines = Vec::new();
+    for seed in 0..8 {
+        let client = cluster.client(0).await.expect("the node answers");
+        let prompt = chain(seed, PROMPT_BLOCKS);
+        client.lookup(&prompt, None).await;
+        engines.push((client, prompt));
+    }
+    let puts = engines.iter().map(|(client, prompt)| put_all(client, prompt, MIB, AckLevel::Host));
+    futures::future::try_join_all(puts).await.expect("stored");
+    for (client, prompt) in &engines {
+        wait_visible(client, prompt).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prompt_is_evicted_from_its_end_although_its_request_stores_the_end_last() {
+    let cluster = start(&[(128, 0)]).await;
+    let client = cluster.client(0).await.expect("the node answers");
+    let prompt = chain(0, 100);
+    let mut trace = Some(new_trace());
+    for (first, end) in [(0, 40), (40, 70), (70, 100)] {
+        // The last part belongs to a second request, which only looks the others up.
+        if end == 100 {
+            trace = client.lookup(&prompt, None).await.trace();
+        }
+        // The engine computes for several ticks of the store's clock.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let blocks: Vec<PutBlock> = (first..end).map(|index| PutBlock::new(index, vec![0; MIB])).collect();
+        with_trace(trace, client.put(&prompt, &blocks, PutOptions::default())).await.expect("valid");
+    }
+    put_chains(&client, 1..16, AckLevel::Host).await;
+    let located = client.locate(&prompt, None).await;
+    let stored_count = located.replicas().iter().filter(|replicas| !replicas.is_empty()).count();
+    assert!((1..100).contains(&stored_count), "{stored_count} blocks are left");
+    assert_eq!(located.held_prefix(), stored_count);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -137,7 +137,7 @@ impl Matrix<'_> {
         let head = CopyHead {
             namespace: NamespaceId::DEFAULT,
             purpose: CopyPurpose::Replica,
-            queue: v1::EvictionQueue::Protected,
+            queue: v1::EvictionQueue::Normal,
             idle_ms: 0,
             age_ms: 0,
             is_pinned: false,

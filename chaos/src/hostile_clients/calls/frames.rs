@@ -49,7 +49,16 @@ fn frames(key: BlockKey) -> Vec<(Body, &'static [u8])> {
     let deadline_ms = 1_000;
     let retention = Retention { priority: Priority::MAX, duration_ms: Some(1_000) };
     let crc32 = crc32fast::hash(PAYLOAD);
-    let block = PutBlock { index: 0, ack: AckLevel::Host, retention, depth: 0, deadline_ms, key, crc32 };
+    let block = PutBlock {
+        index: 0,
+        ack: AckLevel::Host,
+        is_overflow: true,
+        retention,
+        depth: 0,
+        deadline_ms,
+        key,
+        crc32,
+    };
     let head = CopyHead {
         namespace: NamespaceId::DEFAULT,
         purpose: CopyPurpose::Prefetch,

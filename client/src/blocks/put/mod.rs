@@ -171,6 +171,7 @@ impl BlockWriter {
             chain,
             blocks,
             targets: self.discovery.write_targets(chain, deadline).await,
+            overflow_nodes: Vec::new(),
             ack: options.ack,
             deadline,
             trace: trace::current_or_new(),
@@ -188,11 +189,12 @@ impl BlockWriter {
     }
 
     /// Plans and executes a put, and sends exactly one result for each block to `put.results`.
-    async fn run_put(&self, put: PutCall<'_>) {
+    async fn run_put(&self, mut put: PutCall<'_>) {
         let unstored = if put.targets.is_empty() {
             (0..put.blocks.len()).map(UnacknowledgedBlock::new).collect()
         } else {
             let plan = self.plan_put(&put).await;
+            put.overflow_nodes.clone_from(&plan.spare_nodes);
             put.execute(plan).await
         };
 
@@ -335,6 +337,8 @@ struct PutCall<'a> {
     blocks: &'a [PutBlock],
     /// The nodes that are up, in the order of preference for new blocks.
     targets: Vec<Arc<DataPeer>>,
+    /// The nodes to which the first target directs blocks. They may refuse these blocks if their disks are behind.
+    overflow_nodes: Vec<NodeId>,
     ack: AckLevel,
     deadline: Instant,
     trace: Option<TraceParent>,

@@ -208,6 +208,7 @@ impl NodeCall<'_> {
             retention: block.retention,
             depth: self.put.chain.depth(block.index),
             is_stored: pending.is_listed,
+            is_overflow: self.put.overflow_nodes.contains(&self.peer.node),
             ..PutItem::new(self.put.chain.keys()[block.index], block.payload.clone())
         }
     }

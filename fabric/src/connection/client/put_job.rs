@@ -49,6 +49,7 @@ impl OutgoingBlock {
         PutBlock {
             index: self.index,
             ack: self.item.ack,
+            is_overflow: self.item.is_overflow,
             retention: self.item.retention,
             depth: self.item.depth,
             deadline_ms: remaining_ms(now, self.deadline),

@@ -15,7 +15,7 @@ use hearth_proto::frame::{
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, DEADLINE_GRACE_MS,
 };
-use hearth_proto::{AckLevel, Generation, NamespaceId};
+use hearth_proto::{AckLevel, Generation, NamespaceId, TraceParent};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -496,7 +496,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             None => self.namespace,
         };
         let deadline = deadline_from_now(block.deadline_ms);
-        let mut request = PutRequest { copy_of, ..put_request(&block) };
+        let mut request = PutRequest { copy_of, ..put_request(&block, self.traces.trace_of(request_id)) };
 
         let reserved = self.reserve_slot(namespace, &request, len, source, deadline).await;
         let PutReservation { mut slot, permit, held } = match reserved {
@@ -621,11 +621,12 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
 
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
+        let request = put_request(&block, self.traces.trace_of(request_id));
         let turn = self.take_turn();
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
             turn.await;
-            let put = service.put_stored(namespace, put_request(&block), len as usize, deadline);
+            let put = service.put_stored(namespace, request, len as usize, deadline);
             let result = tokio::time::timeout_at(deadline.into(), put).await;
             let result = result.unwrap_or(Err(BlockStatus::DeadlineExceeded));
             put_reply(request_id, block.index, result)
@@ -742,7 +743,7 @@ fn deadline_from_now(deadline_ms: u32) -> Instant {
 
 /// Converts the fields of a put frame to the request for the service. The caller sets `computed_crc32` once it has copied
 /// the payload, and `copy_of` for a copy from another node.
-fn put_request(block: &PutBlock) -> PutRequest {
+fn put_request(block: &PutBlock, trace: Option<TraceParent>) -> PutRequest {
     PutRequest {
         key: block.key,
         crc32: block.crc32,
@@ -751,6 +752,8 @@ fn put_request(block: &PutBlock) -> PutRequest {
         retention: block.retention,
         depth: block.depth,
         copy_of: None,
+        is_overflow: block.is_overflow,
+        trace,
     }
 }
 

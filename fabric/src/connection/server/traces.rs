@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::frame::{BlockStatus, RequestTrace};
-use hearth_proto::{NamespaceId, Tier};
+use hearth_proto::{NamespaceId, Tier, TraceParent};
 use parking_lot::Mutex;
 
 use super::get_queue::OPEN_GETS_MAX;
@@ -50,6 +50,11 @@ impl<S: BlockService> TracedRequests<S> {
         if open.len() < TRACED_REQUESTS_MAX {
             open.insert(request_id, summary);
         }
+    }
+
+    /// Returns the trace of an open request.
+    pub(super) fn trace_of(&self, request_id: u64) -> Option<TraceParent> {
+        self.open.lock().get(&request_id).map(|summary| summary.trace.parent)
     }
 
     /// Adds the `len` payload bytes of a put to the summary of its request, if the request has a trace.

@@ -431,8 +431,9 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
     fn lookup(&self, requested: RequestedBlock, charge: BudgetCharge) -> ReplyFuture<S::Lease> {
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
+        let trace = self.traces.trace_of(requested.request_id);
         Box::pin(async move {
-            let request = GetRequest { key: requested.entry.key, urgency: requested.urgency };
+            let request = GetRequest { key: requested.entry.key, urgency: requested.urgency, trace };
             let get = service.get(namespace, request, requested.deadline);
             // The timer starts only if the lookup does not complete when it is first polled.
             match tokio::time::timeout_at(requested.deadline.into(), get).await {

@@ -106,6 +106,7 @@ pub(crate) fn put(number: u32, bytes: &[u8]) -> Body {
     Body::PutBlock(PutBlock {
         index: 0,
         ack: AckLevel::Host,
+        is_overflow: false,
         retention: Retention::default(),
         depth: 0,
         deadline_ms: 60_000,

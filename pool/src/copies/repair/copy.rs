@@ -150,7 +150,7 @@ impl<H: Host> Repairs<H> {
         if purpose == CopyPurpose::Replica && !block.is_pinned {
             // These nodes would refuse the copy after its transfer.
             self.node.with_member(|member, _, _| {
-                let over_budget = member.targets().iter().filter(|target| target.is_over_budget);
+                let over_budget = member.targets().iter().filter(|target| target.is_write_limited);
                 avoided.extend(over_budget.map(|target| NodeId(target.node_id)));
             });
         }

@@ -28,6 +28,7 @@ fn samples() -> Vec<(Body, u32)> {
     let put = PutBlock {
         index: 7,
         ack: AckLevel::Durable,
+        is_overflow: false,
         retention: Retention { priority: Priority::MAX, duration_ms: Some(60_000) },
         depth: 0x0a0b,
         deadline_ms: 2_000,
@@ -356,7 +357,20 @@ fn any_put_block() -> impl Strategy<Value = (Body, u32)> {
     let numbers = any::<[u32; 4]>();
     (numbers, ack, any_retention(), any_key(), 1..=BLOCK_BYTES_MAX as u32).prop_map(
         |([index, depth, deadline_ms, crc32], ack, retention, key, payload_len)| {
-            (Body::PutBlock(PutBlock { index, ack, retention, depth, deadline_ms, key, crc32 }), payload_len)
+            let is_overflow = index % 2 == 1;
+            (
+                Body::PutBlock(PutBlock {
+                    index,
+                    ack,
+                    is_overflow,
+                    retention,
+                    depth,
+                    deadline_ms,
+                    key,
+                    crc32,
+                }),
+                payload_len,
+            )
         },
     )
 }
@@ -369,16 +383,22 @@ fn any_put_stored() -> impl Strategy<Value = Body> {
 }
 
 fn any_copy_head() -> impl Strategy<Value = CopyHead> {
-    (any::<u32>(), 1..=5_u8, 0..=2_i32, any::<u64>(), any::<u64>(), any::<bool>()).prop_map(
-        |(namespace, purpose, queue, idle_ms, age_ms, is_pinned)| CopyHead {
+    (
+        any::<u32>(),
+        1..=5_u8,
+        prop::sample::select(vec![EvictionQueue::Normal, EvictionQueue::Demoted]),
+        any::<u64>(),
+        any::<u64>(),
+        any::<bool>(),
+    )
+        .prop_map(|(namespace, purpose, queue, idle_ms, age_ms, is_pinned)| CopyHead {
             namespace: NamespaceId(namespace),
             purpose: CopyPurpose::from_wire(purpose).expect("within range"),
-            queue: EvictionQueue::try_from(queue).expect("within range"),
+            queue,
             idle_ms,
             age_ms,
             is_pinned,
-        },
-    )
+        })
 }
 
 fn any_copy_block() -> impl Strategy<Value = (Body, u32)> {

@@ -205,6 +205,7 @@ impl NodeMetrics {
         counter!("hearth_nvme_dropped_writes_total").absolute(stats.nvme_dropped_writes);
         gauge!("hearth_nvme_deferred_blocks").set(stats.deferred_blocks as f64);
         counter!("hearth_nvme_unwritten_blocks_total").absolute(stats.unwritten_blocks);
+        counter!("hearth_retentions_over_budget_total").absolute(stats.retentions_over_budget);
         gauge!("hearth_nvme_failed_drives").set(self.store.drive_faults().len() as f64);
         gauge!("hearth_nvme_failed_extents").set(stats.failed_extents as f64);
         counter!("hearth_nvme_growth_failures_total").absolute(stats.growth_failures);
@@ -272,6 +273,10 @@ fn describe_store() {
         "Blocks not written to NVMe because it had no free space, refused them or was too slow"
     );
     describe_gauge!("hearth_nvme_deferred_blocks", "Blocks that wait in memory for the write budget");
+    describe_counter!(
+        "hearth_retentions_over_budget_total",
+        "Blocks that lost a raised priority early, because their namespace had too many of them"
+    );
     describe_counter!(
         "hearth_nvme_unwritten_blocks_total",
         "Blocks that left memory without being written to NVMe, because of the write budget"

@@ -307,7 +307,7 @@ mod tests {
     use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
     use super::*;
-    use crate::eviction::Segment;
+    use crate::eviction::QueueKind;
     use crate::nvme::format::SavedUse;
 
     const CREATE_OPTIONS: CreateOptions =
@@ -339,7 +339,7 @@ mod tests {
             depth: 3,
             priority: Priority::DEFAULT,
             expires_at_ms: None,
-            last_use: SavedUse { segment: Segment::Probation, saved_us: 5 },
+            last_use: SavedUse { queue: QueueKind::Normal, saved_us: 5 },
             created_us: 4,
         };
         let mut disk_index = open(dir.path()).unwrap();

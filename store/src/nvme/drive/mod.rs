@@ -8,7 +8,7 @@ pub(crate) mod health;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -18,6 +18,9 @@ use super::device::{CompletionCallback, Device, FileSystemSpace, Request, SlabFi
 
 /// The fixed cost of a transfer, as the bytes that a drive moves in that time.
 const TRANSFER_COST_BYTES: u64 = 256 << 10;
+/// Time for which a busy drive may complete no transfer before it counts as hung. The garbage collection of an SSD
+/// stalls it for less.
+const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A drive that has failed. It is out of service, unless no other drive works better.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,6 +59,8 @@ struct DriveTransfers {
     /// The time up to which `activity` is counted.
     counted_at: Option<Instant>,
     activity: DriveActivity,
+    /// When a transfer has last succeeded, or when the drive has become busy after that.
+    progress_at: Option<Instant>,
 }
 
 /// A request in flight, whose end has to be recorded.
@@ -83,7 +88,20 @@ impl Drive {
         if let Err(fault) = self.slab() {
             return Some(fault);
         }
-        tolerated_cause.map(|cause| DriveFault { path: self.path.clone(), cause })
+        // The monitor cannot report a file system that blocks its own calls too.
+        let cause = if self.is_hung() { "it completes no transfers".into() } else { tolerated_cause? };
+        Some(DriveFault { path: self.path.clone(), cause })
+    }
+
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.slab.lock().is_ok()
+    }
+
+    /// True if the drive has been busy for [`STALL_TIME_MAX`] without completing a transfer.
+    pub(crate) fn is_hung(&self) -> bool {
+        let transfers = self.transfers.lock();
+        !transfers.in_flight.is_empty()
+            && transfers.progress_at.is_some_and(|at| at.elapsed() > STALL_TIME_MAX)
     }
 
     /// Returns the drive's total busy time, transferred bytes and errors until now. The monitor evaluates the health of the
@@ -115,6 +133,9 @@ impl Drive {
     fn begin(&self, bytes: u64, done: Option<CompletionCallback>) -> TrackedRequest {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
+        if transfers.in_flight.is_empty() {
+            transfers.progress_at = transfers.counted_at;
+        }
         transfers.last_number += 1;
         let number = transfers.last_number;
         transfers.in_flight.insert(number, done);
@@ -148,6 +169,7 @@ impl TrackedRequest {
             }
         } else {
             transfers.activity.cost_bytes += self.bytes + TRANSFER_COST_BYTES;
+            transfers.progress_at = transfers.counted_at;
         }
         callback_if_kept
     }

@@ -2,7 +2,7 @@
 
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
-use crate::eviction::Segment;
+use crate::eviction::QueueKind;
 
 /// Length of a block's key: namespace, block key.
 const BLOCK_KEY_BYTES: usize = 36;
@@ -20,7 +20,7 @@ const EXTENT_VALUE_BYTES: usize = 7;
 ///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors
 ///
 /// offset  35           36       37        45          53
-///         sector_high  segment  saved_us  created_us
+///         sector_high  queue    saved_us  created_us
 /// ```
 ///
 /// `sector_high` is the fifth byte of the sector.
@@ -45,22 +45,21 @@ pub(crate) struct BlockEntry {
 /// The last use of a block, or its later demotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SavedUse {
-    pub(crate) segment: Segment,
+    pub(crate) queue: QueueKind,
     /// Microseconds of the time that continues across restarts.
     pub(crate) saved_us: u64,
 }
 
 impl SavedUse {
-    /// Decodes the two fields of an entry; `None` if the segment is unknown.
-    fn decode(segment: u8, time: [u8; 8]) -> Option<Self> {
-        let segment = match segment {
-            0 => Segment::Demoted,
-            1 => Segment::Probation,
-            2 => Segment::Protected,
+    /// Decodes the two fields of an entry; `None` if the queue is unknown.
+    fn decode(queue: u8, time: [u8; 8]) -> Option<Self> {
+        let queue = match queue {
+            0 => QueueKind::Demoted,
+            2 => QueueKind::Normal,
             _ => return None,
         };
         let saved_us = u64::from_le_bytes(time);
-        Some(Self { segment, saved_us })
+        Some(Self { queue, saved_us })
     }
 }
 
@@ -88,7 +87,7 @@ impl BlockEntry {
         value[32] = self.priority.value();
         value[33..35].copy_from_slice(&length_bytes(self.sectors));
         value[35] = sector_high;
-        value[36] = self.last_use.segment as u8;
+        value[36] = self.last_use.queue as u8;
         value[37..45].copy_from_slice(&self.last_use.saved_us.to_le_bytes());
         value[45..53].copy_from_slice(&self.created_us.to_le_bytes());
         value
@@ -204,7 +203,7 @@ mod tests {
             priority: Priority::new(80).unwrap(),
             expires_at_ms: None,
             sectors: 0x0201,
-            last_use: SavedUse { segment: Segment::Protected, saved_us: 0x0809 },
+            last_use: SavedUse { queue: QueueKind::Normal, saved_us: 0x0809 },
             created_us: 0x0607,
         };
         let key = BlockEntry::key_of(&entry.id);
@@ -260,7 +259,7 @@ mod tests {
                 id: BlockId { namespace: NamespaceId(namespace), key: BlockKey(key) },
                 sector, payload_len, payload_crc, depth, expires_at_ms,
                 sectors: sectors.into(),
-                last_use: SavedUse { segment: Segment::Probation, saved_us },
+                last_use: SavedUse { queue: QueueKind::Normal, saved_us },
                 created_us,
                 generation: Generation(generation),
                 priority: Priority::new(priority).unwrap(),

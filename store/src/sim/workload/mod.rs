@@ -191,7 +191,9 @@ pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFutu
             CallResult::Put(store.put(name.id(), slot, meta, ack, deadline).await)
         }),
         CallKind::Get(urgency) => {
-            Box::pin(async move { CallResult::Got(store.get_with(&name.id(), urgency, deadline).await) })
+            Box::pin(
+                async move { CallResult::Got(store.get_with(&name.id(), urgency, None, deadline).await) },
+            )
         }
         CallKind::GetHost => Box::pin(async move { CallResult::GotHost(store.get_host(&name.id())) }),
         CallKind::Remove => Box::pin(async move { CallResult::Removed(store.remove(&name.id()).await) }),

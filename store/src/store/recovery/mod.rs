@@ -22,7 +22,7 @@ use super::StoreConfig;
 use crate::arena::Arena;
 use crate::arena::space::{SpaceMap, record_sectors};
 use crate::error::OpenError;
-use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Random};
+use crate::eviction::{BlockRetention, EntryHandle, QueuePosition, Random, RecentRequests};
 use crate::index::{HashSeed, Index, NewBlock, NvmeReplica, SECTORS_MAX};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::Compression;
@@ -32,7 +32,7 @@ use crate::sync::Clock;
 use crate::tiers::deltas::DeltaQueue;
 use crate::tiers::nvme::SavedTime;
 use crate::tiers::stats::StoreCounters;
-use crate::tiers::{Core, GenerationAllocator, NvmeTier, REUSE_HINT, TierPolicies};
+use crate::tiers::{Core, GenerationAllocator, NvmeTier, REUSE_HINT};
 
 /// The result of opening a store.
 #[derive(Clone, Debug, Default)]
@@ -97,10 +97,8 @@ pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, se
         arena,
         host_evictor: Mutex::default(),
         index: Index::new(hash_seed),
-        policies: TierPolicies {
-            host: LirsPolicy::new(config.host_blocks()),
-            nvme: LirsPolicy::new(config.nvme_blocks()),
-        },
+        requests: RecentRequests::default(),
+        arena_victim_used_us: AtomicU64::new(0),
         pins: Mutex::default(),
         remote_replicas: OnceLock::new(),
         deltas: DeltaQueue::new(),
@@ -229,7 +227,7 @@ impl<'a> IndexLoader<'a> {
     fn queue_position(&self, entry: &BlockEntry) -> QueuePosition {
         let last_use = entry.last_use;
         let queued_at = self.saved_time.to_tick(last_use.saved_us, &self.core.clock);
-        QueuePosition { segment: last_use.segment, queued_at }
+        QueuePosition { queue: last_use.queue, queued_at }
     }
 
     /// True if a record of `sectors` at `sector` has a valid length, and lies entirely in extents that exist on the
@@ -264,7 +262,6 @@ impl<'a> IndexLoader<'a> {
         }
 
         let queue_position = self.queue_position(entry);
-        self.core.policies.nvme.record_insertion(self.core.index.hash(&entry.id));
         let handle = self.core.index.shard(&entry.id).insert(&NewBlock {
             id: entry.id,
             generation: entry.generation,
@@ -348,7 +345,6 @@ impl<'a> IndexLoader<'a> {
         let payload_bytes = u64::from(entry.payload_len());
         entry.set_nvme(NvmeReplica::Absent);
         self.changes.delete_block(&id);
-        self.core.policies.nvme.record_removal(self.core.index.hash(&id));
         shard.remove(block);
 
         self.core.counters.nvme_blocks.subtract(1);

@@ -3,7 +3,7 @@
 use hearth_proto::AckLevel;
 use tempfile::{TempDir, tempdir};
 
-use super::queued_device::QueuedDevice;
+use super::devices::queued::QueuedDevice;
 use super::{BLOCK_BYTES, BLOCKS_PER_EXTENT, CREATE_OPTIONS, bytes, config, get, id, open, put, soon};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, RocksDiskIndex};
 use crate::nvme::format::{BlockEntry, ExtentEntry};

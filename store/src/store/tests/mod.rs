@@ -1,9 +1,9 @@
 //! Tests of the store on devices that fail or delay transfers.
 
 mod ages;
+mod devices;
+mod eviction_order;
 mod failed_extents;
-mod faulty_device;
-mod queued_device;
 mod record_sizes;
 mod recovered;
 mod scrubs;
@@ -15,7 +15,7 @@ mod urgency;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use faulty_device::FaultyDevice;
+use devices::faulty::FaultyDevice;
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
 use hearth_proto::{AckLevel, BlockId, BlockKey, Generation, NamespaceId, Retention};
 use tempfile::{TempDir, tempdir};

@@ -4,13 +4,13 @@ use hearth_proto::Urgency;
 use tempfile::tempdir;
 use tokio::task::JoinHandle;
 
-use super::queued_device::QueuedDevice;
+use super::devices::queued::QueuedDevice;
 use super::{BLOCK_BYTES, BLOCKS_PER_EXTENT, bytes, id, soon};
 use crate::{GetError, GetOutcome, Store};
 
 fn get(store: &Store, n: u64, urgency: Urgency) -> JoinHandle<Result<GetOutcome, GetError>> {
     let store = store.clone();
-    tokio::spawn(async move { store.get_with(&id(n), urgency, soon()).await })
+    tokio::spawn(async move { store.get_with(&id(n), urgency, None, soon()).await })
 }
 
 async fn assert_hit(got: JoinHandle<Result<GetOutcome, GetError>>, n: u64) {

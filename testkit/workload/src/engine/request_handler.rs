@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use hearth_client::{new_trace, with_trace};
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, DEADLINE_GRACE_MS};
 use hearth_proto::{BlockKey, Retention, Tier};
 use parking_lot::Mutex;
@@ -147,10 +148,12 @@ impl<S: BlockStore> RequestHandler<S> {
         // A store can be expected to have only the blocks of the requests that are also done.
         let completed_blocks = shared.completed_cache.lock().held_prefix(tree, request.prompt);
 
-        let lookups = self.lookup(worker, &keys[..prompt_blocks], due).await;
-        let hit_blocks = self.get(worker, &keys, &lookups).await;
+        // Like an engine, the handler names its request by one trace in all calls.
+        let trace = Some(new_trace());
+        let lookups = with_trace(trace, self.lookup(worker, &keys[..prompt_blocks], due)).await;
+        let hit_blocks = with_trace(trace, self.get(worker, &keys, &lookups)).await;
         drop(lookups);
-        self.put(worker, &keys, hit_blocks, request).await;
+        with_trace(trace, self.put(worker, &keys, hit_blocks, request)).await;
         shared.completed_cache.lock().observe(tree, request.prompt, request.output);
 
         // Blocks of the bound that no finished request had put were still being computed by another request, and count as

@@ -98,7 +98,7 @@ pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> Block
     let retention = entry.retention();
     let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier has records");
     let record = nvme.space.lock().record_at(sector);
-    let QueuePosition { segment, queued_at } = entry.last_use();
+    let QueuePosition { queue, queued_at } = entry.last_use();
     BlockEntry {
         id: entry.id(),
         sector,
@@ -109,7 +109,7 @@ pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> Block
         depth: retention.depth,
         priority: retention.priority,
         expires_at_ms: retention.expires_at_us.map(|at_us| core.clock.unix_ms_at(at_us)),
-        last_use: SavedUse { segment, saved_us: nvme.saved_time.to_saved_us(queued_at.begin_us()) },
+        last_use: SavedUse { queue, saved_us: nvme.saved_time.to_saved_us(queued_at.begin_us()) },
         created_us: nvme.saved_time.to_saved_us(entry.created_us()),
     }
 }

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-use super::{config, put, soon};
+use super::super::{config, put, soon};
 use crate::Store;
 use crate::nvme::device::transfer::TransferMemory;
 use crate::nvme::device::transfer_table::{Operation, Submission, TRANSFERS_MIN, TransferTable};
 use crate::nvme::device::{Device, FileSystemSpace, Request};
 use crate::store::recovery::{StoreParts, open};
 
-pub(super) struct QueuedDevice {
+pub(crate) struct QueuedDevice {
     device: Arc<dyn Device>,
     file: File,
     state: Mutex<State>,
@@ -34,7 +34,7 @@ struct State {
 
 impl QueuedDevice {
     /// A store on such a device, with blocks `0..count` only on NVMe.
-    pub(super) async fn open(dir: &TempDir, count: u64) -> (Store, Arc<Self>) {
+    pub(crate) async fn open(dir: &TempDir, count: u64) -> (Store, Arc<Self>) {
         let config = config(dir, 1, 4);
         let (store, _) = Store::open(config.clone()).unwrap();
         for n in 0..count {
@@ -60,7 +60,7 @@ impl QueuedDevice {
     }
 
     /// The urgencies of all reads so far, once there are `count`.
-    pub(super) async fn urgencies(&self, count: usize) -> Vec<Urgency> {
+    pub(crate) async fn urgencies(&self, count: usize) -> Vec<Urgency> {
         loop {
             let urgencies = self.state.lock().urgencies.clone();
             if urgencies.len() >= count {
@@ -71,12 +71,12 @@ impl QueuedDevice {
     }
 
     /// Performs the next read.
-    pub(super) fn perform_next(&self) {
+    pub(crate) fn perform_next(&self) {
         self.end_next(|file, buffer, offset| file.read_exact_at(buffer, offset));
     }
 
     /// Fails the next read.
-    pub(super) fn fail_next(&self) {
+    pub(crate) fn fail_next(&self) {
         self.end_next(|_, _, _| Err(io::Error::from_raw_os_error(libc::EIO)));
     }
 

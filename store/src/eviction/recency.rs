@@ -16,15 +16,13 @@ const SORTED_LEN_MAX: usize = 8 * BUCKET_LEN;
 
 /// How recently a block was used. The least is evicted first: the oldest, and the deepest of simultaneous blocks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Recency {
+struct Recency {
     time: Tick,
     depth: Reverse<u16>,
 }
 
 impl Recency {
-    pub(super) const LEAST: Self = Self::new(Tick(0), u16::MAX);
-
-    pub(super) const fn new(time: Tick, depth: u16) -> Self {
+    const fn new(time: Tick, depth: u16) -> Self {
         Self { time, depth: Reverse(depth) }
     }
 }

@@ -14,7 +14,7 @@ use crate::nvme::device::{Device, FileSystemSpace, Request};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::BlockEntry;
 
-pub(super) struct FaultyDevice {
+pub(crate) struct FaultyDevice {
     device: Arc<dyn Device>,
     reads_to_fail: AtomicU32,
     writes_to_fail: AtomicU32,
@@ -29,7 +29,7 @@ pub(super) struct FaultyDevice {
 }
 
 /// The index on disk, which refuses commits on demand.
-pub(super) struct FaultyDiskIndex {
+pub(crate) struct FaultyDiskIndex {
     disk_index: Box<dyn DiskIndex>,
     commits_to_fail: Arc<AtomicU32>,
 }
@@ -40,7 +40,7 @@ type HeldTransfer = Box<dyn FnOnce(&dyn Device) + Send>;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl FaultyDevice {
-    pub(super) fn new(device: Arc<dyn Device>, disk_index: Box<dyn DiskIndex>) -> (Self, FaultyDiskIndex) {
+    pub(crate) fn new(device: Arc<dyn Device>, disk_index: Box<dyn DiskIndex>) -> (Self, FaultyDiskIndex) {
         let commits_to_fail = Arc::<AtomicU32>::default();
         let disk_index = FaultyDiskIndex { disk_index, commits_to_fail: Arc::clone(&commits_to_fail) };
         let device = Self {
@@ -58,53 +58,53 @@ impl FaultyDevice {
     }
 
     /// Makes the index on disk refuse its next changes, as a full disk would.
-    pub(super) fn refuse_commits(&self, count: u32) {
+    pub(crate) fn refuse_commits(&self, count: u32) {
         self.commits_to_fail.store(count, Ordering::SeqCst);
     }
 
-    pub(super) fn fail_reads(&self, count: u32) {
+    pub(crate) fn fail_reads(&self, count: u32) {
         self.reads_to_fail.store(count, Ordering::SeqCst);
     }
 
-    pub(super) fn fail_writes(&self, count: u32) {
+    pub(crate) fn fail_writes(&self, count: u32) {
         self.writes_to_fail.store(count, Ordering::SeqCst);
     }
 
     /// Lets writes reach the device, but fails their sync.
-    pub(super) fn fail_syncs(&self, count: u32) {
+    pub(crate) fn fail_syncs(&self, count: u32) {
         self.syncs_to_fail.store(count, Ordering::SeqCst);
     }
 
-    pub(super) fn limit_bytes(&self, bytes: u64) {
+    pub(crate) fn limit_bytes(&self, bytes: u64) {
         self.limit_bytes.store(bytes, Ordering::SeqCst);
     }
 
     /// Pretends that the file system has `total_bytes`, of which the device may take `available_bytes`.
-    pub(super) fn pretend_space(&self, total_bytes: u64, available_bytes: u64) {
+    pub(crate) fn pretend_space(&self, total_bytes: u64, available_bytes: u64) {
         *self.space.lock() = Some((total_bytes, available_bytes));
     }
 
     /// Delays every transfer from now on.
-    pub(super) fn hold(&self) {
+    pub(crate) fn hold(&self) {
         self.held.lock().get_or_insert_default();
     }
 
     /// Submits all delayed transfers, and stops delaying.
-    pub(super) fn release(&self) {
+    pub(crate) fn release(&self) {
         for transfer in self.held.lock().take().into_iter().flatten() {
             transfer(&*self.device);
         }
     }
 
     /// Submits the oldest delayed transfer.
-    pub(super) fn release_one(&self) {
+    pub(crate) fn release_one(&self) {
         let oldest = self.held.lock().as_mut().and_then(VecDeque::pop_front);
         if let Some(transfer) = oldest {
             transfer(&*self.device);
         }
     }
 
-    pub(super) async fn wait_until_held(&self, count: usize) {
+    pub(crate) async fn wait_until_held(&self, count: usize) {
         let held = async {
             while self.held.lock().as_ref().map_or(0, VecDeque::len) < count {
                 self.arrived.notified().await;

@@ -2,7 +2,7 @@
 
 use hearth_proto::v1::{BlockRank, EvictionQueue};
 
-use super::{QueuePosition, Segment, Tick};
+use super::{QueueKind, QueuePosition, Tick};
 use crate::eviction::PriorityLevel;
 
 /// The value of a block for the space that it takes. The lowest value is evicted first.
@@ -14,12 +14,11 @@ pub(crate) struct BlockValue {
     pub(crate) queue_position: QueuePosition,
 }
 
-impl From<Segment> for EvictionQueue {
-    fn from(segment: Segment) -> Self {
-        match segment {
-            Segment::Demoted => Self::Demoted,
-            Segment::Probation => Self::Probation,
-            Segment::Protected => Self::Protected,
+impl From<QueueKind> for EvictionQueue {
+    fn from(queue: QueueKind) -> Self {
+        match queue {
+            QueueKind::Demoted => Self::Demoted,
+            QueueKind::Normal => Self::Normal,
         }
     }
 }
@@ -28,13 +27,12 @@ impl QueuePosition {
     /// Converts the rank that a block has on another node to a position in the queues of this node. A rank states an
     /// idle time rather than a moment, so the position never lies in the future.
     pub(crate) fn from_rank(rank: &BlockRank, now_us: u64) -> Self {
-        let segment = match rank.queue() {
-            EvictionQueue::Demoted => Segment::Demoted,
-            EvictionQueue::Probation => Segment::Probation,
-            EvictionQueue::Protected => Segment::Protected,
+        let queue = match rank.queue() {
+            EvictionQueue::Demoted => QueueKind::Demoted,
+            EvictionQueue::Normal => QueueKind::Normal,
         };
         let idle_us = rank.idle_ms.saturating_mul(1_000);
-        Self { segment, queued_at: Tick::from_us(now_us.saturating_sub(idle_us)) }
+        Self { queue, queued_at: Tick::from_us(now_us.saturating_sub(idle_us)) }
     }
 }
 
@@ -58,7 +56,4 @@ pub(crate) trait EvictionCandidates<H> {
 
     /// Stores the position of a candidate.
     fn set_queue_position(&self, candidate: H, queue_position: QueuePosition);
-
-    /// Gives a candidate the default priority, because its retention has expired. Returns its previous priority.
-    fn expire(&self, candidate: H) -> PriorityLevel;
 }

@@ -1,0 +1,4 @@
+//! Devices that fail or delay their transfers.
+
+pub(super) mod faulty;
+pub(super) mod queued;
