@@ -131,14 +131,16 @@ impl Client {
     /// Has the node on this host copy the remote blocks of `lookup` to its memory, and adds these copies to `lookup`.
     ///
     /// Call this before a get of blocks of `block_bytes` each that other ranks on this host read too. Each block then crosses
-    /// the host's link once. Blocks remain where they are if each GPU has a NIC, or if that node is full, stalled or silent.
+    /// the host's link once. Blocks remain where they are if each GPU has a NIC, or if that node is full, or is stalled
+    /// or silent for `stall_timeout`. `options` are those of the get.
     pub async fn fetch_to_own_node(
         &self,
         lookup: &mut LookupResult,
         block_bytes: usize,
-        timeout: Option<Duration>,
+        stall_timeout: Duration,
+        options: GetOptions,
     ) {
-        self.parts.fetcher.fetch(lookup, block_bytes, self.parts.config.deadline_after(timeout)).await;
+        self.parts.fetcher.fetch(lookup, block_bytes, stall_timeout, options).await;
     }
 
     /// Reads blocks of a chain that was looked up.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, Urgency, v1};
 use hearth_store::{Lease, RankedBlock};
 use tokio::time::Instant;
 
@@ -33,6 +33,8 @@ pub struct CopyRequest {
     pub bytes_max: u64,
     /// Whether engines wait for the copies, in place of their own gets.
     pub is_awaited: bool,
+    /// The urgency of these gets.
+    pub urgency: Urgency,
 }
 
 /// The answer of a node that has acknowledged a copy.

@@ -105,6 +105,7 @@ class Client:
         """Returns a client whose calls belong to a trace, and that shares the connections of this one.
 
         `traceparent` is the value of that header of W3C Trace Context. Nodes have its trace id in their logs and spans.
+        Use one value for the calls of one request: nodes then evict the end of its prompt before the start.
         If it is missing or invalid, each call gets a new id. `Job.trace_id` has the id in both cases.
         """
         other = self._copy()
@@ -276,7 +277,8 @@ class Client:
         Args:
             keys: The keys of the blocks.
             priority: 0 to 100; the default of a block is 35. Blocks with a lower priority are evicted first.
-            duration_ms: Time after which the priority returns to its default. By default it never does.
+            duration_ms: Time after which the priority returns to its default. Without it, a lowered priority has no end.
+                A raised priority lasts at most a day, and each use restarts its duration.
             deadline_ms: Time limit of the call.
 
         Raises:
@@ -605,10 +607,13 @@ class Load:
     The gets start in the order of their submission, without the interpreter's lock. This class is not part of the public API.
     """
 
-    def __init__(self, chains: Sequence[LoadChain], deadline_ms: int) -> None:
-        """Starts the lookup of all blocks. There is at least one chain."""
+    def __init__(self, chains: Sequence[LoadChain], deadline_ms: int, slack_ms: int) -> None:
+        """Starts the lookup of all blocks. There is at least one chain.
+
+        The caller may end the load after `slack_ms` without progress, so its gets bypass a stalled own node before that.
+        """
         native_chains = [(chain.client._native, chain.client.layout.id, chain.keys) for chain in chains]
-        self._native = native_chains[0][0].begin_load(native_chains, deadline_ms)
+        self._native = native_chains[0][0].begin_load(native_chains, deadline_ms, slack_ms)
         self.clients = [chain.client._with_load(self._native, is_shared=chain.is_shared) for chain in chains]
         """For each chain, the client whose gets belong to this load."""
 

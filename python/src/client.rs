@@ -156,6 +156,7 @@ impl NativeClient {
         py: Python<'_>,
         chains: Vec<(Bound<'_, Self>, Vec<u8>, Vec<Bound<'_, PyBytes>>)>,
         deadline_ms: u32,
+        slack_ms: u32,
     ) -> Result<NativeLoad, ClientError> {
         forward_logs(py);
         let mut block_keys = Vec::new();
@@ -166,7 +167,8 @@ impl NativeClient {
             }
         }
         let timeout = Duration::from_millis(deadline_ms.into());
-        let load = self.jobs.begin_load(block_keys, timeout, self.trace.unwrap_or_else(new_trace))?;
+        let slack = Duration::from_millis(slack_ms.into());
+        let load = self.jobs.begin_load(block_keys, timeout, slack, self.trace.unwrap_or_else(new_trace))?;
         Ok(NativeLoad { load })
     }
 

@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::v1::FetchOutcome;
-use hearth_proto::{BlockId, NamespaceId, NodeId};
+use hearth_proto::{BlockId, NamespaceId, NodeId, Urgency};
 use hearth_store::Lease;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -41,6 +41,8 @@ pub struct FetchRequest {
     pub block_bytes: u32,
     /// How long a source that owes blocks may deliver none.
     pub stall: Duration,
+    /// The order among the reads of the source's disks.
+    pub urgency: Urgency,
 }
 
 /// The fetches of one node.
@@ -195,7 +197,10 @@ impl<H: Host> Fetches<H> {
         let first_request = SourceProgress { request_count: 0, active_at: Instant::now() };
         state.sources.entry(request.source).or_insert(first_request).request_count += 1;
         state.in_flight.extend(ids.iter().map(|id| (*id, request.source)));
-        state.unsent.push((request.source, CopyRequest { ids, bytes_max, is_awaited: true }));
+        state.unsent.push((
+            request.source,
+            CopyRequest { ids, bytes_max, is_awaited: true, urgency: request.urgency },
+        ));
         self.has_work.notify_one();
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
-use hearth_proto::{AckLevel, BlockId, BlockKey, CopyPurpose, NamespaceId, NodeId, v1};
+use hearth_proto::{AckLevel, BlockId, BlockKey, CopyPurpose, NamespaceId, NodeId, Urgency, v1};
 use parking_lot::Mutex;
 use rustc_hash::{FxBuildHasher, FxHashMap};
 use tokio::sync::{Notify, Semaphore};
@@ -107,7 +107,7 @@ impl<H: Host> PopularCopies<H> {
     ///
     /// *Cancel safety*: the target may have stored some copies.
     pub async fn send_copies(&self, target: NodeId, request: CopyRequest) {
-        let CopyRequest { mut ids, bytes_max, is_awaited } = request;
+        let CopyRequest { mut ids, bytes_max, is_awaited, urgency } = request;
         if !self.node.config.is_pooled {
             return;
         }
@@ -120,7 +120,7 @@ impl<H: Host> PopularCopies<H> {
         ids.truncate(self.node.count_fitting(&ids, bytes_max));
 
         let in_flight_max = if is_awaited { TARGET_BLOCKS_MAX } else { IN_FLIGHT_MAX };
-        let copies = stream::iter(ids).map(|id| self.send_copy(target, id, is_awaited));
+        let copies = stream::iter(ids).map(|id| self.send_copy(target, id, is_awaited, urgency));
         let mut copies = copies.buffered(in_flight_max);
         while let Some(outcome) = copies.next().await {
             // A block is useless without those before it.
@@ -196,11 +196,17 @@ impl<H: Host> PopularCopies<H> {
     }
 
     /// Copies a block to the memory of `target`. Withdraws the copy if a client has removed the block meanwhile.
-    async fn send_copy(&self, target: NodeId, id: BlockId, is_awaited: bool) -> CopyOutcome {
+    async fn send_copy(
+        &self,
+        target: NodeId,
+        id: BlockId,
+        is_awaited: bool,
+        urgency: Urgency,
+    ) -> CopyOutcome {
         let Some(block) = self.node.store.ranked(&id) else { return CopyOutcome::Unneeded };
         let transfer = Transfer { block, target, purpose: CopyPurpose::Popular, ack: AckLevel::Host };
         let outcome = if is_awaited {
-            self.transfers.copy_for_engine(&transfer).await
+            self.transfers.copy_for_engine(&transfer, urgency).await
         } else {
             self.transfers.copy_block(&transfer).await
         };
@@ -225,7 +231,10 @@ impl<H: Host> PopularCopies<H> {
             if bytes_max > 0 {
                 self.node
                     .host
-                    .request_popular_copies(source, &CopyRequest { ids, bytes_max, is_awaited: false })
+                    .request_popular_copies(
+                        source,
+                        &CopyRequest { ids, bytes_max, is_awaited: false, urgency: Urgency::Background },
+                    )
                     .await;
             }
         }

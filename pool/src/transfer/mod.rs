@@ -13,7 +13,7 @@ use std::time::Duration;
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{RAFT_HEARTBEAT_MS, REPORT_LINGER_MAX};
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, planted_bug, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, Urgency, planted_bug, v1};
 use hearth_store::{BlockCopy, GetError, GetOutcome, RankedBlock};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -62,8 +62,9 @@ pub(crate) struct Transfers<H> {
     queue: TransferQueue,
     /// The nodes that have not answered, with the time of the failure.
     failed_at: Mutex<BTreeMap<NodeId, Instant>>,
-    /// The free bytes of [`ENGINE_WINDOW_BYTES`] for each target that is receiving such copies.
-    engine_windows: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    /// The free bytes of [`ENGINE_WINDOW_BYTES`] for each target that is receiving such copies. A load waits neither
+    /// behind those of other tenants (INV-TENANT), nor behind less urgent ones.
+    engine_windows: Mutex<BTreeMap<(NodeId, NamespaceId, Urgency), Arc<Semaphore>>>,
 }
 
 /// A block that is to be copied.
@@ -190,25 +191,33 @@ impl<H: Host> Transfers<H> {
 
     /// As [`Self::copy_block`], for a copy that replaces the gets of engines. Like a get, it does not wait in the queue, and
     /// counts as a use.
-    pub(crate) async fn copy_for_engine(&self, transfer: &Transfer) -> CopyOutcome {
+    pub(crate) async fn copy_for_engine(&self, transfer: &Transfer, urgency: Urgency) -> CopyOutcome {
         // A short block counts for more, which limits the number of blocks too.
         let bytes = transfer.block.payload_len.max((ENGINE_WINDOW_BYTES / TARGET_BLOCKS_MAX) as u32);
-        let _permit = self.engine_window(transfer.target).acquire_many_owned(bytes).await;
+        let _permit = self
+            .engine_window(transfer.target, transfer.block.id.namespace, urgency)
+            .acquire_many_owned(bytes)
+            .await;
         if self.is_paused(transfer.target) {
             return CopyOutcome::Unacknowledged;
         }
         let id = transfer.block.id;
-        let read = self.node.store.get(&id, (Instant::now() + COPY_TIMEOUT).into_std()).await;
+        let read =
+            self.node.store.get_with(&id, urgency, None, (Instant::now() + COPY_TIMEOUT).into_std()).await;
         let (Ok(GetOutcome::Hit(lease)), Some(block)) = (read, self.node.store.ranked(&id)) else {
             return CopyOutcome::Unneeded;
         };
         self.send(transfer, BlockCopy { lease, block }).await
     }
 
-    fn engine_window(&self, target: NodeId) -> Arc<Semaphore> {
+    fn engine_window(&self, target: NodeId, namespace: NamespaceId, urgency: Urgency) -> Arc<Semaphore> {
         let mut windows = self.engine_windows.lock();
         windows.retain(|_, window| Arc::strong_count(window) > 1);
-        Arc::clone(windows.entry(target).or_insert_with(|| Arc::new(Semaphore::new(ENGINE_WINDOW_BYTES))))
+        Arc::clone(
+            windows
+                .entry((target, namespace, urgency))
+                .or_insert_with(|| Arc::new(Semaphore::new(ENGINE_WINDOW_BYTES))),
+        )
     }
 
     /// Sends a block that was read, and pauses a target that does not answer.

@@ -123,9 +123,10 @@ impl JobExecutor {
         match locations.lookup_of(chain) {
             Some(mut lookup) => {
                 if let Some(block_bytes) = ticket.shared_block_bytes {
+                    let options = GetOptions { timeout: Some(time_until(until)), ..options };
                     self.breaker
                         .client()
-                        .fetch_to_own_node(&mut lookup, block_bytes, Some(time_until(until)))
+                        .fetch_to_own_node(&mut lookup, block_bytes, ticket.fetch_stall_timeout(), options)
                         .await;
                 }
                 self.get_located(&lookup, job, options, until).await;

@@ -254,7 +254,7 @@ impl JobClient {
         })
     }
 
-    /// Starts the lookup of a load with these blocks.
+    /// Starts the lookup of a load with these blocks. The caller may end the load after `slack` without progress.
     ///
     /// # Errors
     /// [`ClientError::Closed`].
@@ -262,13 +262,14 @@ impl JobClient {
         &self,
         keys: Vec<BlockKey>,
         timeout: Duration,
+        slack: Duration,
         trace: TraceParent,
     ) -> Result<Arc<Load>, ClientError> {
         let (sender, locations) = watch::channel(None);
         let mut state = self.state.lock();
         let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
         if executor.breaker.is_open() {
-            return Ok(Load::new(locations));
+            return Ok(Load::new(locations, slack));
         }
 
         let client = executor.breaker.client().clone();
@@ -276,7 +277,7 @@ impl JobClient {
         runtime.spawn(with_trace(Some(trace), async move {
             sender.send_replace(Some(Arc::new(client.locate_load(&keys, Some(timeout)).await)));
         }));
-        Ok(Load::new(locations))
+        Ok(Load::new(locations, slack))
     }
 
     /// Stores blocks. `memory` is read until the job ends, or shortly after the deadline. A block that

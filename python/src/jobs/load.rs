@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hearth_client::BlockLocations;
 use tokio::sync::watch;
@@ -13,6 +14,8 @@ pub(crate) struct Load {
     /// `None` until the lookup has ended. The channel is closed without a value if the store is unavailable.
     locations: watch::Receiver<Option<Arc<BlockLocations>>>,
     window: watch::Sender<GetWindow>,
+    /// The time without progress after which the owner may end the load.
+    slack: Duration,
 }
 
 /// The membership of a client's gets in a load.
@@ -46,7 +49,7 @@ struct GetWindow {
 
 impl Load {
     /// Creates a load whose gets start at once, until [`Self::set_window`] limits them.
-    pub(super) fn new(locations: watch::Receiver<Option<Arc<BlockLocations>>>) -> Arc<Self> {
+    pub(super) fn new(locations: watch::Receiver<Option<Arc<BlockLocations>>>, slack: Duration) -> Arc<Self> {
         let window = GetWindow {
             bytes_max: usize::MAX,
             first_bytes_max: usize::MAX,
@@ -54,7 +57,7 @@ impl Load {
             waiting: VecDeque::new(),
             next_number: 0,
         };
-        Arc::new(Self { locations, window: watch::Sender::new(window) })
+        Arc::new(Self { locations, window: watch::Sender::new(window), slack })
     }
 
     /// Lets gets start only while fewer than `bytes_max` are in flight. Until the next get has delivered its blocks,
@@ -95,6 +98,11 @@ impl Load {
 }
 
 impl GetTicket {
+    /// Returns how long the get may wait for a stalled fetch, so that time remains to read its blocks directly.
+    pub(super) fn fetch_stall_timeout(&self) -> Duration {
+        self.load.slack / 2
+    }
+
     /// Waits until the get may start. The wait has no deadline, because the owner of the load cancels its gets.
     pub(super) async fn turn(&self) {
         let mut window = self.load.window.subscribe();

@@ -9,7 +9,7 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, FETCH_BLOCKS_MAX};
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, NodeId, v1};
 use hearth_service_common::grpc::request::{
-    deadline_of, keys_of, namespace_of, pin_id_of, refresh_deadline_of,
+    deadline_of, keys_of, namespace_of, pin_id_of, refresh_deadline_of, urgency_of,
 };
 use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::{LocalTier, Store};
@@ -126,6 +126,7 @@ impl RetentionRpc for RetentionService {
             ids: keys.into_iter().map(|key| BlockId { namespace, key }).collect(),
             block_bytes: request.block_bytes,
             stall: Duration::from_millis(request.stall_ms.into()),
+            urgency: urgency_of(request.urgency)?,
         };
         let outcomes = self.pool.fetches.fetch(&fetch, wait_end.into()).await;
         Ok(Response::new(v1::FetchBlocksResponse {

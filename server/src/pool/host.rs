@@ -204,6 +204,7 @@ impl Host for ClusterHost {
             blocks: copies.ids.iter().map(block_identity).collect(),
             bytes_max: copies.bytes_max,
             is_awaited: copies.is_awaited,
+            urgency: copies.urgency.to_wire().into(),
         });
         request.set_timeout(POPULAR_TIMEOUT);
         await_answer(client.copy_popular_blocks(request), POPULAR_TIMEOUT).await;

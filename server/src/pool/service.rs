@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hearth_pool::CALL_BLOCKS_MAX;
 use hearth_proto::{BlockId, NamespaceId, NodeId, v1};
-use hearth_service_common::grpc::request::{deadline_of, key_of};
+use hearth_service_common::grpc::request::{deadline_of, key_of, urgency_of};
 use hearth_service_common::run_blocking;
 use tokio::runtime::Handle;
 use tonic::{Request, Response, Status};
@@ -104,6 +104,7 @@ impl v1::pool_server::Pool for PoolService {
     ) -> Result<Response<v1::CopyPopularBlocksResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
+        let urgency = urgency_of(request.urgency)?;
         self.check_caller(&request.cluster_id, request.node_id, request.blocks.len())?;
         let ids = request.blocks.iter().map(block_id).collect::<Result<_, _>>()?;
         let pool = Arc::clone(&self.pool);
@@ -113,6 +114,7 @@ impl v1::pool_server::Pool for PoolService {
                 ids,
                 bytes_max: request.bytes_max,
                 is_awaited: request.is_awaited,
+                urgency,
             };
             let sending = pool.popular.send_copies(NodeId(request.node_id), copies);
             tokio::time::timeout_at(deadline.into(), sending).await.ok();

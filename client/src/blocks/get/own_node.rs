@@ -14,14 +14,17 @@ use hearth_proto::v1::retention_client::RetentionClient;
 use hearth_proto::v1::{self, FetchOutcome};
 use hearth_proto::{Incarnation, NodeId, Tier};
 
+use super::GetOptions;
 use crate::blocks::lookup::{LookupResult, Replica};
 use crate::config::ClientConfig;
 use crate::health::had_time_to_answer;
 use crate::nodes::{ControlPeer, Distance, Topology};
-use crate::rpc::{PeerCaller, halfway_to, time_until};
+use crate::rpc::{PeerCaller, time_until};
 
 /// Time limit of one call. The node answers after half of it at the latest, even if its link is slow.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Shorter delays are normal on a busy host, and must not make every rank pull the blocks over the link.
+const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Asks the node on this host for copies of remote blocks.
 pub(crate) struct OwnNodeFetcher {
@@ -36,7 +39,14 @@ impl OwnNodeFetcher {
     }
 
     /// Waits until the own node has the remote blocks of `lookup` or has given up on them, and adds its copies to `lookup`.
-    pub(crate) async fn fetch(&self, lookup: &mut LookupResult, block_bytes: usize, deadline: Instant) {
+    pub(crate) async fn fetch(
+        &self,
+        lookup: &mut LookupResult,
+        block_bytes: usize,
+        stall_timeout: Duration,
+        options: GetOptions,
+    ) {
+        let deadline = self.config.deadline_after(options.timeout);
         let Some(own_node) = self.topology.local_node() else { return };
         let Some(own_peer) = self.topology.control_peer(own_node) else { return };
         // With one GPU in this host, the other ranks are on other hosts.
@@ -47,8 +57,7 @@ impl OwnNodeFetcher {
         }
 
         let keys = lookup.chain.wire_keys();
-        // After a stall, half of the time is left to read the blocks directly.
-        let stall_ms = time_until(halfway_to(deadline)).as_millis() as u32;
+        let stall_ms = stall_timeout.max(STALL_TIMEOUT_MIN).as_millis() as u32;
         // A source that still delivers gets longer, because direct loads would share its link. A quarter is left for the get.
         let wait_end = deadline - time_until(deadline) / 4;
         let blocks_by_source = self.group_by_source(lookup, own_node);
@@ -61,6 +70,7 @@ impl OwnNodeFetcher {
                     source_node_id: source.0,
                     block_bytes: block_bytes as u32,
                     stall_ms,
+                    urgency: options.urgency.to_wire().into(),
                 };
                 positions.push(call_positions);
                 calls.push(self.await_copies(&own_peer, request, wait_end));
@@ -85,20 +95,39 @@ impl OwnNodeFetcher {
             if replicas.iter().any(|replica| replica.node == own_node) {
                 continue;
             }
-            // Hosts prefer different nodes among equal ones.
-            let cost = |replica: &&Replica| {
-                (self.topology.distance(replica.node), replica.tier, replica.node.0 ^ own_node.0)
-            };
-            if let Some(source) = replicas.iter().min_by_key(cost) {
-                blocks_by_source.entry(source.node).or_default().push(position);
+            if let Some(source) = self.choose_source(replicas, own_node) {
+                blocks_by_source.entry(source).or_default().push(position);
             }
         }
 
         blocks_by_source.retain(|source, _| match self.topology.data_peer(*source) {
-            Some(peer) => peer.health.current_failure().is_none() && !peer.has_nic_for_each_gpu(&self.config),
+            Some(peer) => !peer.has_nic_for_each_gpu(&self.config),
             None => false,
         });
         blocks_by_source
+    }
+
+    /// Returns the nearest working node with one of the `replicas`, unless gets have found another one much faster.
+    fn choose_source(&self, replicas: &[Replica], own_node: NodeId) -> Option<NodeId> {
+        let mut working = Vec::new();
+        for replica in replicas {
+            if let Some(peer) = self.topology.data_peer(replica.node)
+                && peer.health.current_failure().is_none()
+            {
+                working.push((replica, peer.speed()));
+            }
+        }
+        let best_rate = working.iter().map(|(_, speed)| speed.rate).fold(0.0, f64::max);
+        // Hosts prefer different nodes among equal ones.
+        let (replica, _) = working.into_iter().min_by_key(|(replica, speed)| {
+            (
+                speed.is_avoided(best_rate),
+                self.topology.distance(replica.node),
+                replica.tier,
+                replica.node.0 ^ own_node.0,
+            )
+        })?;
+        Some(replica.node)
     }
 
     /// Repeats a request while blocks are in flight, and returns the last outcomes. They are empty if the node has not answered.
@@ -109,9 +138,10 @@ impl OwnNodeFetcher {
         deadline: Instant,
     ) -> Vec<FetchOutcome> {
         let call = async |channel, request| RetentionClient::new(channel).fetch_blocks(request).await;
+        let call_timeout = CALL_TIMEOUT.min(Duration::from_millis(request.stall_ms.into()));
         let mut outcomes = Vec::new();
         while had_time_to_answer(Instant::now(), deadline) && own_peer.health.admits(Instant::now()) {
-            let until = deadline.min(Instant::now() + CALL_TIMEOUT);
+            let until = deadline.min(Instant::now() + call_timeout);
             let answer =
                 self.peers.call_peer(own_peer, request.clone(), until, &call, |_, answer| answer.ok());
             let Some(answer) = answer.await else { break };

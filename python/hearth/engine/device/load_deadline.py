@@ -17,6 +17,14 @@ WAIT_FACTORS = {"urgent": 0, "normal": 1, "background": 4}
 """By urgency, how long later loads may overtake a load, as a multiple of its time to compute. The limit prevents starvation."""
 
 
+def slack_seconds(compute_seconds: float | None, stall_seconds: float) -> float:
+    """Returns how long a load may take before any block arrives. The arguments are those of `LoadDeadline`."""
+    if compute_seconds is None:
+        # Without the time to compute, only the operator's timeout limits the wait.
+        return stall_seconds
+    return min(max(SLACK_SECONDS_MIN, SLACK * compute_seconds), stall_seconds)
+
+
 @dataclass
 class LoadDeadline:
     """The progress of one load. Times are those of `time.monotonic`."""
@@ -34,12 +42,7 @@ class LoadDeadline:
 
     def __post_init__(self) -> None:
         """Sets the first deadline, by which some blocks must have arrived."""
-        if self.compute_seconds is None:
-            # Without the time to compute, only the operator's timeout limits the wait.
-            slack_seconds = self.stall_seconds
-        else:
-            slack_seconds = max(SLACK_SECONDS_MIN, SLACK * self.compute_seconds)
-        self.at = self.began + min(slack_seconds, self.stall_seconds)
+        self.at = self.began + slack_seconds(self.compute_seconds, self.stall_seconds)
 
     @property
     def batch_bytes_max(self) -> int:

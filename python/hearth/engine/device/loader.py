@@ -24,7 +24,7 @@ import torch
 from ... import Client, CompletionQueue, Job
 from ...client import KEYS_MAX, Load, LoadChain
 from ..traces import FailedLoads
-from .load_deadline import LoadDeadline
+from .load_deadline import LoadDeadline, slack_seconds
 from .pages import CachePages
 from .staging import CopyStream, StagingBuffer
 from .transfer import CacheId, PlannedLoad, SegmentTransfer
@@ -270,7 +270,8 @@ class SegmentLoader:
         for client, transfer in zip(load.clients, load.planned.transfers, strict=True):
             chains.append(LoadChain(client, transfer.keys, transfer.is_shared))
         if chains:
-            load.source = Load(chains, self._timeout_ms)
+            slack_ms = round(1_000 * slack_seconds(load.planned.compute_seconds, self._timeout_ms / 1_000))
+            load.source = Load(chains, self._timeout_ms, slack_ms)
             load.clients = load.source.clients
 
     def _start(self, load: RunningLoad) -> None:

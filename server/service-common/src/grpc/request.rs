@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
-use hearth_proto::{BlockKey, NamespaceId};
+use hearth_proto::{BlockKey, NamespaceId, Urgency};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
@@ -94,6 +94,15 @@ pub fn pin_id_of(bytes: &[u8]) -> Result<[u8; 16], Status> {
     bytes
         .try_into()
         .map_err(|_| malformed(format!("the id of a pin must have 16 bytes, not {}", bytes.len())))
+}
+
+/// Parses the number of an urgency.
+///
+/// # Errors
+/// `InvalidArgument` for an unknown number.
+pub fn urgency_of(number: u32) -> Result<Urgency, Status> {
+    let urgency = u8::try_from(number).ok().and_then(Urgency::from_wire);
+    urgency.ok_or_else(|| malformed(format!("there is no urgency {number}; use 0, 1 or 2")))
 }
 
 #[cfg(test)]

@@ -142,7 +142,7 @@ class StoreClient:
         other._load = load
         return other
 
-    def begin_load(self, chains: list[tuple[Self, bytes, list[bytes]]], deadline_ms: int) -> "StoreLoad":
+    def begin_load(self, chains: list[tuple[Self, bytes, list[bytes]]], deadline_ms: int, slack_ms: int) -> "StoreLoad":
         block_count = sum(len(keys) for _, _, keys in chains)
         return StoreLoad(located_at=now() + self._store.lookup_seconds(block_count))
 

@@ -8,6 +8,8 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -47,11 +49,20 @@ class Rank:
         cleanup.enter_context(closing(self.loader))
         self.results: list[LoadResult] = []
 
-    def start(self, prompt: Prompt, *, is_shared: bool = True) -> None:
+    def start(self, prompt: Prompt, *, is_shared: bool = True, compute_seconds: float | None = None) -> None:
         self.pages.zero_()
         self.results.clear()
         transfer = SegmentTransfer("request", prompt.keys, [list(range(1, len(prompt.keys) + 1))], is_shared=is_shared)
-        self.loader.submit([(PlannedLoad("request", [transfer]), [self.client])], self.results.append)
+        self.loader.submit([(PlannedLoad("request", [transfer], compute_seconds), [self.client])], self.results.append)
+
+    def locate(self, own_node: Node, prompt: Prompt, **options: float) -> Event:
+        """Starts a load and waits for its lookup. Its gets wait for a step of the engine, which ends when the result is set."""
+        engine_step = Event()
+        self.loader._stream.record_engine_event = lambda: SimpleNamespace(query=engine_step.is_set)
+        lookup_count = own_node.count_lookups()
+        self.start(prompt, **options)
+        until(lambda: own_node.count_lookups() > lookup_count)
+        return engine_step
 
     def wait_for_first_segment(self) -> None:
         until(lambda: self.pages[1, 0] != 0)
@@ -204,6 +215,39 @@ def test_ranks_load_directly_if_their_node_cannot_help(start_hosts, fault: str):
 
 
 @needs_root
+def test_a_load_bypasses_a_frozen_own_node_before_computing_would_be_faster(start_hosts, cleanup: ExitStack):
+    hosts, (rank,) = start_hosts(1)
+    # The load has less than half a second, which a busy machine can exceed.
+    for _ in range(5):
+        prompt = store(hosts.source, 1)
+        wait_until_listed(prompt, [rank])
+        engine_step = rank.locate(hosts.own, prompt, compute_seconds=1.9)
+        hosts.own.pause()
+        engine_step.set()
+        if rank.wait(prompt) == 1:
+            return
+        hosts.own.resume()
+        rank = Rank(hosts.own, cleanup)
+    pytest.fail("each load has waited for its own node until its deadline")
+
+
+@needs_root
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("change", ["moved", "evicted"])
+def test_blocks_may_leave_their_node_after_the_lookup(start_hosts, change: str, *, is_shared: bool):
+    hosts, (rank,) = start_hosts(1)
+    prompt = store(hosts.source, 8)
+    wait_until_listed(prompt, [rank])
+    engine_step = rank.locate(hosts.own, prompt, is_shared=is_shared)
+    with connect(hosts.own) as client:
+        client.remove(prompt.keys[5:])
+        if change == "moved":
+            assert client.put_from(prompt.keys[5:], prompt.segments[5:]).prefix == 3
+    engine_step.set()
+    assert rank.wait(prompt) == (8 if change == "moved" else 5)
+
+
+@needs_root
 def test_a_load_from_a_frozen_source_is_a_miss_and_the_next_one_works(start_hosts, cleanup: ExitStack):
     hosts, (rank,) = start_hosts(1, timeout_ms=1_000)
     rank.start(hosts.prompt)
@@ -222,7 +266,9 @@ def test_running_loads_complete_while_any_directory_node_is_paused(tmp_path: Pat
     nodes: list[Node] = []
     for index in range(5):
         flags = [f"--storage-only={str(index >= 3).lower()}", *RARE_HEARTBEATS]
-        node = Node(Path(os.environ["HEARTHD"]), tmp_path / str(index), join=nodes[0].addr if nodes else None, flags=flags)
+        seed = nodes[0].addr if nodes else None
+        # A full source would pass blocks on to the nodes that are paused.
+        node = Node(Path(os.environ["HEARTHD"]), tmp_path / str(index), join=seed, nvme_capacity="2GiB", flags=flags)
         node.start()
         cleanup.callback(node.kill)
         nodes.append(node)
@@ -242,6 +288,6 @@ def test_running_loads_complete_while_any_directory_node_is_paused(tmp_path: Pat
         wait_until_listed(prompt, [rank])
         paused = nodes[number % 3]
         rank.loader._receive = partial(pause_and_receive, paused)
-        rank.start(prompt, is_shared=False)
+        rank.start(prompt, is_shared=number % 3 == 2)
         assert rank.wait(prompt) == SEGMENTS
         paused.resume()
