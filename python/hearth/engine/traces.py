@@ -3,6 +3,7 @@
 import hashlib
 import logging
 import re
+import secrets
 import time
 from collections.abc import Mapping
 
@@ -32,6 +33,11 @@ def traceparent_of(request_id: str, headers: Mapping[str, str] | None = None) ->
     # A caller may choose the request's id, so the id may have characters that UTF-8 cannot encode.
     trace_id = hashlib.sha256(request_id.encode(errors="replace")).hexdigest()[:32]
     return f"00-{trace_id}-{NO_SPAN}-00"
+
+
+def new_traceparent() -> str:
+    """Returns a `traceparent` for calls that belong together, if the engine does not name their request."""
+    return f"00-{secrets.token_hex(16)}-{NO_SPAN}-00"
 
 
 class FailedLoads:

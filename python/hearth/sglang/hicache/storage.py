@@ -38,6 +38,7 @@ from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
+from ...engine.traces import new_traceparent
 from ..control_calls import cutoff, install_control_hooks
 from ..host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
@@ -130,6 +131,7 @@ class HearthHiCache(HiCacheStorage):
         self._hints = FinishedHints(self._settings.save_timeout_ms)
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
+        self._save_trace = new_traceparent()
         # For each pool whose last batch was full: the hash of its last page, and the time of its end.
         self._full_batches: dict[str, tuple[str, float]] = {}
         self._stats = StorageMetrics()
@@ -269,6 +271,9 @@ class HearthHiCache(HiCacheStorage):
 
         earlier_hashes = _earlier_hashes(extra_info)
         began = time.monotonic()
+        # The batches of a save share a trace, by which nodes evict its last pages first.
+        if not any(earlier_hashes[-1:] == [last_hash] for last_hash, _ in self._full_batches.values()):
+            self._save_trace = new_traceparent()
         results = self._retry(lambda: self._put(pools, transfers, len(earlier_hashes)))
         self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
         # A pool without memory of its own always succeeds.
@@ -402,7 +407,8 @@ class HearthHiCache(HiCacheStorage):
             buffers = memory[batch.pool_name][batch.block_positions]
             # A put states the position of its pages in the prompt, because Hearth evicts the ends of prompts first.
             depth = pages_before + batch.first_page
-            return batch.client.submit_put(batch.page_keys, buffers, deadline_ms=self._settings.save_timeout_ms, depth=depth)
+            client = batch.client.with_trace(self._save_trace)
+            return client.submit_put(batch.page_keys, buffers, deadline_ms=self._settings.save_timeout_ms, depth=depth)
 
         return successes(run_jobs(pools, _hashes_of(transfers), submit_put, is_save=True))
 

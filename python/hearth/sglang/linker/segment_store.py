@@ -27,6 +27,7 @@ from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.reports.reporter import EngineReporter
 from ...engine.segments import count_segment_blocks
+from ...engine.traces import new_traceparent
 from ...engine.weights import digest_of
 from ...layout import Layout
 from ..host_pool import key_of
@@ -138,7 +139,7 @@ class SegmentStore:
 
         # If the earlier loads have taken another path, this logs it and updates the report for `hearth doctor`.
         self._transfers.transport.report_changes()
-        client = self._for_own_part(self._transfers.load_client)
+        client = self._for_own_part(self._transfers.load_client).with_trace(new_traceparent())
         return self._loads.submit(transfer, client, record_events())
 
     def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_events: RecordEvents) -> Future[bool]:
@@ -169,7 +170,7 @@ class SegmentStore:
         end_token = first_token + len(keys) * segment_tokens
         pages = self._pages_of(prompt_slots[first_token:end_token])
         transfer = self._transfer_of(keys, pages, depth)
-        client = self._for_own_part(self._transfers.save_client)
+        client = self._for_own_part(self._transfers.save_client).with_trace(new_traceparent())
         return self._saves.submit(transfer, part, client, record_events())
 
     def stop_loads(self) -> None:
