@@ -171,6 +171,7 @@ for part in "$@"; do
     deploy)
       command -v curl >/dev/null || required+=(curl)
       command -v openssl >/dev/null || required+=(openssl)
+      command -v fusermount >/dev/null || required+=(fuse3)
       command -v promtool >/dev/null || required+=(prometheus)
       command -v chromium >/dev/null || required+=(chromium)
       command -v systemd-analyze >/dev/null || required+=(systemd)

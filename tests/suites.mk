@@ -209,8 +209,8 @@ DEPLOY_DIR := $(CACHE_DIR)/deploy
 KUBERNETES_DIR := $(CACHE_DIR)/kubernetes
 
 # A plugin of the package cloudcoil would create clusters with kind.
-DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/conda/bin:$$PATH" BINARIES="$(DEBUG_DIR)" \
-	$(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 \
+DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/conda/bin:$(DEPLOY_DIR)/seaweedfs/bin:$$PATH" \
+	BINARIES="$(DEBUG_DIR)" $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 \
 	PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$(CURDIR)/deploy/dist/emulate.sh" $(ARCH) "$(DIST_DIR)" python -m pytest $(PYTEST_FLAGS)
 
 .PHONY: deploy-environment test-deploy test-dist test-arm64 test-kubernetes

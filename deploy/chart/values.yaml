@@ -80,6 +80,19 @@ storage:
   # Use a class above that of the engines. Otherwise the pod stays pending on a host whose memory they have taken.
   priorityClassName: ""
 
+# One pod that keeps the blocks that storage nodes would evict on a shared file system (docs/operations/remote-storage.md).
+cold:
+  # The name of an existing PersistentVolumeClaim of that file system. Default: no such pod.
+  claimName: ""
+  # Space for blocks in that volume.
+  capacity: 10Ti
+  # Memory for the blocks that are being written or read.
+  hostCapacity: 8Gi
+  resources:
+    requests: {cpu: "2"}
+  nodeSelector: {}
+  tolerations: []
+
 # A StatefulSet of three pods, on hosts that autoscalers and spot markets seldom remove. They have no disk tier.
 voters:
   # The volume of each voter. Every change of metadata waits for it, so use an SSD. Both values are fixed at the installation.

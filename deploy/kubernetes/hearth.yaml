@@ -15,7 +15,7 @@ spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: hearth}
     matchExpressions:
-      - {key: app.kubernetes.io/component, operator: In, values: [voter, storage]}
+      - {key: app.kubernetes.io/component, operator: In, values: [voter, storage, cold]}
   policyTypes: [Ingress]
   ingress:
     # All ports, because settings open further ones for clients.
@@ -112,7 +112,7 @@ data:
       done
       rm -f "$VOLUME/drained"
     }
-    if [ "$ROLE" = storage ]; then
+    if [ "$ROLE" != voter ]; then
       read_cluster
       check_owner
       undo_drain
@@ -121,6 +121,10 @@ data:
         log "this node was removed from the cluster, and joins as a new one"
         rm -rf "$HEARTH_DATA_DIR/meta"
       fi
+    fi
+    # A cold node creates no folder, because its mount may be missing. A pod starts only with its volume.
+    if [ "$ROLE" = cold ] && [ ! -d "$HEARTH_DATA_DIR" ]; then
+      mkdir -m 700 "$HEARTH_DATA_DIR"
     fi
     if [ "$HEARTH_SOCKET_DIR" != off ]; then
       # Only root, this user and this group may open the socket.

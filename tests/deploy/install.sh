@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the Python packages and Helm for these tests. Usage: install.sh FOLDER.
+# Installs the Python packages, Helm and SeaweedFS for these tests. Usage: install.sh FOLDER.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -9,4 +9,9 @@ folder="$1"
 if ! command -v helm >/dev/null && [ ! -x "$folder/conda/bin/helm" ]; then
   command -v micromamba >/dev/null || { echo "deploy: install Helm (https://helm.sh) or micromamba" >&2; exit 1; }
   micromamba create --quiet --yes --prefix "$folder/conda" --channel conda-forge kubernetes-helm
+fi
+
+if ! command -v weed >/dev/null && [ ! -x "$folder/seaweedfs/bin/weed" ]; then
+  command -v micromamba >/dev/null || { echo "deploy: install SeaweedFS (https://seaweedfs.com) or micromamba" >&2; exit 1; }
+  micromamba create --quiet --yes --prefix "$folder/seaweedfs" --channel conda-forge seaweedfs
 fi

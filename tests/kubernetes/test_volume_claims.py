@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 import zmq
-from release import VOTERS, CommandFailed, Release, client_pod, run, wait
+from release import SMALL, VOTERS, CommandFailed, Release, client_pod, run, wait
 
 STORAGE = ["hearth-storage-0", "hearth-storage-1"]
 # The scripted engine listens only on the loopback address.
@@ -96,3 +96,15 @@ def test_a_pod_whose_volume_is_deleted_joins_as_a_new_node(release: Release, nam
     release.wait_complete()
     assert [node for node, node_id in release.members("node_id").items() if node_id != ids[node]] == [name]
     release.assert_readable(hashes)
+
+
+def test_a_cold_node_joins_on_an_existing_claim_and_returns_as_the_same_node(release: Release) -> None:
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}
+    release.create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "shared"}, "spec": spec})
+    release.helm({"cold": SMALL | {"claimName": "shared", "capacity": "1Gi", "hostCapacity": "128Mi"}})
+    wait(lambda: release.members("cold").get("hearth-cold-0"))
+    ids = release.members("node_id")
+    incarnation = release.members("incarnation")["hearth-cold-0"]
+    release.delete("pod/hearth-cold-0")
+    wait(lambda: release.members("incarnation")["hearth-cold-0"] > incarnation)
+    assert release.members("node_id") == ids

@@ -260,6 +260,7 @@ async fn start_member(
         tls: None,
         host_capacity_bytes: 1 << 30,
         nvme_capacity_bytes: 1 << 40,
+        is_cold: false,
     })
     .await?;
 

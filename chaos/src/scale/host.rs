@@ -301,6 +301,7 @@ impl Host {
             tls: None,
             host_capacity_bytes: 1 << 38,
             nvme_capacity_bytes: 30_000_000_000_000,
+            is_cold: false,
         })
     }
 

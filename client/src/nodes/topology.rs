@@ -75,6 +75,8 @@ enum WriteClass {
     Small,
     /// The node is being drained: blocks that are put there would have to be moved.
     Draining,
+    /// The node gets blocks only from other nodes.
+    Cold,
 }
 
 /// A node that has delivered blocks to this client.
@@ -325,14 +327,15 @@ impl Topology {
         self.known.read().nodes.len() > 1
     }
 
-    /// Returns the nodes that are up, in the order in which a put tries them.
+    /// Returns the nodes that are up and not cold, in the order in which a put tries them.
     ///
     /// The local node comes first, unless it is draining or exists only to vote in Raft. Regular nodes follow, then very
     /// small ones, and draining ones come last. `spread` rotates the regular and the small nodes, so that different puts
     /// prefer different ones.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
-        let largest_bytes = known.up_nodes().map(KnownNode::capacity_bytes).max().unwrap_or_default();
+        let warm_nodes = known.up_nodes().filter(|node| !node.description.is_cold);
+        let largest_bytes = warm_nodes.map(KnownNode::capacity_bytes).max().unwrap_or_default();
 
         let mut peers = Vec::new();
         for class in [WriteClass::Regular, WriteClass::Small] {
@@ -393,7 +396,8 @@ impl KnownNodes {
     fn measured_remote_nodes(&self) -> Vec<MeasuredNode<'_>> {
         let mut measured = Vec::new();
         for (&id, node) in &self.nodes {
-            if !node.is_up() || self.distance(id) == Distance::OwnHost {
+            // A cold node is expected to be slow.
+            if !node.is_up() || node.description.is_cold || self.distance(id) == Distance::OwnHost {
                 continue;
             }
             let speed = node.data_peer.speed();
@@ -491,6 +495,9 @@ impl KnownNode {
 
     /// Returns how well this node suits new blocks, in a cluster whose largest node has `largest_bytes`.
     fn write_class(&self, largest_bytes: u64) -> WriteClass {
+        if self.description.is_cold {
+            return WriteClass::Cold;
+        }
         if self.description.state() == v1::NodeState::Draining {
             return WriteClass::Draining;
         }

@@ -129,6 +129,8 @@ pub struct ClusterConfig {
     pub host_capacity_bytes: u64,
     /// Solid-state storage for blocks.
     pub nvme_capacity_bytes: u64,
+    /// Whether the disk tier is remote storage, which takes only the blocks that other nodes would evict.
+    pub is_cold: bool,
     /// Number of processors of the host, which decides how many lookups its engines may have in flight.
     pub cpu_count: usize,
 }

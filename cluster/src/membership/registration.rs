@@ -195,6 +195,7 @@ impl Registration {
             data_address: config.addresses.data.clone(),
             host_capacity_bytes: config.host_capacity_bytes,
             nvme_capacity_bytes: config.nvme_capacity_bytes,
+            is_cold: config.is_cold,
             zone: config.zone.clone(),
             command_version: self.tuning.command_version,
             storage_only: config.storage_only,
@@ -275,6 +276,7 @@ impl Registration {
             || record.host_capacity_bytes != config.host_capacity_bytes
             || record.nvme_capacity_bytes != config.nvme_capacity_bytes
             || record.zone != config.zone
+            || record.is_cold != config.is_cold
             || record.storage_only != config.storage_only
             || record.command_version != self.tuning.command_version
             || record.start_count < self.introductions.start_count();

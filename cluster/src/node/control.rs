@@ -202,6 +202,7 @@ fn describe_node(node: &v1::NodeRecord, members: &Members) -> v1::Node {
         storage_only: node.storage_only,
         host_capacity_bytes: node.host_capacity_bytes,
         nvme_capacity_bytes: node.nvme_capacity_bytes,
+        is_cold: node.is_cold,
         zone: node.zone.clone(),
         command_version: node.command_version,
         rdma_address: node.rdma_address.clone(),

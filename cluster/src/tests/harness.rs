@@ -327,6 +327,7 @@ impl Member {
             tls: None,
             host_capacity_bytes: 1 << 30,
             nvme_capacity_bytes: 1 << 40,
+            is_cold: false,
         }
     }
 

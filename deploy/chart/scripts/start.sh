@@ -46,7 +46,7 @@ undo_drain() {
   rm -f "$VOLUME/drained"
 }
 
-if [ "$ROLE" = storage ]; then
+if [ "$ROLE" != voter ]; then
   read_cluster
   check_owner
   undo_drain
@@ -55,6 +55,11 @@ if [ "$ROLE" = storage ]; then
     log "this node was removed from the cluster, and joins as a new one"
     rm -rf "$HEARTH_DATA_DIR/meta"
   fi
+fi
+
+# A cold node creates no folder, because its mount may be missing. A pod starts only with its volume.
+if [ "$ROLE" = cold ] && [ ! -d "$HEARTH_DATA_DIR" ]; then
+  mkdir -m 700 "$HEARTH_DATA_DIR"
 fi
 
 if [ "$HEARTH_SOCKET_DIR" != off ]; then

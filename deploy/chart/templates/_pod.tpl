@@ -1,5 +1,5 @@
 {{/*
-The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of the role's values), `pod` (those values),
+The pod of a voter, a storage node or a cold node. Takes `root`, `role`, `key` (the name of the role's values), `pod` (those values),
 `hasHostPaths`, `hostCapacity` and `nvmeCapacity`.
 */}}
 {{- define "hearth.pod" -}}
@@ -112,6 +112,8 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
     {{- if .hasHostPaths }}
     - {name: data, hostPath: {path: {{ quote .pod.hostPath }}, type: Directory}}
     - {name: socket, hostPath: {path: {{ include "hearth.socketHostPath" $root | quote }}, type: DirectoryOrCreate}}
+    {{- else if eq .role "cold" }}
+    - {name: data, persistentVolumeClaim: {claimName: {{ quote .pod.claimName }}}}
     {{- end }}
     - {name: config, configMap: {name: hearth}}
     {{- if $values.zone.label }}
@@ -190,7 +192,10 @@ spec:
 - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
 - {name: HEARTH_SOCKET_DIR, value: "off"}
 {{- end }}
-{{- if eq .role "storage" }}
+{{- if eq .role "cold" }}
+- {name: HEARTH_COLD, value: "true"}
+{{- end }}
+{{- if ne .role "voter" }}
 - {name: HEARTH_STORAGE_ONLY, value: "true"}
 - {name: HEARTH_SHUTDOWN_TIMEOUT_S, value: "{{ int .pod.shutdownSeconds }}"}
 - {name: VOLUME, value: /var/lib/hearth}

@@ -12,7 +12,7 @@ spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: hearth}
     matchExpressions:
-      - {key: app.kubernetes.io/component, operator: In, values: [voter, storage]}
+      - {key: app.kubernetes.io/component, operator: In, values: [voter, storage, cold]}
   policyTypes: [Ingress]
   ingress:
     # All ports, because settings open further ones for clients.

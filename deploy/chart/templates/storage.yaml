@@ -64,3 +64,31 @@ spec:
     matchLabels:
       {{- include "hearth.selector" "storage" | nindent 6 }}
 {{- end }}
+{{- if .Values.cold.claimName }}
+{{- $cold := merge (pick $storage "cpus" "shutdownSeconds" "eraseCluster" "seccompProfile") .Values.cold }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "hearth.metadata" (list . "hearth-cold") | nindent 2 }}
+spec:
+  clusterIP: None
+  selector:
+    {{- include "hearth.selector" "cold" | nindent 4 }}
+  ports:
+    {{- include "hearth.ports" . | nindent 4 }}
+---
+# Unlike a Deployment, a StatefulSet starts no second pod while the first one may still write to the volume.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "hearth.metadata" (list . "hearth-cold") | nindent 2 }}
+spec:
+  serviceName: hearth-cold
+  replicas: 1
+  selector:
+    matchLabels:
+      {{- include "hearth.selector" "cold" | nindent 6 }}
+  template:
+    {{- include "hearth.pod" (dict "root" . "role" "cold" "key" "cold" "pod" $cold "hasHostPaths" false "hostCapacity" $cold.hostCapacity "nvmeCapacity" $cold.capacity) | nindent 4 }}
+{{- end }}

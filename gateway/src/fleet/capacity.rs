@@ -49,7 +49,11 @@ impl StoreCapacity {
         nodes.retain(|node| node.state() == NodeState::Up);
 
         // A node with a disk writes all blocks of its memory to it, so the two capacities do not add up.
-        let node_capacities = nodes.iter().map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
+        // Retained blocks are evicted last, and so stay on the nodes that are not cold.
+        let node_capacities = nodes
+            .iter()
+            .filter(|node| !node.is_cold)
+            .map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
         let total_bytes = node_capacities.fold(0, u64::saturating_add);
         let replica_count = read_replica_count(hearth).await;
         self.bytes.store(total_bytes / replica_count, Ordering::Relaxed);

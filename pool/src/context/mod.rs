@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
-use hearth_proto::{BlockId, CopyPurpose, NamespaceId, Priority, is_only_voter, planted_bug, v1};
+use hearth_proto::{BlockId, CopyPurpose, NamespaceId, NodeId, Priority, is_only_voter, planted_bug, v1};
 use hearth_store::{EvictionReason, RankedBlock, Store};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -37,9 +37,11 @@ const LOWEST_RANK_LIFETIME: Duration = Duration::from_millis(10);
 pub struct PoolConfig {
     /// The failure domain of the node.
     pub zone: String,
-    /// Whether the node moves cold blocks, accepts those of others, and copies popular ones. Replicas, drains and the
+    /// Whether the node moves unused blocks, accepts those of others, and copies popular ones. Replicas, drains and the
     /// quotas of namespaces do not depend on it.
     pub is_pooled: bool,
+    /// Whether the node is the tier of remote storage (ADR 64).
+    pub is_cold: bool,
     /// Time that unreachable nodes have to return before their blocks are copied.
     pub repair_grace: Duration,
     /// Payload bytes that may be in flight to other nodes, usually from [`PoolConfig::window_bytes_for`].
@@ -238,9 +240,14 @@ impl<H: Host> NodeContext<H> {
 
         let mut others = Vec::new();
         for replica in replicas.iter().filter(|replica| replica.node != own.node) {
-            let is_staying =
-                self.host.node(replica.node).is_some_and(|node| node.state() == v1::NodeState::Up);
-            others.push(OtherCopy { node: replica.node, is_durable: replica.nvme, is_staying });
+            let Some(node) = self.host.node(replica.node) else { continue };
+            let is_staying = node.state() == v1::NodeState::Up;
+            others.push(OtherCopy {
+                node: replica.node,
+                is_durable: replica.nvme,
+                is_staying,
+                is_cold: node.is_cold,
+            });
         }
 
         let required = self.replicas_of(block.id.namespace);
@@ -275,20 +282,29 @@ impl<H: Host> NodeContext<H> {
     /// Returns the cluster's record of this node if the node accepts moves, overflowing puts and copies of popular
     /// blocks. Returns `None` if pooling is off, the node is not up, or it exists only to vote in Raft.
     pub(crate) fn accepting_node(&self) -> Option<v1::Node> {
-        let record = self.host.node(self.host.node_id())?;
+        self.accepting_peer(self.host.node_id())
+    }
+
+    /// Like [`Self::accepting_node`], for any node.
+    pub(crate) fn accepting_peer(&self, id: NodeId) -> Option<v1::Node> {
+        let record = self.host.node(id)?;
         let is_accepting = self.config.is_pooled
             && record.state() == v1::NodeState::Up
             && !is_only_voter(&record, self.largest_node_bytes());
         is_accepting.then_some(record)
     }
 
-    /// Returns the capacity, in memory and on disks, of the largest node that is up. The value is cached until the list
-    /// of nodes changes.
+    /// Returns the capacity, in memory and on disks, of the largest node that is up and not cold. The value is cached
+    /// until the list of nodes changes.
     fn largest_node_bytes(&self) -> u64 {
         let nodes_revision = self.host.nodes_revision();
         let mut largest = self.largest_node.lock();
         if largest.nodes_revision != nodes_revision {
-            let up = self.host.nodes().into_iter().filter(|node| node.state() == v1::NodeState::Up);
+            let up = self
+                .host
+                .nodes()
+                .into_iter()
+                .filter(|node| node.state() == v1::NodeState::Up && !node.is_cold);
             let capacities = up.map(|node| node.host_capacity_bytes.saturating_add(node.nvme_capacity_bytes));
             *largest = LargestNode { nodes_revision, capacity_bytes: capacities.max().unwrap_or_default() };
         }

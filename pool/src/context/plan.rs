@@ -18,7 +18,8 @@ pub(crate) struct ReplicationPlan {
     /// Whether this node is draining.
     pub(crate) is_draining: bool,
     pub(crate) draining_nodes: Vec<NodeId>,
-    /// Number of the other nodes that are up.
+    pub(crate) cold_nodes: Vec<NodeId>,
+    /// Number of the other nodes that are up and take replicas.
     pub(crate) peer_count: usize,
 }
 
@@ -29,15 +30,20 @@ impl ReplicationPlan {
         let own_id = host.node_id();
         let mut plan = Self { policy, ..Self::default() };
         for node in host.nodes() {
+            if node.is_cold {
+                plan.cold_nodes.push(NodeId(node.node_id));
+            }
             match node.state() {
                 NodeState::Draining => plan.draining_nodes.push(NodeId(node.node_id)),
-                NodeState::Up if node.node_id != own_id.0 => plan.peer_count += 1,
+                NodeState::Up if node.node_id != own_id.0 && !node.is_cold => plan.peer_count += 1,
                 _ => {}
             }
         }
 
         plan.is_draining = plan.draining_nodes.contains(&own_id);
-        plan.is_active = host.is_registered() && (plan.is_draining || plan.policy.replicas_max() > 1);
+        // The blocks of a cold node are those for which the others have no space.
+        let needs_replicas = plan.policy.replicas_max() > 1 && !plan.cold_nodes.contains(&own_id);
+        plan.is_active = host.is_registered() && (plan.is_draining || needs_replicas);
         if plan.is_active {
             plan.assignment = host.assignment();
         }

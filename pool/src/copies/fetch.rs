@@ -109,7 +109,7 @@ impl<H: Host> Fetches<H> {
     /// *Cancel safety*: the transfers continue, because other ranks wait for them too.
     pub async fn fetch(&self, request: &FetchRequest, wait_end: Instant) -> Vec<FetchOutcome> {
         let is_missing = self.outcomes(request).contains(&FetchOutcome::Unavailable);
-        if is_missing && self.node.config.is_pooled && self.node.accepting_node().is_some() {
+        if is_missing && !self.node.config.is_cold && self.node.accepting_node().is_some() {
             // Above a disk, the arena is meant for the blocks in use. In a last tier, copies displace other blocks.
             let space_bytes = if self.node.store.has_nvme() {
                 self.arena_share_bytes

@@ -83,6 +83,10 @@ impl<H: Host> IncomingCopies<H> {
         }
         self.node.arrivals.lock().insert(copy.id, copy.purpose, copy.charged_bytes());
 
+        if copy.purpose == CopyPurpose::Move {
+            self.node.with_member(|member, _, now| member.record_arrival(copy.payload_len.into(), now));
+        }
+
         let result = put.await;
         if result.is_err() {
             self.node.arrivals.lock().remove(&copy.id);

@@ -27,7 +27,8 @@ use crate::counters::SharedCount;
 use crate::host::Host;
 use crate::policy::{PoolMember, REPORT_INTERVAL, ReleaseReason, Successor, TierSpace};
 use crate::transfer::{
-    CopyOutcome, EndedTransfer, LISTING_GRACE, LISTING_TIMEOUT, TARGET_BLOCKS_MAX, Transfer, Transfers,
+    CopyOutcome, EndedTransfer, LISTING_GRACE, LISTING_TIMEOUT, OutgoingRank, TARGET_BLOCKS_MAX, Transfer,
+    Transfers,
 };
 
 /// Number of pieces that are moved at a time. A piece is a set of blocks that are chosen together. Some pieces are being
@@ -244,9 +245,21 @@ impl<H: Host> Moves<H> {
 
         let ids: Vec<BlockId> = blocks.iter().map(|block| block.id).collect();
         let replicas = self.node.host.find_replicas(&ids).await.unwrap_or_default();
+        // A cold node learns of no uses while the block is here (INV-RANK). Its answer also confirms its copy.
+        let plan = self.node.plan();
+        let mut ranks = Vec::new();
+        for (block, replicas) in blocks.iter().zip(&replicas) {
+            for replica in replicas.iter().filter(|replica| plan.cold_nodes.contains(&replica.node)) {
+                ranks.push(OutgoingRank { target: replica.node, id: block.id, rank: block.rank });
+            }
+        }
+        let unconfirmed = self.transfers.send_ranks(v1::RankSource::Copy, ranks).await;
+
         let mut released_count = 0;
         for (block, replicas) in blocks.iter().zip(&replicas) {
-            if !self.node.may_release(block, replicas, ReleaseReason::Surplus) {
+            if unconfirmed.contains(&block.id)
+                || !self.node.may_release(block, replicas, ReleaseReason::Surplus)
+            {
                 continue;
             }
             if self.node.store.release_moved(block) {
@@ -285,12 +298,12 @@ impl<H: Host> Moves<H> {
     }
 
     /// Whether a block may move to `target`. The target must have none of the block's `replicas`, and must be in this
-    /// node's zone if the policy requires several replicas.
+    /// node's zone if the policy requires several replicas and the target is not cold.
     fn may_move_to(&self, target: &v1::NodeSpace, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
         // Replicas are in different zones, and stay so if each moves within its own.
         let keeps_zones =
             target.zone == self.node.config.zone || self.node.replicas_of(block.id.namespace) == 1;
-        keeps_zones && replicas.iter().all(|replica| replica.node.0 != target.node_id)
+        (keeps_zones || target.is_cold) && replicas.iter().all(|replica| replica.node.0 != target.node_id)
     }
 
     /// Copies the blocks of a piece, and sends each result to `copied`, in the order of the transfers.

@@ -243,7 +243,7 @@ impl<H: Host> PopularCopies<H> {
     /// Returns how many bytes of further copies this node may request: the unused part of the arena's share for copies,
     /// or half of the free memory if that is more. Returns zero if the node accepts no blocks from others.
     pub(crate) async fn copy_budget_bytes(self: &Arc<Self>) -> u64 {
-        if self.node.accepting_node().is_none() {
+        if self.node.config.is_cold || self.node.accepting_node().is_none() {
             return 0;
         }
         let this = Arc::clone(self);

@@ -1,14 +1,18 @@
-//! Prefetch: brings blocks to memory or to another node before an engine requests them.
+//! Prefetch: brings blocks to memory or to another node before an engine requests them. A cold node also uses it to
+//! return the blocks that are used again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::join_all;
 use futures::{StreamExt, stream};
+use hearth_proto::limits::LOOKUP_BLOCKS_MAX;
 use hearth_proto::v1::PrefetchOutcome;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, v1};
 use hearth_store::{GetOutcome, LocalTier};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::context::NodeContext;
@@ -24,6 +28,8 @@ const NAMESPACE_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX / 2;
 /// One prefetch call may fill at most 1/N of a tier, where N is this value. A larger call would evict the blocks that
 /// it has just loaded.
 const TIER_DIVISOR: u64 = 2;
+/// Time limit of one round of promotions. The blocks that remain are promoted after their next use.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where blocks will be needed.
 #[derive(Clone, Debug)]
@@ -39,11 +45,55 @@ pub struct Prefetcher<H> {
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
     permits: PrefetchPermits,
+    /// The blocks of a cold node that wait for their return, each with the node whose engine has used it.
+    promotions: Mutex<BTreeMap<NamespaceId, BTreeMap<BlockId, NodeId>>>,
+    has_promotions: Notify,
 }
 
 impl<H: Host> Prefetcher<H> {
     pub(crate) fn new(node: Arc<NodeContext<H>>, transfers: Arc<Transfers<H>>) -> Self {
-        Self { node, transfers, permits: PrefetchPermits::new() }
+        Self {
+            node,
+            transfers,
+            permits: PrefetchPermits::new(),
+            promotions: Mutex::default(),
+            has_promotions: Notify::new(),
+        }
+    }
+
+    /// Queues blocks of this cold node for a copy to `target`, whose engines have used them. This node keeps its own
+    /// copies, so that their next eviction needs no transfer. Each namespace may queue the blocks of the longest prompt.
+    pub fn promote(&self, target: NodeId, ids: impl Iterator<Item = BlockId>) {
+        let mut promotions = self.promotions.lock();
+        for id in ids {
+            let of_namespace = promotions.entry(id.namespace).or_default();
+            if of_namespace.len() < LOOKUP_BLOCKS_MAX && self.node.store.contains(&id).any() {
+                of_namespace.insert(id, target);
+            }
+        }
+        self.has_promotions.notify_one();
+    }
+
+    /// Carries out the promotions. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            self.has_promotions.notified().await;
+            let queued = std::mem::take(&mut *self.promotions.lock());
+            let mut groups: BTreeMap<(NamespaceId, NodeId), Vec<BlockId>> = BTreeMap::new();
+            for (id, target) in queued.into_values().flatten() {
+                groups.entry((id.namespace, target)).or_default().push(id);
+            }
+            // The permits of prefetches divide the time among the namespaces (INV-TENANT).
+            join_all(groups.into_iter().map(|((_, target), blocks)| self.promote_to(target, blocks))).await;
+        }
+    }
+
+    /// Copies blocks to the last tier of `target`, the starts of their chains first.
+    async fn promote_to(&self, target: NodeId, mut blocks: Vec<BlockId>) {
+        let Some(node) = self.node.accepting_peer(target).filter(|node| !node.is_cold) else { return };
+        let tier = if node.nvme_capacity_bytes > 0 { LocalTier::Nvme } else { LocalTier::Host };
+        blocks.sort_by_cached_key(|id| self.node.store.ranked(id).map(|block| block.depth));
+        self.prefetch(blocks, &PrefetchTarget { node, tier }, Instant::now() + PROMOTION_TIMEOUT).await;
     }
 
     /// Brings blocks of this node to a target in the order of their chain, and returns the result for each. Only as many

@@ -32,7 +32,7 @@ pub struct PoolNode<H> {
     /// Brings the blocks of a load here once for all ranks on this host.
     pub fetches: Arc<Fetches<H>>,
     /// Brings blocks to where engines will need them.
-    pub prefetcher: Prefetcher<H>,
+    pub prefetcher: Arc<Prefetcher<H>>,
     /// Takes uses and retentions, and passes them on.
     pub ranks: Arc<RankExchange<H>>,
     /// Exchanges free space and quotas with the coordinator.
@@ -53,7 +53,7 @@ impl<H: Host> PoolNode<H> {
         let repairs = Arc::new(Repairs::new(node.clone(), transfers.clone()));
         let moves = Arc::new(Moves::new(node.clone(), transfers.clone()));
         let popular = Arc::new(PopularCopies::new(node.clone(), transfers.clone()));
-        let prefetcher = Prefetcher::new(node.clone(), transfers.clone());
+        let prefetcher = Arc::new(Prefetcher::new(node.clone(), transfers.clone()));
         let fetches = Arc::new(Fetches::new(node.clone(), popular.clone()));
         let incoming = IncomingCopies::new(node.clone(), popular.clone(), fetches.clone());
         let ranks =
@@ -76,6 +76,11 @@ impl<H: Host> PoolNode<H> {
         })
     }
 
+    /// Whether this node is the tier of remote storage.
+    pub fn is_cold(&self) -> bool {
+        self.node.config.is_cold
+    }
+
     /// The store of this node.
     pub fn store(&self) -> &Store {
         &self.node.store
@@ -91,6 +96,7 @@ impl<H: Host> PoolNode<H> {
         tasks.spawn(Arc::clone(&self.moves).run());
         tasks.spawn(Arc::clone(&self.popular).run());
         tasks.spawn(Arc::clone(&self.fetches).run());
+        tasks.spawn(Arc::clone(&self.prefetcher).run());
         tasks.spawn(Arc::clone(&self.ranks).run());
 
         // No task returns, so one that ends has panicked, or its runtime is shutting down.

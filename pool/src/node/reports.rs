@@ -96,6 +96,7 @@ impl<H: Host> SpaceReports<H> {
             capacity_bytes: space.capacity_bytes,
             free_bytes: if self.node.is_directory_full() { 0 } else { member.offered_bytes(space, now) },
             lowest,
+            is_cold: self.node.config.is_cold,
             turnover: member.turnover(),
             is_write_limited: tier.is_over_budget || tier.is_behind,
         })
@@ -114,7 +115,9 @@ impl<H: Host> SpaceReports<H> {
     /// Applies the coordinator's answer: the targets for moves and overflowing puts, and this node's shares of the
     /// quotas. Also updates the statistics of evictions, which depend on the targets.
     fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
-        let targets = if self.node.config.is_pooled { answer.targets } else { Vec::new() };
+        // The victims of a cold node leave the cache.
+        let targets =
+            if self.node.config.is_pooled && !self.node.config.is_cold { answer.targets } else { Vec::new() };
         self.node.with_member(|member, _, now| member.set_targets(targets, now));
         self.usage.record_evictions();
         self.apply_shares(&answer.shares);

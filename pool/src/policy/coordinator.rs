@@ -30,6 +30,8 @@ pub struct PoolCoordinator {
     shares: BTreeMap<u64, Vec<v1::NamespaceShare>>,
     /// The nodes that accept blocks, the best target first.
     ranking: Vec<u64>,
+    /// The cold nodes that accept blocks. They are not in the ranking.
+    cold_nodes: Vec<u64>,
     /// The better half of the ranking, by zone.
     zones: BTreeMap<String, Vec<u64>>,
     /// When the shares and the ranking were computed.
@@ -127,6 +129,7 @@ impl PoolCoordinator {
     fn rank_nodes(&mut self) {
         let spaces = self.reports.values().map(|report| &report.space);
         let mut nodes: Vec<&NodeSpace> = spaces.filter(|node| node.capacity_bytes > 0).collect();
+        self.cold_nodes = nodes.extract_if(.., |node| node.is_cold).map(|node| node.node_id).collect();
         // The ranking ignores zones: each node is sorted as if the caller were in the same zone. Otherwise a large zone
         // would hide the space of the others.
         nodes.sort_by_cached_key(|node| target_order(node, &node.zone));
@@ -150,6 +153,15 @@ impl PoolCoordinator {
                 let is_in_other_zone = node.zone != caller.space.zone;
                 (is_full, is_in_other_zone, caller.draw(node.node_id))
             });
+        }
+
+        // Every caller gets one cold node, for the blocks that none of the others takes.
+        let cold_nodes = self.cold_nodes.iter().filter_map(|id| self.usable_target(*id, caller));
+        let cold = cold_nodes
+            .min_by_key(|node| (node.is_write_limited, !has_free_space(node), caller.draw(node.node_id)));
+        if let Some(cold) = cold {
+            candidates.truncate(TARGETS_MAX - 1);
+            candidates.push(cold);
         }
         candidates.into_iter().take(TARGETS_MAX).cloned().collect()
     }

@@ -1,7 +1,7 @@
 //! The decisions of one node: how much space it keeps free, and where its blocks and puts go when it lacks space.
 //!
 //! *Invariant*: a node moves no more bytes than were put on it. Blocks therefore cannot move in circles, and a cluster
-//! without puts moves nothing.
+//! without puts moves nothing. With a cold node, received blocks count too: the older blocks that they displace end there.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -120,6 +120,15 @@ impl PoolMember {
         self.turnover = extrapolated_put_bytes / space.capacity_bytes.max(1) as f64;
     }
 
+    /// Records that another node moves `bytes` here. If a cold node would take the blocks that they displace, this node
+    /// frees space for them as it does for puts.
+    pub fn record_arrival(&mut self, bytes: u64, now: Duration) {
+        if self.targets.iter().any(|target| target.is_cold && !target.is_write_limited) {
+            self.recent_put_bytes.add(bytes, now);
+            self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(MOVABLE_BYTES_MAX);
+        }
+    }
+
     /// Records that a block of `bytes` is about to be moved to the target `node_id`. The bytes are subtracted from what
     /// this node may still move, and from the target's free space until the coordinator's next answer.
     pub fn record_move(&mut self, node_id: u64, bytes: u64) {
@@ -179,7 +188,7 @@ impl PoolMember {
         // On a small node, a burst of puts can fill the usual headroom before a move has ended. The headroom grows for
         // the burst if a less busy node has free space, because the additional moves then cause no evictions.
         let has_idle_target =
-            self.targets.iter().any(|target| has_free_space(target) && self.is_busier_than(target));
+            self.warm_targets().any(|target| has_free_space(target) && self.is_busier_than(target));
         if has_idle_target {
             let burst_bytes = self.burst_bytes.value(now) as u64;
             let burst_headroom_bytes = burst_bytes.min(space.capacity_bytes / BURST_HEADROOM_DIVISOR);
@@ -233,7 +242,7 @@ impl PoolMember {
         lowest: &BlockRank,
         now: Duration,
     ) -> u64 {
-        let has_usable_target = self.targets.iter().any(|target| self.usable_bytes(target, lowest) > 0);
+        let has_usable_target = self.warm_targets().any(|target| self.usable_bytes(target, lowest) > 0);
         if !has_usable_target {
             // No target has free space or less valuable blocks, so this node takes the whole put and evicts for it.
             return u64::MAX;
@@ -293,7 +302,7 @@ impl PoolMember {
     /// its next victim is clearly less valuable than `lowest`, the block that this node would evict. The returned free
     /// space excludes the bytes that earlier puts of the namespace were assigned.
     fn overflow_targets(&self, namespace: NamespaceId, lowest: &BlockRank) -> Vec<NodeSpace> {
-        let mut targets = self.targets.clone();
+        let mut targets: Vec<NodeSpace> = self.warm_targets().cloned().collect();
         for target in &mut targets {
             let assigned_bytes = self.overflow_bytes.get(&(namespace, target.node_id)).copied().unwrap_or(0);
             target.free_bytes = target.free_bytes.saturating_sub(assigned_bytes);
@@ -318,9 +327,15 @@ impl PoolMember {
 
         let Some(victim) = &target.lowest else { return 0 };
         // Between equally busy nodes the victim has to be far older, or blocks would move back and forth.
-        let age_factor = if self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
+        let age_factor =
+            if target.is_cold || self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
         let aged_rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(age_factor), ..*rank };
         if is_clearly_below(victim, &aged_rank) { target.capacity_bytes / DISPLACED_DIVISOR } else { 0 }
+    }
+
+    /// The targets that may get new blocks, which are all but the cold ones.
+    pub fn warm_targets(&self) -> impl Iterator<Item = &NodeSpace> {
+        self.targets.iter().filter(|target| !target.is_cold)
     }
 
     /// Whether this node receives clearly more puts than `target`, relative to their capacities.
@@ -360,6 +375,7 @@ pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TargetOrder {
     is_write_limited: bool,
+    is_cold: bool,
     is_full: bool,
     /// Free space on disks is used before free memory.
     has_only_free_memory: bool,
@@ -375,6 +391,7 @@ pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> TargetOrder {
     let victim = if is_full { target.lowest.as_ref().map(eviction_order) } else { None };
     TargetOrder {
         is_write_limited: target.is_write_limited,
+        is_cold: target.is_cold,
         is_full,
         has_only_free_memory: !is_full && !target.is_durable,
         is_in_other_zone: target.zone != zone,
@@ -447,6 +464,26 @@ pub(crate) mod tests {
             member.drop_target(node_id);
         }
         assert_eq!(order, [6, 4, 3, 5]);
+    }
+
+    #[test]
+    fn a_cold_node_gets_no_puts_and_only_the_blocks_that_no_other_node_takes() {
+        let cold = NodeSpace { is_cold: true, ..node(2, 3_000, 0) };
+        let mut member = writer(vec![cold, node(3, 0, 300)]);
+        let targets =
+            [100, 400].map(|idle_s| member.target_for(&idle(idle_s), |_| true).map(|target| target.node_id));
+        assert_eq!(targets, [Some(3), Some(2)]);
+        assert_eq!(member.overflow(NamespaceId::DEFAULT, 100, space(0), &idle(400), NOW), []);
+    }
+
+    #[test]
+    fn received_blocks_displace_others_to_a_cold_node() {
+        for (is_cold, expected_bytes) in [(true, 150), (false, 0)] {
+            let mut member = PoolMember::new(String::new());
+            member.set_targets(vec![NodeSpace { is_cold, ..node(2, 3_000, 0) }], NOW);
+            member.record_arrival(500, NOW);
+            assert_eq!(member.bytes_to_move(space(0), NOW), expected_bytes);
+        }
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub struct OtherCopy {
     pub is_durable: bool,
     /// Whether that node is up and is not being drained.
     pub is_staying: bool,
+    /// Whether that node is the tier of remote storage.
+    pub is_cold: bool,
 }
 
 /// The target of a move, which has acknowledged a copy that it did not have before.
@@ -60,6 +62,10 @@ pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason:
         ReleaseReason::Moved(successor) => return is_listed(successor, others),
         // The node that has moved the block here is about to release its copy, which may still be among `others`.
         _ if own.has_just_arrived => return false,
+        // A cold node never relies on other copies, and its file system has its own redundancy.
+        ReleaseReason::Surplus if staying.clone().any(|other| other.is_cold && other.is_durable) => {
+            return true;
+        }
         // Without an order among the replicas, two nodes could each rely on the other one, and both release theirs.
         ReleaseReason::Surplus => staying.filter(|other| takes_precedence(other, own)).count(),
         ReleaseReason::Additional => staying.count(),
@@ -97,7 +103,7 @@ mod tests {
         OwnCopy { node: NodeId(5), is_durable: true, is_pinned: false, has_just_arrived: false };
 
     fn on_disk(node: u64) -> OtherCopy {
-        OtherCopy { node: NodeId(node), is_durable: true, is_staying: true }
+        OtherCopy { node: NodeId(node), is_durable: true, is_staying: true, is_cold: false }
     }
 
     fn in_memory(node: u64) -> OtherCopy {
@@ -111,6 +117,7 @@ mod tests {
             (OWN, vec![on_disk(6)], 1, false),
             (OWN, vec![on_disk(4)], 2, false),
             (OWN, vec![in_memory(4)], 1, false),
+            (OWN, vec![OtherCopy { is_cold: true, ..on_disk(9) }], 2, true),
             (OWN, vec![OtherCopy { is_staying: false, ..on_disk(4) }], 1, false),
             (OwnCopy { is_durable: false, ..OWN }, vec![on_disk(6)], 1, true),
             (OwnCopy { is_pinned: true, ..OWN }, vec![on_disk(4)], 1, false),

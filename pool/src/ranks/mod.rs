@@ -295,15 +295,15 @@ impl<H: Host> RankExchange<H> {
     }
 
     /// Chooses the other nodes that receive the rank of a block: all draining nodes with a copy, and `count` further ones.
-    /// Nodes with a copy on NVMe come first, and then those with low ids.
+    /// Nodes with a copy on NVMe come first, and then those with low ids. Cold nodes come last.
     ///
     /// The number is limited because a popular block has additional copies on hundreds of nodes, which need no ranks.
     fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> Vec<NodeId> {
         let mut others: Vec<&NodeReplica> =
             replicas.iter().filter(|replica| replica.node != self.node.host.node_id()).collect();
-        others.sort_by_key(|replica| (!replica.nvme, replica.node));
-
         let plan = self.node.plan();
+        others.sort_by_key(|replica| (plan.cold_nodes.contains(&replica.node), !replica.nvme, replica.node));
+
         let mut nodes = Vec::new();
         let mut staying_count = 0;
         for replica in others {

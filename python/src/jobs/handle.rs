@@ -230,14 +230,15 @@ impl JobHandle {
 }
 
 /// Returns the outcome of a key from those of its parts, of which there is at least one. The key gets its worst outcome:
-/// the first failure, or else NVMe if any part is in that slowest tier, or else the outcome of the first part.
+/// the first failure, or else the slowest tier of a part, or else the outcome of the first part.
 fn combine_parts(parts: &[BlockOutcome]) -> BlockOutcome {
     if let Some(first_failure) = parts.iter().find(|outcome| outcome.is_err()) {
         return *first_failure;
     }
-    let on_nvme = Ok(Tier::Nvme.as_str());
-    if parts.contains(&on_nvme) {
-        return on_nvme;
+    for tier in [Tier::Remote, Tier::Nvme] {
+        if parts.contains(&Ok(tier.as_str())) {
+            return Ok(tier.as_str());
+        }
     }
     parts[0]
 }

@@ -57,8 +57,8 @@ pub use worker::{PrefillQueue, Worker, WorkerId, WorkerLoad};
 pub(crate) const PLACEMENT_OUTPUT_TOKENS_MAX: u32 = 1 << 20;
 /// Bytes of one block, over all ranks of a worker.
 pub(crate) const PLACEMENT_BLOCK_BYTES_MAX: u64 = 1 << 32;
-/// Maximum number of sources from which one worker loads the blocks of one chain: memory and disks of each
-/// [`Origin`].
+/// Maximum number of sources from which one worker loads the blocks of one chain: its own memory, the memory
+/// and the disks of its own node and of others, and remote storage.
 pub(crate) const LOAD_SOURCES_MAX: usize = 6;
 /// Maximum number of reservations that a router holds at a time.
 pub(crate) const RESERVATIONS_MAX: usize = 131_072;

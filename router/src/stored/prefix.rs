@@ -18,6 +18,8 @@ pub struct StoredPrefix {
     is_only_on_disk: Vec<bool>,
     /// For each position, the number of such segments before it.
     only_on_disk_before: Vec<u32>,
+    /// The positions of those of these segments that are only in remote storage, in ascending order.
+    only_remote: Vec<u32>,
     /// The segments of each node, in ascending order.
     nodes: BTreeMap<NodeId, Vec<HeldSegment>>,
 }
@@ -50,8 +52,10 @@ pub struct StoreSources {
     pub own_disk_blocks: u32,
     /// Blocks that it lacks, and that another node has in memory.
     pub other_memory_blocks: u32,
-    /// The remaining blocks, which are on the disks of other nodes.
+    /// Further blocks that are on the disks of other nodes.
     pub other_disk_blocks: u32,
+    /// The remaining blocks, which are in remote storage.
+    pub remote_blocks: u32,
 }
 
 impl StoredPrefix {
@@ -68,22 +72,28 @@ impl StoredPrefix {
             segment_tokens,
             is_only_on_disk: Vec::new(),
             only_on_disk_before: vec![0],
+            only_remote: Vec::new(),
             nodes: BTreeMap::new(),
         };
         let mut only_on_disk_count = 0;
         for (position, replicas) in (0..tokens.div_ceil(segment_tokens)).zip(segments) {
             let mut has_disk_replica = false;
             let mut has_memory_replica = false;
+            let mut are_all_remote = true;
             for (node, tier) in replicas {
                 let is_in_memory = matches!(tier, Tier::Gpu | Tier::Host);
                 has_memory_replica |= is_in_memory;
                 has_disk_replica |= !is_in_memory;
+                are_all_remote &= tier == Tier::Remote;
                 prefix.add_replica(node, HeldSegment { position, is_in_memory });
             }
 
             let is_only_on_disk = has_disk_replica && !has_memory_replica;
             if is_only_on_disk {
                 only_on_disk_count += 1;
+            }
+            if is_only_on_disk && are_all_remote {
+                prefix.only_remote.push(position);
             }
             prefix.is_only_on_disk.push(is_only_on_disk);
             prefix.only_on_disk_before.push(only_on_disk_count);
@@ -184,6 +194,10 @@ impl StoredPrefix {
         sources.own_disk_blocks = share(blocks, own_memory + own_disk, segments) - sources.own_memory_blocks;
         sources.other_disk_blocks =
             share(blocks, own_memory + own_disk + other_disk, segments) - sources.own_blocks();
+        let remote = self.only_remote.len()
+            - self.only_remote.partition_point(|position| (*position as usize) < first);
+        sources.remote_blocks = share(blocks, remote as u32, segments).min(sources.other_disk_blocks);
+        sources.other_disk_blocks -= sources.remote_blocks;
         sources.other_memory_blocks = blocks - sources.blocks();
         sources
     }
@@ -196,7 +210,11 @@ impl StoredPrefix {
 impl StoreSources {
     /// Returns the number of blocks from all sources.
     pub fn blocks(&self) -> u32 {
-        self.own_memory_blocks + self.own_disk_blocks + self.other_memory_blocks + self.other_disk_blocks
+        self.own_memory_blocks
+            + self.own_disk_blocks
+            + self.other_memory_blocks
+            + self.other_disk_blocks
+            + self.remote_blocks
     }
 
     /// Returns the number of blocks on the node of the worker's host.
@@ -208,6 +226,7 @@ impl StoreSources {
     /// first.
     pub(crate) fn slowest_first(&self) -> impl Iterator<Item = (Origin, Tier, u32)> {
         let all = [
+            (Origin::Cluster, Tier::Remote, self.remote_blocks),
             (Origin::Cluster, Tier::Nvme, self.other_disk_blocks),
             (Origin::Cluster, Tier::Host, self.other_memory_blocks),
             (Origin::OwnNode, Tier::Nvme, self.own_disk_blocks),
@@ -275,5 +294,14 @@ mod tests {
         let only_a_checkpoint = StoredPrefix::new(48, 64, [[(A, Tier::Host)]]);
         assert_eq!(counts(only_a_checkpoint.sources(Some(A), 0, 16)), [3, 0, 0, 0]);
         assert_eq!(only_a_checkpoint.on_node(A), HeldTokens { memory_prefix: 48, prefix: 48, total: 48 });
+    }
+
+    #[test]
+    fn remote_storage_is_the_source_only_of_the_segments_that_no_other_tier_has() {
+        let segments =
+            [vec![(B, Tier::Remote)], vec![(A, Tier::Nvme), (B, Tier::Remote)], vec![(B, Tier::Remote)]];
+        let sources: Vec<_> =
+            StoredPrefix::new(96, 32, segments).sources(None, 2, 16).slowest_first().collect();
+        assert_eq!(sources, [(Origin::Cluster, Tier::Remote, 2), (Origin::Cluster, Tier::Nvme, 2)]);
     }
 }

@@ -17,7 +17,7 @@ const CLUSTER: u64 = 0x6a09_e667_f3bc_c908;
 pub struct SourceTier {
     /// The location of the blocks.
     pub origin: Origin,
-    /// The tier. The router estimates one speed for tiers in memory, and one for the slower ones.
+    /// The tier. The router estimates one speed for tiers in memory, and one for each slower tier.
     pub tier: Tier,
 }
 
@@ -49,13 +49,15 @@ impl SourceTier {
                 None => worker.0 ^ CLUSTER,
             },
         };
-        let tier = if self.is_memory() { Tier::Host } else { Tier::Nvme };
+        let tier = if self.is_memory() { Tier::Host } else { self.tier };
         LinkId { tier, path: PathId(path) }
     }
 
     /// Returns the speed that is assumed for a link from this source until it has measurements.
     fn prior(self) -> LinkSpeed {
         let speed = match self.origin {
+            // One client of a shared file system.
+            _ if self.tier == Tier::Remote => LinkSpeed::new(1e-2, 1e9),
             // Host memory over 16 lanes of PCIe 4.0.
             Origin::Worker | Origin::OwnNode if self.is_memory() => LinkSpeed::new(2e-4, 20e9),
             // A fast NVMe drive.
@@ -112,7 +114,7 @@ impl LoadSpeeds {
     /// stay if they are identified by its node, because other workers share them.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
         for origin in [Origin::Worker, Origin::OwnNode, Origin::Cluster] {
-            for tier in [Tier::Host, Tier::Nvme] {
+            for tier in [Tier::Host, Tier::Nvme, Tier::Remote] {
                 // Without a node, the link from the cluster is identified by the worker too.
                 let link = SourceTier { origin, tier }.link(worker, None);
                 self.links.remove(link);

@@ -84,6 +84,7 @@ impl Config {
         if let Some(slab_bytes) = config.disk.total_slab_bytes() {
             config.nvme_capacity_bytes = slab_bytes;
         }
+        config.storage_only |= config.cold;
         config.check()?;
         Ok(config)
     }
@@ -120,6 +121,19 @@ impl Config {
         if self.write_budget_bytes.is_some() && self.nvme_capacity_bytes == 0 {
             let problem = "the node has no disk tier; remove the budget, or set --nvme-capacity".into();
             return Err(ConfigError::InvalidValue { setting: "--write-budget", problem });
+        }
+        if self.cold && (self.nvme_capacity_bytes == 0 || self.separate_cache) {
+            let problem =
+                "this node would get no blocks; set --nvme-capacity, and remove --separate-cache".into();
+            return Err(ConfigError::InvalidValue { setting: "--cold", problem });
+        }
+        // Without its mount, the node would create an empty store that fills the system's disk.
+        if self.cold && !self.data_dir.is_dir() {
+            let problem = format!(
+                "{} does not exist; mount the file system of this cold node, and create the folder there once",
+                self.data_dir.display()
+            );
+            return Err(ConfigError::InvalidValue { setting: "--data-dir", problem });
         }
         if let Some((setting, address)) = self.exposed_listener()
             && !self.insecure

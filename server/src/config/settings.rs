@@ -193,6 +193,10 @@ pub struct Config {
     #[arg(long = "write-budget", env = "HEARTH_WRITE_BUDGET", value_name = "SIZE")]
     #[arg(value_parser = size::parse)]
     pub write_budget_bytes: Option<u64>,
+    /// Makes this node the tier of remote storage. It takes only the blocks that other nodes would evict, and returns those
+    /// that are used again. --data-dir must be an existing folder on the mounted file system. Implies --storage-only.
+    #[arg(long, env = "HEARTH_COLD", value_name = "BOOL", num_args = 0..=1)]
+    pub cold: bool,
     /// Keeps this node a separate cache. It neither moves blocks to other nodes to free space, nor accepts such blocks.
     /// Replicas and drains are not affected.
     #[arg(long, env = "HEARTH_SEPARATE_CACHE", value_name = "BOOL", num_args = 0..=1)]

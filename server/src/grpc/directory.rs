@@ -94,11 +94,12 @@ impl Directory for DirectoryService {
             outcome.record(&self.cluster, started_at);
         }
 
+        let nodes = self.named_nodes(&blocks, &overflow);
+        mark_remote_replicas(&mut blocks, &nodes);
         if blocks.len() > request.keys.len() {
             let segments = runs.iter().flat_map(|run| blocks[run.blocks.clone()].chunks(run.parts));
             blocks = segments.map(least_available).collect();
         }
-        let nodes = self.named_nodes(&blocks, &overflow);
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
             is_incomplete: answer.is_unanswered(),
@@ -188,6 +189,18 @@ impl LookupBlocks {
         }
         self.runs.push(BlockRun { blocks, parts, is_use });
         Ok(())
+    }
+}
+
+/// Gives the tier of remote storage to the replicas on the cold ones among `nodes`.
+fn mark_remote_replicas(blocks: &mut [v1::BlockReplicas], nodes: &[v1::Node]) {
+    for cold in nodes.iter().filter(|node| node.is_cold) {
+        for block in blocks.iter_mut() {
+            for replica in block.replicas.iter_mut().filter(|replica| replica.node_id == cold.node_id) {
+                replica.set_tier(v1::Tier::Remote);
+            }
+            block.replicas.dedup();
+        }
     }
 }
 

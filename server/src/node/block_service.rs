@@ -302,7 +302,8 @@ impl StoreService {
         }
         let timer = self.metrics.time_get(lease.tier(), started_at);
         GetHit {
-            tier: lease.tier(),
+            // Clients measure the speed of each tier, and the memory of a cold node holds blocks only in passing.
+            tier: if self.pool.is_cold() { Tier::Remote } else { lease.tier() },
             generation: lease.generation(),
             crc32: lease.crc32(),
             lease: GetLease { lease, _timer: timer },

@@ -415,6 +415,7 @@ fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Opt
     let pool_config = PoolConfig {
         zone: config.zone.clone().unwrap_or_default(),
         is_pooled: !config.separate_cache,
+        is_cold: config.cold,
         repair_grace: Duration::from_millis(config.repair_grace_ms),
         window_bytes: PoolConfig::window_bytes_for(config.host_capacity_bytes),
     };
@@ -515,6 +516,7 @@ async fn open_cluster(
         tls,
         host_capacity_bytes: config.host_capacity_bytes,
         nvme_capacity_bytes: config.nvme_capacity_bytes,
+        is_cold: config.cold,
     };
 
     let cluster = match Cluster::start(cluster_config).await {

@@ -77,6 +77,10 @@ impl v1::pool_server::Pool for PoolService {
             updates.push((id, update.rank.unwrap_or_default()));
         }
 
+        if source == v1::RankSource::Lookup && self.pool.is_cold() {
+            self.pool.prefetcher.promote(NodeId(request.node_id), updates.iter().map(|(id, _)| *id));
+        }
+
         let pool = Arc::clone(&self.pool);
         let absent = run_blocking(move || pool.ranks.update_ranks(source, &updates)).await;
         Ok(Response::new(v1::UpdateRanksResponse { absent }))

@@ -71,7 +71,8 @@ impl TestCluster {
             cluster.nodes.push(node);
         }
 
-        cluster.wait_voters(options.nodes.min(3)).await?;
+        let warm_count = cluster.nodes.iter().filter(|node| !node.is_cold()).count();
+        cluster.wait_voters(warm_count.min(3)).await?;
         for index in 0..options.nodes {
             let client = Client::new(cluster.client_config(index))?;
             cluster.wait_all_listed(&client).await?;

@@ -180,6 +180,10 @@ impl NodeProcess {
             bail!("the node is already running");
         }
         let log = File::options().create(true).append(true).open(self.log_path())?;
+        // The operator creates the folder of a cold node.
+        if self.is_cold() {
+            std::fs::create_dir_all(self.data_dir())?;
+        }
 
         let mut command = self.hearthd_command()?;
         self.add_flags(&mut command);
@@ -191,6 +195,11 @@ impl NodeProcess {
 
         self.child = Some(command.spawn().context("cannot start hearthd")?);
         Ok(())
+    }
+
+    /// Whether the node is the tier of remote storage, and so never votes.
+    pub(crate) fn is_cold(&self) -> bool {
+        self.options.extra.iter().any(|flag| flag == "--cold")
     }
 
     /// Returns a command that runs hearthd: in the node's network namespace if it has one, or else with its own

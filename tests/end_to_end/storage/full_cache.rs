@@ -273,3 +273,16 @@ async fn a_retention_protects_a_block_that_is_put_later_on_another_node() {
     wait_until("the plain chain is evicted", async || count_durable(&engine, [PLAIN_SEED]).await == 0).await;
     assert_eq!(count_durable(&engine, [RETAINED_SEED]).await, BLOCKS);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_into_full_nodes_ends_beside_a_cold_node() {
+    let flags: [&[&str]; 3] = [&["--separate-cache"], &[], &["--cold"]];
+    let options = ClusterOptions { nodes: 3, ..ClusterOptions::default() };
+    let mut cluster =
+        TestCluster::start_each(options, |index| small_node(flags[index])).await.expect("the nodes start");
+    put_chains(&connect(&cluster, 1).await, 0..8, AckLevel::Durable).await;
+    tokio::time::sleep(AGING).await;
+    put_chains(&connect(&cluster, 0).await, 100..140, AckLevel::Durable).await;
+    cluster.set_draining(1, true).await.expect("the drain begins");
+    wait_drained(&cluster).await;
+}

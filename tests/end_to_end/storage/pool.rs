@@ -9,9 +9,9 @@ use hearth_client::{
 };
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
-use hearth_proto::{AckLevel, v1};
+use hearth_proto::{AckLevel, Tier, v1};
 
-use super::small_nodes::{BLOCKS, MIB, put_chains, small_node};
+use super::small_nodes::{BLOCKS, MIB, assert_readable, count_durable, put_chains, small_node};
 use crate::support::{hearth_ok, wait_until, wait_visible};
 
 /// Time by which an eviction for a quota can follow its cause: three seconds after a move, and two reports.
@@ -254,4 +254,36 @@ async fn voters_receive_no_blocks_and_readers_get_copies_of_popular_ones() {
     wait_until("the copies have cooled down", async || status(&cluster, other).await.0.host_blocks == 0)
         .await;
     assert_eq!((count_stored(&reader, 1..2).await, status(&cluster, 0).await.0.puts), (BLOCKS, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cold_node_takes_only_the_victims_of_the_pool_and_returns_those_that_are_used() {
+    let node = |index: usize| match index {
+        0 => NodeOptions { nvme_capacity: "256MiB".into(), ..small_node(&[]) },
+        _ => NodeOptions { nvme_capacity: "1GiB".into(), ..small_node(&["--cold"]) },
+    };
+    let cluster = TestCluster::start_each(ClusterOptions { nodes: 2, ..Default::default() }, node).await;
+    let cluster = cluster.expect("the nodes start");
+    let client = cluster.client(0).await.expect("the node answers");
+    put_chains(&cluster.client(1).await.expect("the node answers"), 0..1, AckLevel::Durable).await;
+    // The first chain becomes the oldest by several ticks of the store's clock.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    put_chains(&client, 1..60, AckLevel::Durable).await;
+    assert_eq!(status(&cluster, 1).await.0.puts, 0, "not even its own client puts blocks there");
+
+    for seed in 60..80 {
+        put_chains(&client, seed..seed + 1, AckLevel::Durable).await;
+        wait_until("the next put fits", async || status(&cluster, 0).await.0.nvme_blocks <= 248).await;
+    }
+    wait_until("no block is lost", async || count_stored(&client, 0..80).await == 320).await;
+
+    let located = client.locate(&chain(0, BLOCKS), None).await;
+    assert!(located.replicas().iter().flatten().all(|replica| replica.tier == Tier::Remote), "{located:?}");
+    let buffers = vec![(0, BlockBuf::with_capacity(MIB))];
+    let is_remote = |_, result| assert!(matches!(result, GetResult::Hit(hit) if hit.tier == Tier::Remote));
+    client.get(&located, buffers, GetOptions::default(), is_remote).await.expect("valid");
+
+    assert_readable(&client, [0]).await;
+    wait_until("the used chain is back on the disk", async || count_durable(&client, [0]).await == BLOCKS)
+        .await;
 }

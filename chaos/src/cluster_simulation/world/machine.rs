@@ -376,6 +376,7 @@ impl Machine {
             tls: None,
             host_capacity_bytes: 1 << 30,
             nvme_capacity_bytes: 1 << 40,
+            is_cold: false,
             zone: String::new(),
             storage_only: self.plan.storage_only,
             election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,

@@ -104,6 +104,7 @@ pub(super) fn node_json(node: &v1::Node) -> serde_json::Value {
         "role": role_name(node),
         "voter": node.voter,
         "storage_only": node.storage_only,
+        "cold": node.is_cold,
         "zone": node.zone,
         "command_version": node.command_version,
         "incarnation": node.incarnation,

@@ -46,7 +46,7 @@ const UNSUITABLE_TYPES: [UnsuitableType; 7] = [
     UnsuitableType { magic: 0x1983_0326, name: "BeeGFS", drawback: NETWORK_DRAWBACK },
     UnsuitableType { magic: 0x00c3_6400, name: "CephFS", drawback: NETWORK_DRAWBACK },
 ];
-const NETWORK_DRAWBACK: &str = "sends every block over the network";
+const NETWORK_DRAWBACK: &str = "sends every block over the network, and suits only a node with --cold";
 
 /// A type of file system that does not suit a node.
 struct UnsuitableType {
@@ -62,6 +62,8 @@ pub(super) struct DiskFacts {
     unusable: Vec<(PathBuf, io::Error)>,
     /// The file systems to check, keyed by device number.
     file_systems: BTreeMap<u64, FileSystem>,
+    /// Whether the node is meant for remote storage.
+    is_cold: bool,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +83,7 @@ impl DiskFacts {
     /// Finds the file systems of the data folder and of the slabs, adds up the configured capacity on each, and records
     /// the paths that this user cannot write. Nothing is created.
     pub(super) fn read(config: &Config) -> Self {
-        let mut facts = Self::default();
+        let mut facts = Self { is_cold: config.cold, ..Self::default() };
         // The node creates the data folder and its parents.
         let existing = existing_folder(&config.data_dir);
         if let Err(error) = facts.add_folder(&existing) {
@@ -169,7 +171,7 @@ impl DiskFacts {
             ));
         }
         for file_system in self.file_systems.values() {
-            findings.extend(file_system.findings());
+            findings.extend(file_system.findings(self.is_cold));
         }
         findings
     }
@@ -185,9 +187,11 @@ impl FileSystem {
     }
 
     /// Returns the finding about the free space, and a warning if the type of the file system does not suit a node.
-    fn findings(&self) -> Vec<Finding> {
+    fn findings(&self, is_cold: bool) -> Vec<Finding> {
         let mut findings = vec![self.space_finding()];
-        if let Some(unsuitable) = UNSUITABLE_TYPES.iter().find(|unsuitable| unsuitable.magic == self.magic) {
+        if let Some(unsuitable) = UNSUITABLE_TYPES.iter().find(|unsuitable| unsuitable.magic == self.magic)
+            && !(is_cold && unsuitable.drawback == NETWORK_DRAWBACK)
+        {
             let UnsuitableType { name, drawback, .. } = unsuitable;
             let message = format!("{} is on {name}, which {drawback}", self.folder.display());
             let fix = "put --data-dir and --nvme-slab on a local NVMe device with ext4 or XFS";
@@ -347,7 +351,7 @@ mod tests {
             (gib(0, 0, 0), Level::Warning, "free some space"),
             (FileSystem { magic: 0x6969, ..gib(9, 8, 0) }, Level::Warning, "on NFS"),
         ] {
-            assert_only(file_system.findings(), level, text);
+            assert_only(file_system.findings(false), level, text);
         }
     }
 

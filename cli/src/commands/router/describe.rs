@@ -64,7 +64,8 @@ fn describe_source(step: LoadStep) -> &'static str {
         Tier::Nvme if step.is_local => "local disk",
         Tier::Nvme => "remote disks",
         Tier::Gpu => "a GPU",
-        Tier::Remote | Tier::Unspecified => "another tier",
+        Tier::Remote => "remote storage",
+        Tier::Unspecified => "another tier",
     }
 }
 

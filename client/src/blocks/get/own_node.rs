@@ -121,6 +121,7 @@ impl OwnNodeFetcher {
         // Hosts prefer different nodes among equal ones.
         let (replica, _) = working.into_iter().min_by_key(|(replica, speed)| {
             (
+                replica.tier == Tier::Remote,
                 speed.is_avoided(best_rate),
                 self.topology.distance(replica.node),
                 replica.tier,

@@ -99,6 +99,11 @@ impl RoundPlan {
                 continue;
             }
 
+            // Remote storage is neither read nor probed while a faster tier has the block.
+            if candidates.iter().any(|candidate| candidate.tier != Tier::Remote) {
+                candidates.retain(|candidate| candidate.tier != Tier::Remote);
+            }
+
             // The first of equal sources is chosen, so the rotation spreads gets over them.
             let first = rotation % candidates.len();
             candidates.rotate_left(first);

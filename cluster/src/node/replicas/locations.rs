@@ -1,5 +1,6 @@
 //! The question and the answer of a lookup, which are the same for both roles.
 
+use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
@@ -83,6 +84,17 @@ impl ChainReplicas {
     pub fn iter(&self) -> impl Iterator<Item = &[ReplicaLocation]> {
         let starts = std::iter::once(&0).chain(&self.ends);
         starts.zip(&self.ends).map(|(start, end)| &self.locations[*start as usize..*end as usize])
+    }
+
+    /// Gives the tier of remote storage to the replicas on the nodes for which `is_cold` is true. The directory itself
+    /// records only the tiers of each node's store.
+    pub fn mark_remote(&mut self, is_cold: impl Fn(NodeId) -> bool) {
+        let mut answers = BTreeMap::new();
+        for replica in &mut self.locations {
+            if *answers.entry(replica.node).or_insert_with(|| is_cold(replica.node)) {
+                replica.tier = Tier::Remote;
+            }
+        }
     }
 
     /// Appends a block with these replicas.

@@ -67,6 +67,10 @@ pub(crate) fn assignment_of(
         if control.serving_incarnation(node).is_none() {
             continue;
         }
+        // A cold node gets no replicas, and its copies replace none. It is a source only for its own drain.
+        if record.is_cold && record.state() == v1::NodeState::Up {
+            continue;
+        }
         let durable = record.nvme_capacity_bytes > 0;
         nodes.push(CandidateNode {
             node,

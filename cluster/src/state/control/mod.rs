@@ -390,6 +390,7 @@ impl Control {
         node.zone = register.zone.clone();
         node.command_version = register.command_version;
         node.storage_only = register.storage_only;
+        node.is_cold = register.is_cold;
         node.rdma_address = register.rdma_address.clone();
         node.start_count = register.start_count.max(node.start_count);
 

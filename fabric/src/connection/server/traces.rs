@@ -82,8 +82,8 @@ impl<S: BlockService> TracedRequests<S> {
         }
         if let Some(hit) = hit {
             match hit.tier {
-                Tier::Nvme => summary.nvme_blocks += 1,
-                Tier::Gpu | Tier::Host | Tier::Remote => {}
+                Tier::Nvme | Tier::Remote => summary.nvme_blocks += 1,
+                Tier::Gpu | Tier::Host => {}
             }
             summary.bytes = summary.bytes.saturating_add(u64::from(hit.len_bytes));
         }

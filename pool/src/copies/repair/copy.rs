@@ -179,8 +179,9 @@ impl<H: Host> Repairs<H> {
         self.node.with_member(|member, _, _| {
             // The coordinator's targets include the node that is most likely to accept a block. If there are too few of
             // them, some node has not reported yet, and may be a better one.
-            let are_complete = member.targets().len() >= plan.peer_count.clamp(1, TARGETS_MAX);
-            are_complete && !member.targets().iter().any(|target| would_accept(target, &block.rank))
+            let are_complete = member.targets().len() >= TARGETS_MAX
+                || member.warm_targets().count() >= plan.peer_count.max(1);
+            are_complete && !member.warm_targets().any(|target| would_accept(target, &block.rank))
         })
     }
 
@@ -257,8 +258,7 @@ impl<H: Host> Repairs<H> {
     /// The nodes that would accept a block according to their reports, the best first.
     fn find_accepting_nodes(&self, block: &RankedBlock, ack: AckLevel) -> Vec<NodeId> {
         self.node.with_member(|member, _, _| {
-            let suitable =
-                member.targets().iter().filter(|target| target.is_durable || ack == AckLevel::Host);
+            let suitable = member.warm_targets().filter(|target| target.is_durable || ack == AckLevel::Host);
             let accepting = suitable.filter(|target| would_accept(target, &block.rank));
             accepting.map(|target| NodeId(target.node_id)).collect()
         })

@@ -268,6 +268,7 @@ impl World {
         node.up_since = Instant::now();
 
         let config = PoolConfig {
+            is_cold: false,
             zone: String::new(),
             is_pooled: self.scenario.is_pooled,
             repair_grace: REPAIR_GRACE,

@@ -290,11 +290,14 @@ impl StoredSegments {
     fn find(cluster: &Cluster, layout: &StoredLayout, prompt: &HashedPrompt<'_>) -> Self {
         let prompt_keys = layout.keys(prompt);
         let keys = prompt_keys.segments();
-        let segments = cluster.lookup(NamespaceId::DEFAULT, &keys);
+        let mut segments = cluster.lookup(NamespaceId::DEFAULT, &keys);
         let look_up = |keys: &[BlockKey]| are_stored(&cluster.lookup(NamespaceId::DEFAULT, keys).replicas);
         let loadable_tokens = prompt_keys.loadable_tokens(&are_stored(&segments.replicas), look_up);
 
-        let tail = cluster.lookup(NamespaceId::DEFAULT, prompt_keys.tail(loadable_tokens).as_slice());
+        let mut tail = cluster.lookup(NamespaceId::DEFAULT, prompt_keys.tail(loadable_tokens).as_slice());
+        for lookup in [&mut segments, &mut tail] {
+            lookup.replicas.mark_remote(|id| cluster.node(id).is_some_and(|node| node.is_cold));
+        }
         let complete_segments = (loadable_tokens / layout.segment_tokens()) as usize;
         let loaded = segments.replicas.iter().take(complete_segments).chain(tail.replicas.iter());
         let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), loaded);

@@ -372,7 +372,8 @@ fn parse_report(request: &ReportMeasurementsRequest, node: Option<NodeId>) -> Re
 fn source_of(measure: &router::TransferMeasure) -> Result<SourceTier, ApiError> {
     let tier = match router::Tier::try_from(measure.tier) {
         Ok(router::Tier::Host) => Tier::Host,
-        Ok(router::Tier::Nvme | router::Tier::Remote) => Tier::Nvme,
+        Ok(router::Tier::Nvme) => Tier::Nvme,
+        Ok(router::Tier::Remote) => Tier::Remote,
         Ok(router::Tier::Gpu | router::Tier::Unspecified) | Err(_) => {
             return Err(ApiError::UnknownKind("`tier` of a transfer (host, nvme or remote)"));
         }
