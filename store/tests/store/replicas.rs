@@ -82,7 +82,7 @@ async fn a_long_read_displaces_nothing_until_its_blocks_are_read_again() {
 
     drop(hit(&store, 101).await);
     assert!(store.evict_from_arena(&id(101)));
-    drop(store.prefetch(&id(101), soon()).await.unwrap());
+    drop(store.prefetch(&id(101), None, soon()).await.unwrap());
     assert_eq!(store.contains(&id(101)), BOTH, "a prefetch always promotes");
     store.close().await;
 }

@@ -65,7 +65,7 @@ async fn relay(tenant: ConnectionOptions, node_input: impl ReadHalf, node_output
         let (input, output) =
             start(&request.accept(CLUSTER, ProtectionDomain::new).await.expect("a channel"));
         let _ended = tokio::join!(pass_on(&input, &node_output), pass_on(&node_input, &output));
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     tokio::select! {
         () = relaying => unreachable!(),

@@ -163,7 +163,7 @@ async fn descriptors_that_do_not_close_block_no_connection() {
             }
             "staging" => send_descriptors(&raw.0, &MAGIC, &[slow], plain),
             "behind staging" => {
-                send_descriptors(&raw.0, &MAGIC, &[[memory.as_fd(); 7].as_slice(), &[slow]].concat(), plain)
+                send_descriptors(&raw.0, &MAGIC, &[[memory.as_fd(); 7].as_slice(), &[slow]].concat(), plain);
             }
             "request" => send_descriptors(&raw.0, &request, &[slow], plain),
             _ => {

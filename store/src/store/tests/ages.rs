@@ -29,7 +29,7 @@ async fn no_use_keeps_a_block_beyond_the_age_of_its_namespace() {
     for n in [0, 1] {
         put(&store, n, AckLevel::Durable, deadline).await.unwrap();
         assert!(store.evict_from_arena(&id(n)));
-        store.prefetch(&id(n), deadline).await.unwrap();
+        store.prefetch(&id(n), None, deadline).await.unwrap();
         store.pin(&id(n), Duration::from_secs(60), u64::MAX).unwrap();
     }
 
