@@ -41,6 +41,9 @@ pub(crate) struct NativeClient {
 /// A chain of a lookup: a client, a layout id, an iterable of keys, and whether the lookup is a use.
 type PythonChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Bound<'py, PyAny>, bool);
 
+/// A chain of a load: a client, whose parts apply, a layout id and keys.
+type LoadChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Vec<Bound<'py, PyBytes>>);
+
 /// Many gets that share one lookup, and start in their order as their window allows.
 #[pyclass(frozen, module = "hearth._hearth")]
 pub(crate) struct NativeLoad {
@@ -150,11 +153,11 @@ impl NativeClient {
         Self { load: Some(LoadMember { load: Arc::clone(&load.load), is_shared }), ..self.clone() }
     }
 
-    /// Starts the one lookup of a load. Each of its `chains` consists of a client, whose parts apply, a layout id and keys.
+    /// Starts the one lookup of a load.
     fn begin_load(
         &self,
         py: Python<'_>,
-        chains: Vec<(Bound<'_, Self>, Vec<u8>, Vec<Bound<'_, PyBytes>>)>,
+        chains: Vec<LoadChain<'_>>,
         deadline_ms: u32,
         slack_ms: u32,
     ) -> Result<NativeLoad, ClientError> {

@@ -54,6 +54,9 @@ pub(crate) struct VllmArgs {
     /// between them, and only prefill engines store blocks in Hearth.
     #[arg(long, value_enum, conflicts_with_all = ["lmcache", "host_memory"], value_name = "ROLE")]
     pub(crate) role: Option<EngineRole>,
+    /// Makes the engine serve requests by their priority, and not in the order of their arrival.
+    #[arg(long)]
+    pub(crate) priority: bool,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
 }
@@ -84,6 +87,9 @@ pub(crate) struct SglangArgs {
     /// models with sliding windows or states, or with a draft model.
     #[arg(long)]
     pub(crate) linker: bool,
+    /// Makes the engine serve requests by their priority, and not in the order of their arrival.
+    #[arg(long)]
+    pub(crate) priority: bool,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
 }

@@ -113,6 +113,19 @@ impl Routing {
         Ok(answer.changed)
     }
 
+    /// Retains, demotes or prefetches the stored blocks of a prompt. The call returns before the nodes have done that.
+    ///
+    /// # Errors
+    /// [`RouteError`], by the deadline; the call is idempotent.
+    pub async fn hint(
+        &self,
+        request: router::HintPromptRequest,
+        timeout: Option<Duration>,
+    ) -> Result<router::HintPromptResponse, RouteError> {
+        let call = async |channel, request| service(channel).hint_prompt(request).await;
+        self.call_any(request, self.config.deadline_after(timeout), call).await
+    }
+
     /// Reports the measurements and the load of a worker. Duplicate reports are harmless. If `report.transfers` is empty,
     /// it is filled with the block transfers that this client has measured since its last report.
     ///

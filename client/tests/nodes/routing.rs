@@ -100,6 +100,13 @@ impl Router for FakeRouter {
         self.respond(router::ReportCompletionResponse { changed: true }).await
     }
 
+    async fn hint_prompt(
+        &self,
+        _: Request<router::HintPromptRequest>,
+    ) -> Result<Response<router::HintPromptResponse>, Status> {
+        self.respond(router::HintPromptResponse::default()).await
+    }
+
     async fn report_measurements(
         &self,
         _: Request<router::ReportMeasurementsRequest>,

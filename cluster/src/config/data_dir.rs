@@ -77,6 +77,9 @@ pub enum IdentityError {
         path: PathBuf,
         source: std::io::Error,
     },
+    /// The file system cannot lock the folder, so a second node might use it too.
+    #[error("cannot lock the data folder {}: {source}; mount its file system with locks, on Lustre with the option flock", path.display())]
+    Lock { path: PathBuf, source: std::io::Error },
     /// Another process uses the folder.
     #[error("the data folder {} is in use by another hearthd; stop that process or use another --data-dir", path.display())]
     InUse { path: PathBuf },
@@ -410,7 +413,7 @@ fn create_and_lock(root: &Path) -> Result<File, IdentityError> {
     match lock.try_lock() {
         Ok(()) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(IdentityError::InUse { path: root.to_owned() }),
-        Err(TryLockError::Error(source)) => Err(io_error(&lock_path, source)),
+        Err(TryLockError::Error(source)) => Err(IdentityError::Lock { path: root.to_owned(), source }),
     }
 }
 

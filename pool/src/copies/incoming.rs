@@ -134,6 +134,10 @@ impl<H: Host> IncomingCopies<H> {
 
         // The space that a copy may use without a comparison of ranks depends on its purpose.
         let free_bytes = match copy.purpose {
+            // The sender would wait for a disk that does not keep up.
+            CopyPurpose::Prefetch if tier.is_behind && copy.ack == AckLevel::Durable => {
+                return Err(BlockStatus::Full);
+            }
             // An engine needs these blocks here.
             CopyPurpose::Prefetch | CopyPurpose::Popular => return Ok(()),
             CopyPurpose::Drain | CopyPurpose::Replica => tier.free_bytes,

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use hearth_proto::limits::LOOKUP_BLOCKS_MAX;
 use hearth_proto::v1::PrefetchOutcome;
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, v1};
+use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, TraceId, TraceParent, v1};
 use hearth_store::{GetOutcome, LocalTier};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -19,12 +20,11 @@ use crate::context::NodeContext;
 use crate::host::Host;
 use crate::transfer::{CopyOutcome, Transfer, Transfers};
 
-/// Maximum number of blocks that this node prefetches at a time for all callers. The limit leaves most of the disk and
-/// network bandwidth to engines.
-const IN_FLIGHT_MAX: usize = 8;
-/// Blocks that this node prefetches at a time for one namespace, so that its slow or numerous calls do not delay those
-/// of other namespaces (INV-TENANT).
-const NAMESPACE_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX / 2;
+/// The part of the node's window for transfers that stands for one prefetched block. A large host thus prefetches enough
+/// blocks at a time for all its drives. Engines lose nothing by that, because drives serve prefetches last.
+const WINDOW_BYTES_PER_BLOCK: u64 = 16 << 20;
+/// Number of blocks that a node with a small window prefetches at a time.
+const IN_FLIGHT_MIN: usize = 8;
 /// One prefetch call may fill at most 1/N of a tier, where N is this value. A larger call would evict the blocks that
 /// it has just loaded.
 const TIER_DIVISOR: u64 = 2;
@@ -48,16 +48,20 @@ pub struct Prefetcher<H> {
     /// The blocks of a cold node that wait for their return, each with the node whose engine has used it.
     promotions: Mutex<BTreeMap<NamespaceId, BTreeMap<BlockId, NodeId>>>,
     has_promotions: Notify,
+    /// Number of the prefetches whose callers have named no request.
+    unnamed_count: AtomicU64,
 }
 
 impl<H: Host> Prefetcher<H> {
     pub(crate) fn new(node: Arc<NodeContext<H>>, transfers: Arc<Transfers<H>>) -> Self {
+        let in_flight_max = IN_FLIGHT_MIN.max((node.config.window_bytes / WINDOW_BYTES_PER_BLOCK) as usize);
         Self {
             node,
             transfers,
-            permits: PrefetchPermits::new(),
+            permits: PrefetchPermits::new(in_flight_max),
             promotions: Mutex::default(),
             has_promotions: Notify::new(),
+            unnamed_count: AtomicU64::new(0),
         }
     }
 
@@ -93,19 +97,24 @@ impl<H: Host> Prefetcher<H> {
         let Some(node) = self.node.accepting_peer(target).filter(|node| !node.is_cold) else { return };
         let tier = if node.nvme_capacity_bytes > 0 { LocalTier::Nvme } else { LocalTier::Host };
         blocks.sort_by_cached_key(|id| self.node.store.ranked(id).map(|block| block.depth));
-        self.prefetch(blocks, &PrefetchTarget { node, tier }, Instant::now() + PROMOTION_TIMEOUT).await;
+        self.prefetch(blocks, &PrefetchTarget { node, tier }, None, Instant::now() + PROMOTION_TIMEOUT).await;
     }
 
     /// Brings blocks of this node to a target in the order of their chain, and returns the result for each. Only as many
     /// blocks as fill half of the target's tier are prefetched, and the others get the outcome `Full`.
+    ///
+    /// All blocks count as used at the start of the `request`, or of this call, so that the end of the chain is still
+    /// evicted first.
     ///
     /// *Cancel safety*: a dropped call stops. Blocks that have arrived stay where they are.
     pub async fn prefetch(
         &self,
         blocks: Vec<BlockId>,
         target: &PrefetchTarget,
+        request: Option<TraceParent>,
         deadline: Instant,
     ) -> Vec<PrefetchOutcome> {
+        let request = request.unwrap_or_else(|| self.new_request());
         let capacity_bytes = match target.tier {
             LocalTier::Host => target.node.host_capacity_bytes,
             LocalTier::Nvme => target.node.nvme_capacity_bytes,
@@ -114,16 +123,22 @@ impl<H: Host> Prefetcher<H> {
         let fitting_count = self.node.count_fitting(&blocks, capacity_bytes / TIER_DIVISOR);
         let fitting = blocks[..fitting_count].to_vec();
 
-        let prefetches = stream::iter(fitting).map(|id| self.prefetch_by(id, target, deadline));
-        let mut outcomes: Vec<PrefetchOutcome> = prefetches.buffered(NAMESPACE_IN_FLIGHT_MAX).collect().await;
+        let prefetches = stream::iter(fitting).map(|id| async move {
+            // The wait for a permit counts too.
+            let prefetch = self.prefetch_block(id, target, request, deadline);
+            tokio::time::timeout_at(deadline, prefetch).await.unwrap_or(PrefetchOutcome::Failed)
+        });
+        let mut outcomes: Vec<PrefetchOutcome> =
+            prefetches.buffered(self.permits.per_namespace).collect().await;
         outcomes.resize(blocks.len(), PrefetchOutcome::Full);
         outcomes
     }
 
-    /// Prefetches one block, and returns `Failed` if that has not ended by `deadline`. The wait for a permit counts too.
-    async fn prefetch_by(&self, id: BlockId, target: &PrefetchTarget, deadline: Instant) -> PrefetchOutcome {
-        let prefetch = self.prefetch_block(id, target, deadline);
-        tokio::time::timeout_at(deadline, prefetch).await.unwrap_or(PrefetchOutcome::Failed)
+    /// Returns a trace that names one prefetch in the store of this node.
+    fn new_request(&self) -> TraceParent {
+        let number = self.unnamed_count.fetch_add(1, Ordering::Relaxed);
+        let trace_id = TraceId((u128::from(number) + 1).to_be_bytes());
+        TraceParent { trace_id, span_id: TraceParent::NO_SPAN, is_sampled: false }
     }
 
     /// Waits until the limits on concurrent prefetches allow one more, and brings a block to the target, which may be
@@ -132,12 +147,13 @@ impl<H: Host> Prefetcher<H> {
         &self,
         id: BlockId,
         target: &PrefetchTarget,
+        request: TraceParent,
         deadline: Instant,
     ) -> PrefetchOutcome {
         let _permits = self.permits.acquire(id.namespace).await;
         // An engine is about to need the block, so the prefetch counts as a use. The call returns false if the block is
         // not stored.
-        if !self.node.store.mark_used(&id, None) {
+        if !self.node.store.mark_used(&id, Some(request)) {
             return PrefetchOutcome::NotStored;
         }
 
@@ -148,7 +164,7 @@ impl<H: Host> Prefetcher<H> {
             // The block is on the disk, or in memory, which is faster than requested.
             return PrefetchOutcome::Ready;
         }
-        match self.node.store.prefetch(&id, deadline.into_std()).await {
+        match self.node.store.prefetch(&id, Some(request), deadline.into_std()).await {
             Ok(GetOutcome::Hit(_)) => PrefetchOutcome::Ready,
             Ok(GetOutcome::Miss(_)) => PrefetchOutcome::NotStored,
             Err(_) => PrefetchOutcome::Failed,
@@ -177,13 +193,20 @@ impl<H: Host> Prefetcher<H> {
 /// ahead of it in the queue of the node.
 struct PrefetchPermits {
     node: Semaphore,
+    /// Half of the node's permits, so that the slow or numerous calls of one namespace do not delay those of others
+    /// (INV-TENANT).
+    per_namespace: usize,
     /// Only operators create namespaces, so entries are not removed.
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Semaphore>>>,
 }
 
 impl PrefetchPermits {
-    fn new() -> Self {
-        Self { node: Semaphore::new(IN_FLIGHT_MAX), namespaces: Mutex::default() }
+    fn new(in_flight_max: usize) -> Self {
+        Self {
+            node: Semaphore::new(in_flight_max),
+            per_namespace: in_flight_max / 2,
+            namespaces: Mutex::default(),
+        }
     }
 
     /// Waits for a permit of the namespace, and then for one of the node. The semaphores are never closed, so the result is
@@ -198,7 +221,7 @@ impl PrefetchPermits {
     fn semaphore_of(&self, namespace: NamespaceId) -> Arc<Semaphore> {
         let mut namespaces = self.namespaces.lock();
         let semaphore =
-            namespaces.entry(namespace).or_insert_with(|| Arc::new(Semaphore::new(NAMESPACE_IN_FLIGHT_MAX)));
+            namespaces.entry(namespace).or_insert_with(|| Arc::new(Semaphore::new(self.per_namespace)));
         Arc::clone(semaphore)
     }
 }
@@ -211,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_namespace_cannot_take_all_permits() {
-        let permits = PrefetchPermits::new();
+        let permits = PrefetchPermits::new(8);
         let take_all = |namespace| -> Vec<_> {
             std::iter::from_fn(|| permits.acquire(NamespaceId(namespace)).now_or_never().flatten()).collect()
         };
@@ -219,10 +242,7 @@ mod tests {
         let mut waiting = Box::pin(permits.acquire(NamespaceId(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
         let other = take_all(2);
-        assert_eq!(
-            [greedy.len(), other.len(), take_all(3).len()],
-            [NAMESPACE_IN_FLIGHT_MAX, NAMESPACE_IN_FLIGHT_MAX, 0]
-        );
+        assert_eq!([greedy.len(), other.len(), take_all(3).len()], [4, 4, 0]);
         drop(greedy);
         assert!(waiting.now_or_never().is_some());
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use hearth_proto::{BlockId, BlockKey, NamespaceId, Retention};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, Priority, Retention};
 use tokio::time::Instant;
 
 /// Number of awaited blocks, of about 100 bytes each: those of 500 prompts with 128,000 tokens and eight parts.
@@ -115,13 +115,15 @@ impl AwaitedOfNamespace {
 }
 
 impl AwaitedRetention {
-    /// Whether this retention ends later than `other`, whose duration begins `now`. The result is false if the two
-    /// priorities differ, or if either retention has no end.
+    /// Whether this retention ends later than `other`, whose duration begins `now`. The result is false if `other`
+    /// has a higher priority or ends a raised one, and if either retention has no end.
     fn outlasts(&self, other: Retention, now: Instant) -> bool {
         let Some(remaining) = self.remaining(now) else { return false };
         match (remaining.duration_ms, other.duration_ms) {
             (Some(remaining_ms), Some(other_ms)) => {
-                remaining.priority == other.priority && remaining_ms > other_ms
+                let is_weaker_promise =
+                    Priority::DEFAULT < other.priority && other.priority < remaining.priority;
+                (remaining.priority == other.priority || is_weaker_promise) && remaining_ms > other_ms
             }
             _ => false,
         }
@@ -141,8 +143,6 @@ impl AwaitedRetention {
 
 #[cfg(test)]
 mod tests {
-    use hearth_proto::Priority;
-
     use super::*;
 
     fn id(namespace: u32, number: usize) -> BlockId {

@@ -106,6 +106,44 @@ impl<H: Host> RankExchange<H> {
         if is_accepted { RetainOutcome::Awaited } else { RetainOutcome::Refused }
     }
 
+    /// Sets the retention of blocks on all nodes that have a replica. A retention that a node does not confirm is sent again
+    /// in later rounds, because the block may just have moved.
+    pub async fn retain_everywhere(&self, ids: &[BlockId], retention: Retention) {
+        let rank = BlockRank::new(retention, EvictionQueue::Normal, 0);
+        for id in self.apply_everywhere(ids, RankSource::Retention, rank).await {
+            self.retain(id, retention);
+        }
+    }
+
+    /// Demotes blocks on all nodes that have a copy and answer. A retention that waits on this node ends too.
+    pub async fn demote_everywhere(&self, ids: &[BlockId]) {
+        for id in ids {
+            self.awaited.lock().remove(id);
+        }
+        self.apply_everywhere(ids, RankSource::Demotion, BlockRank::default()).await;
+    }
+
+    /// Applies one rank to the replicas of blocks. Returns the blocks for which a node has not confirmed it.
+    async fn apply_everywhere(
+        &self,
+        ids: &[BlockId],
+        source: RankSource,
+        rank: BlockRank,
+    ) -> FxHashSet<BlockId> {
+        let Some(replicas) = self.find_replicas(ids).await else { return ids.iter().copied().collect() };
+        let mut outgoing = Vec::new();
+        for (&id, replicas) in ids.iter().zip(&replicas) {
+            self.node.store.update_rank(&id, &rank, source);
+            // Any copy may have a retention that a demotion must end. A retention itself is needed only on the replicas.
+            let count =
+                if source == RankSource::Demotion { usize::MAX } else { self.node.replicas_of(id.namespace) };
+            for target in self.replica_nodes(replicas, count) {
+                outgoing.push(OutgoingRank { target, id, rank });
+            }
+        }
+        self.transfers.send_ranks(source, outgoing).await
+    }
+
     /// Applies ranks from another node to the blocks of this node. `source` determines which parts of a rank apply.
     /// Returns the positions in `updates` of the blocks that this node does not store.
     pub fn update_ranks(&self, source: RankSource, updates: &[(BlockId, BlockRank)]) -> Vec<u32> {

@@ -38,11 +38,17 @@ def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard)
     This also makes SGLang's scheduler count the tokens of finished requests. `guard` is that of the adapter.
     """
     engine = identify_engine(settings)
+    server_args = get_context().resolved_server_args_dict()
     reporter = EngineReporter(
-        client, engine.model, engine_id=engine.engine_id, instance=settings.instance, dp_rank=engine.dp_rank
+        client,
+        engine.model,
+        engine_id=engine.engine_id,
+        instance=settings.instance,
+        dp_rank=engine.dp_rank,
+        ignores_priority=not server_args.get("enable_priority_scheduling"),
     )
     # With disaggregated prefill, a decode engine receives computed prompts, which the prefill engine has already counted.
-    if get_context().resolved_server_args_dict()["disaggregation_mode"] != "decode":
+    if server_args["disaggregation_mode"] != "decode":
         _reporters[reporter] = guard
         _observe_requests()
     return reporter

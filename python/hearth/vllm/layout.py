@@ -292,6 +292,7 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
         instance=settings.instance,
         dp_rank=config.parallel_config.data_parallel_index,
         list_adapters=list_adapters,
+        ignores_priority=config.scheduler_config.policy != "priority",
     )
     if has_random_hashes(config):
         cause = f"vLLM hashes blocks with {config.cache_config.prefix_caching_hash_algo} and a random seed"

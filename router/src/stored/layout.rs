@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use hearth_proto::limits::{BLOCK_TOKENS_MAX, PREFIX_HASH_BYTES_MAX, SEGMENT_PARTS_MAX};
+use hearth_proto::limits::{BLOCK_TOKENS_MAX, CHAIN_BLOCKS_MAX, PREFIX_HASH_BYTES_MAX, SEGMENT_PARTS_MAX};
 use hearth_proto::router::{EngineLayout, HashFunction, KeySeries};
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 
@@ -39,11 +39,22 @@ struct CheckedSeries {
 /// A block may be stored in several parts, and these are the keys of the first part. Nodes evict the parts of a segment
 /// together, and the lookup would otherwise grow with the number of GPUs.
 #[derive(Debug)]
-pub struct PromptKeys<'a> {
-    layout: &'a StoredLayout,
+pub struct PromptKeys {
+    layout: StoredLayout,
     hashes: Vec<EngineHash>,
-    adapter_id: &'a [u8],
+    adapter_id: Vec<u8>,
     prompt_tokens: u32,
+}
+
+/// Blocks of one series of a prompt, from which the keys of all their parts follow.
+#[derive(Debug)]
+pub struct SeriesBlocks {
+    /// The keys of the whole blocks, in the order of the prompt. Only their parts are stored.
+    pub keys: Vec<BlockKey>,
+    /// Whether the blocks are checkpoints, of which an engine stores only a few.
+    pub is_checkpoint: bool,
+    parts: u16,
+    stored_parts: u16,
 }
 
 /// The checkpoints of one series for a prompt.
@@ -112,13 +123,10 @@ impl StoredLayout {
     }
 
     /// Hashes a prompt, and returns its keys.
-    pub fn keys<'a>(&'a self, prompt: &HashedPrompt<'a>) -> PromptKeys<'a> {
-        let adapter_id: &[u8] = match prompt.adapter {
-            Some(adapter) => &adapter.id,
-            None => &[],
-        };
+    pub fn keys(&self, prompt: &HashedPrompt<'_>) -> PromptKeys {
+        let adapter_id = prompt.adapter.map(|adapter| adapter.id.to_vec()).unwrap_or_default();
         let prompt_tokens = u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX);
-        PromptKeys { layout: self, hashes: self.hashes(prompt), adapter_id, prompt_tokens }
+        PromptKeys { layout: self.clone(), hashes: self.hashes(prompt), adapter_id, prompt_tokens }
     }
 
     /// Returns the engine's hashes of a prompt, at most [`HASHES_MAX`].
@@ -134,7 +142,7 @@ impl StoredLayout {
     }
 }
 
-impl PromptKeys<'_> {
+impl PromptKeys {
     /// Returns the keys of the prompt's complete segments.
     pub fn segments(&self) -> Vec<BlockKey> {
         self.in_series(&self.layout.series[0], 0..self.prompt_tokens)
@@ -192,6 +200,32 @@ impl PromptKeys<'_> {
         self.in_series(checked, loadable_tokens - 1..loadable_tokens).pop()
     }
 
+    /// Returns the blocks of all series whose last token is among `tokens`.
+    pub fn ending_in(&self, tokens: &Range<u32>) -> Vec<SeriesBlocks> {
+        self.layout.series.iter().map(|checked| self.blocks_in(checked, tokens.clone())).collect()
+    }
+
+    /// Returns the blocks of all series that have no token before `first_token`.
+    pub fn beginning_from(&self, first_token: u32) -> Vec<SeriesBlocks> {
+        let mut blocks = Vec::new();
+        for checked in &self.layout.series {
+            let start = first_token.checked_next_multiple_of(checked.series.tokens).unwrap_or(u32::MAX);
+            blocks.push(self.blocks_in(checked, start..self.prompt_tokens));
+        }
+        blocks
+    }
+
+    /// Returns the blocks that a load of the first `tokens` tokens reads: the complete segments, and the checkpoints at
+    /// its end.
+    pub fn loaded_for(&self, tokens: u32) -> Vec<SeriesBlocks> {
+        let mut blocks = Vec::new();
+        for checked in &self.layout.series {
+            let start = if checked.series.is_checkpoint { tokens.saturating_sub(1) } else { 0 };
+            blocks.push(self.blocks_in(checked, start..tokens));
+        }
+        blocks
+    }
+
     /// Returns the end of the last stored optional checkpoint whose last token is among `tokens`.
     fn last_optional_checkpoint(
         &self,
@@ -205,8 +239,13 @@ impl PromptKeys<'_> {
         Some((skipped_keys + index as u32 + 1) * interval_tokens)
     }
 
-    /// Returns the keys of a series whose last token is among `tokens`.
+    /// Returns the keys of the first parts of the blocks of a series whose last token is among `tokens`.
     fn in_series(&self, checked: &CheckedSeries, tokens: Range<u32>) -> Vec<BlockKey> {
+        self.blocks_in(checked, tokens).first_parts()
+    }
+
+    /// Returns the blocks of a series whose last token is among `tokens`.
+    fn blocks_in(&self, checked: &CheckedSeries, tokens: Range<u32>) -> SeriesBlocks {
         let series = &checked.series;
         let hashes_per_key = (series.tokens / self.layout.hash_tokens) as usize;
         let mut keys = Vec::new();
@@ -215,12 +254,35 @@ impl PromptKeys<'_> {
             let Some(last_hash) = self.hashes.get((position as usize + 1) * hashes_per_key - 1) else {
                 break;
             };
-            let bytes = [&series.key_prefix[..], self.adapter_id, last_hash, &series.key_suffix[..]].concat();
+            let bytes =
+                [&series.key_prefix[..], &self.adapter_id, last_hash, &series.key_suffix[..]].concat();
             // No engine can have stored a block under an adapter's id that is too long.
             let Ok(prefix) = PrefixHash::new(&bytes) else { break };
-            keys.push(BlockKey::derive(checked.layout, &prefix).part(0, series.parts as u16));
+            keys.push(BlockKey::derive(checked.layout, &prefix));
         }
-        keys
+        SeriesBlocks {
+            keys,
+            is_checkpoint: series.is_checkpoint,
+            parts: series.parts as u16,
+            stored_parts: series.stored_parts as u16,
+        }
+    }
+}
+
+impl SeriesBlocks {
+    /// Returns the key of the first part of each block, which shows whether the block is stored.
+    pub fn first_parts(&self) -> Vec<BlockKey> {
+        self.keys.iter().map(|key| key.part(0, self.parts)).collect()
+    }
+
+    /// Returns how many blocks have at most [`CHAIN_BLOCKS_MAX`] stored parts, which is the limit of a call to a node.
+    pub fn batch_len(&self) -> usize {
+        CHAIN_BLOCKS_MAX / usize::from(self.stored_parts)
+    }
+
+    /// Returns the keys of all stored parts of some of the [`keys`](Self::keys).
+    pub fn parts_of(&self, keys: &[BlockKey]) -> Vec<BlockKey> {
+        keys.iter().flat_map(|key| (0..self.stored_parts).map(|part| key.part(part, self.parts))).collect()
     }
 }
 

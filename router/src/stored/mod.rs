@@ -10,5 +10,5 @@ mod layout;
 mod prefix;
 
 pub use self::engine_hashes::HashedPrompt;
-pub use self::layout::{LayoutError, PromptKeys, StoredLayout};
+pub use self::layout::{LayoutError, PromptKeys, SeriesBlocks, StoredLayout};
 pub use self::prefix::{HeldTokens, StoreSources, StoredPrefix};

@@ -196,6 +196,11 @@ impl Fleet {
         })
     }
 
+    /// Makes the next placement of a session prefer a worker, as if that worker had served its last request.
+    pub fn prefer_worker(&mut self, session: u64, worker: WorkerId) {
+        self.sessions.record(session, worker);
+    }
+
     /// Records that the prompt of a request is computed, so that its prefill and its transfers no longer count as a
     /// delay for other requests.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {

@@ -49,6 +49,12 @@ pub(crate) enum ApiError {
     TooManyMeasurements,
     #[error("the router has reached its limit of concurrent explanations; retry later")]
     TooManyExplanations,
+    #[error("the router has reached its limit of hints in progress; retry later")]
+    TooManyHints,
+    #[error("the prefixes in `retain` are not ordered; put the shortest first")]
+    UnorderedPrefixes,
+    #[error("the keys of the prompt's blocks are unknown: {0}")]
+    UnknownKeys(String),
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
     #[error(
@@ -103,8 +109,10 @@ pub(crate) enum FollowError {
 impl ApiError {
     fn grpc_code(&self) -> Code {
         match self {
-            Self::UnknownWorker | Self::NoNamedEngine | Self::UnknownModel { .. } => Code::NotFound,
-            Self::TooManyExplanations | Self::TooManyEngines => Code::ResourceExhausted,
+            Self::UnknownWorker | Self::NoNamedEngine | Self::UnknownModel { .. } | Self::UnknownKeys(_) => {
+                Code::NotFound
+            }
+            Self::TooManyExplanations | Self::TooManyHints | Self::TooManyEngines => Code::ResourceExhausted,
             // No worker can take the request now. The code is the same if the workers do not respond, because
             // `UNAVAILABLE` would mean that the router itself does not respond.
             Self::Routing(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,

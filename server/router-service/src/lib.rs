@@ -14,8 +14,8 @@
 //!
 //! 1. creates a [`Routing`], and serves [`local_http_routes`] and [`Routing::http_routes`], the latter through
 //!    [`Routing::with_forwarding`];
-//! 2. after it has joined, serves [`Routing::add_grpc_services`] and calls [`Routing::connect`] with its [`Cluster`]
-//!    and an [`EvictionSource`], and then spawns [`Routing::run`];
+//! 2. after it has joined, serves [`Routing::add_grpc_services`] and calls [`Routing::connect`] with its [`Cluster`],
+//!    an [`EvictionSource`] and a [`HintTarget`], and then spawns [`Routing::run`];
 //! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each export of the metrics;
 //! 4. stops the router by cancelling the token of [`Routing::new`] and awaiting [`Routing::close`].
 //!
@@ -27,6 +27,7 @@
 //! |---|---|
 //! | `Forwarder` | decides which node answers a call |
 //! | `Registry` | follows the KV events of the registered engines |
+//! | `Hinter` | passes the hints for a prompt to the nodes with its blocks |
 //! | `Placer`, `Explainer` | select a worker, and explain a miss with the records of other nodes |
 //! | `PrefixLookup` | finds what workers and nodes hold of a chain |
 //! | `StoreLookup`, `MissCauses` | read the directory, and the eviction records of this node |
@@ -79,7 +80,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub use self::api::EXPLAIN_TIMEOUT;
-use self::api::{EnginesApi, Explainer, MissCauses, Placer, PrefixLookup, RouterApi, StoreLookup};
+use self::api::{EnginesApi, Explainer, Hinter, MissCauses, Placer, PrefixLookup, RouterApi, StoreLookup};
 use self::compat::dump::Dumps;
 use self::forwarding::{Forwarder, RouterNodesService, forward_http};
 use self::http::limit_bodies;
@@ -89,8 +90,8 @@ pub use self::ingest::RunningEngine;
 use self::ingest::{EngineReports, Registry};
 use self::metrics::RouterMetrics;
 pub use self::metrics::describe_metrics;
-pub use self::node::EvictionSource;
 use self::node::OwnNode;
+pub use self::node::{EvictionSource, HintTarget, PrefetchCall};
 use self::usage::RecentUsage;
 pub use self::usage::UsageReport;
 
@@ -182,8 +183,8 @@ impl Routing {
             Arc::clone(&fleet),
             Arc::clone(&reports),
             Arc::clone(&usage),
-            threads,
-            stop,
+            threads.clone(),
+            stop.clone(),
         ));
 
         let causes = MissCauses { node: Arc::clone(&node) };
@@ -202,10 +203,11 @@ impl Routing {
             metrics: Arc::clone(&metrics),
             usage: Arc::clone(&usage),
         });
+        let hinter = Arc::new(Hinter::new(Arc::clone(&node), Arc::clone(&placer), threads, stop));
         let explainer =
             Arc::new(Explainer::new(Arc::clone(&node), Arc::clone(&catalog), Arc::clone(&lookup), causes));
         let forwarder = Arc::new(Forwarder::new(Arc::clone(&node), Arc::clone(&registry)));
-        let api = RouterApi { forwarder, lookup, placer, reports, explainer };
+        let api = RouterApi { forwarder, lookup, placer, hinter, reports, explainer };
         Self { node, catalog, fleet, metrics, usage, registry, dumps, api }
     }
 
@@ -220,8 +222,13 @@ impl Routing {
     }
 
     /// Connects this node with its cluster.
-    pub fn connect(&self, cluster: Cluster, evictions: Box<dyn EvictionSource>) {
-        self.node.connect(cluster, evictions);
+    pub fn connect(
+        &self,
+        cluster: Cluster,
+        evictions: Box<dyn EvictionSource>,
+        hint_target: Box<dyn HintTarget>,
+    ) {
+        self.node.connect(cluster, evictions, hint_target);
     }
 
     /// Follows the registered engines whenever this node is the router, until the node stops. The caller may run this

@@ -168,6 +168,14 @@ pub fn describe_metrics() {
         "hearth_router_misses_total",
         "Lookups and placements with a missing block, by model and by the reason for the first one"
     );
+    describe_counter!(
+        "hearth_router_hints_total",
+        "Calls with hints for a prompt, by result: accepted, over_budget or refused"
+    );
+    describe_counter!(
+        "hearth_router_prefetched_blocks_total",
+        "Blocks that the router has asked nodes to prefetch, by result: ready, not_stored, full or failed"
+    );
     describe_gauge!(
         "hearth_router_publishers",
         "Registered publishers of KV events, by state: connected or disconnected"

@@ -1,10 +1,13 @@
-//! The node on which the router runs: its cluster, the eviction records of its store, and its clock.
+//! The node on which the router runs: its cluster, its pool, the eviction records of its store, and its clock.
 
 use std::sync::OnceLock;
 
+use futures::future::BoxFuture;
 use hearth_cluster::Cluster;
 use hearth_proto::router_nodes::EvictionRecord;
-use hearth_proto::{BlockId, BlockKey, NamespaceId};
+use hearth_proto::v1::PrefetchOutcome;
+use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId, Retention, TraceParent};
+use tokio::time::Instant;
 
 use crate::Clock;
 
@@ -15,28 +18,72 @@ pub trait EvictionSource: Send + Sync {
     fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord>;
 }
 
+/// The stores of all nodes, as far as the router needs them to carry out hints. Each call has at most 4,096 keys of the
+/// default namespace.
+pub trait HintTarget: Send + Sync {
+    /// Sets the retention of blocks on the nodes that store them.
+    fn retain(&self, keys: Vec<BlockKey>, retention: Retention) -> BoxFuture<'_, ()>;
+
+    /// Demotes blocks on the nodes that store them.
+    fn demote(&self, keys: Vec<BlockKey>) -> BoxFuture<'_, ()>;
+
+    /// Carries out a prefetch, and returns the outcome for each block.
+    fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>>;
+}
+
+/// The part of a prefetch that concerns the blocks of one node.
+#[derive(Debug)]
+pub struct PrefetchCall {
+    /// The node that stores the blocks.
+    pub source: NodeId,
+    /// The blocks in the order of their prompt.
+    pub keys: Vec<BlockKey>,
+    /// The node into whose memory the blocks come.
+    pub destination: NodeId,
+    /// Is equal in all calls for one prompt, so that its blocks count as used together.
+    pub trace: TraceParent,
+    /// The time at which the remaining blocks fail.
+    pub deadline: Instant,
+}
+
 /// The node of this process. It serves HTTP before it has joined a cluster, so the cluster is absent at first.
 pub(crate) struct OwnNode {
     pub(crate) clock: Clock,
     cluster: OnceLock<Cluster>,
-    /// Set together with `cluster`.
+    /// Set together with `cluster`, as is `hint_target`.
     evictions: OnceLock<Box<dyn EvictionSource>>,
+    hint_target: OnceLock<Box<dyn HintTarget>>,
 }
 
 impl OwnNode {
     pub(crate) fn new() -> Self {
-        Self { clock: Clock::start(), cluster: OnceLock::new(), evictions: OnceLock::new() }
+        Self {
+            clock: Clock::start(),
+            cluster: OnceLock::new(),
+            evictions: OnceLock::new(),
+            hint_target: OnceLock::new(),
+        }
     }
 
     /// Records that the node has joined its cluster and opened its store.
-    pub(crate) fn connect(&self, cluster: Cluster, evictions: Box<dyn EvictionSource>) {
+    pub(crate) fn connect(
+        &self,
+        cluster: Cluster,
+        evictions: Box<dyn EvictionSource>,
+        hint_target: Box<dyn HintTarget>,
+    ) {
         // A node joins once, so the cells are empty.
         let _ = self.evictions.set(evictions);
+        let _ = self.hint_target.set(hint_target);
         let _ = self.cluster.set(cluster);
     }
 
     pub(crate) fn cluster(&self) -> Option<&Cluster> {
         self.cluster.get()
+    }
+
+    pub(crate) fn hint_target(&self) -> Option<&dyn HintTarget> {
+        self.hint_target.get().map(Box::as_ref)
     }
 
     /// Returns the name of the node, which is empty until the node has joined.

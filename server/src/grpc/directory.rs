@@ -213,7 +213,7 @@ fn least_available(parts: &[v1::BlockReplicas]) -> v1::BlockReplicas {
 }
 
 /// Returns the trace of a call; `None` if it has no valid one.
-fn trace_of(metadata: &MetadataMap) -> Option<TraceParent> {
+pub(super) fn trace_of(metadata: &MetadataMap) -> Option<TraceParent> {
     metadata.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
 }
 

@@ -15,6 +15,7 @@ use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 
+use super::directory::trace_of;
 use crate::pool::Pool;
 
 /// Commits pins by Raft. The store of each node receives them when the node
@@ -77,6 +78,7 @@ impl RetentionRpc for RetentionService {
         request: Request<v1::PrefetchBlocksRequest>,
     ) -> Result<Response<v1::PrefetchBlocksResponse>, Status> {
         let deadline = deadline_of(request.metadata());
+        let trace = trace_of(request.metadata());
         let namespace = namespace_of(&request);
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
@@ -93,7 +95,7 @@ impl RetentionRpc for RetentionService {
 
         let blocks = keys.into_iter().map(|key| BlockId { namespace, key }).collect();
         let target = PrefetchTarget { node, tier };
-        let outcomes = self.pool.prefetcher.prefetch(blocks, &target, deadline.into()).await;
+        let outcomes = self.pool.prefetcher.prefetch(blocks, &target, trace, deadline.into()).await;
         let outcomes = outcomes.into_iter().map(Into::into).collect();
         Ok(Response::new(v1::PrefetchBlocksResponse { outcomes }))
     }

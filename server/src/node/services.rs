@@ -28,8 +28,8 @@ use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, CallTurns, is_node_call, log_commands, take_turns};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
-use crate::pool::PoolService;
 use crate::pool::drain::{HandoffCheck, ProgressTracker};
+use crate::pool::{PoolHints, PoolService};
 use crate::restart::restart_after_panics;
 use crate::telemetry::metrics::transfers::TransferMetrics;
 use crate::telemetry::trace_calls;
@@ -121,11 +121,15 @@ impl Node {
     }
 
     /// Starts the task that does the router's work in the cluster. It receives the store's eviction records, with which
-    /// the router explains misses.
+    /// the router explains misses, and the pool, which carries out hints.
     fn spawn_router(&mut self) {
         let evictions = Box::new(StoreEvictions { store: self.store.clone() });
         let routing = self.frontend.routing.clone();
-        routing.connect(self.cluster.clone(), evictions);
+        routing.connect(
+            self.cluster.clone(),
+            evictions,
+            Box::new(PoolHints { pool: Arc::clone(&self.pool) }),
+        );
         self.tasks.spawn(async move {
             restart_after_panics("router", || routing.run()).await;
             Ok(())

@@ -11,7 +11,9 @@ use hearth_pool::{CopyAck, CopyRequest, Host, OutgoingCopy};
 use hearth_proto::frame::CopyHead;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::pool_client::PoolClient;
-use hearth_proto::{BlockId, NodeId, v1};
+use hearth_proto::v1::retention_client::RetentionClient;
+use hearth_proto::{BlockId, NodeId, TraceParent, v1};
+use hearth_router_service::PrefetchCall;
 use hearth_service_common::peers::open_channel;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -47,16 +49,36 @@ impl ClusterHost {
         &self.cluster
     }
 
+    /// Sends a prefetch of the router to the node with the blocks. Returns the outcome for each block; `None` if the node
+    /// does not answer in time.
+    pub(crate) async fn prefetch_on_source(&self, call: &PrefetchCall) -> Option<Vec<v1::PrefetchOutcome>> {
+        let mut request = Request::new(v1::PrefetchBlocksRequest {
+            keys: call.keys.iter().map(|key| key.0.to_vec().into()).collect(),
+            node_id: call.destination.0,
+            tier: v1::Tier::Host.into(),
+        });
+        let timeout = call.deadline.saturating_duration_since(Instant::now());
+        request.set_timeout(timeout);
+        request.metadata_mut().insert(TraceParent::HEADER, call.trace.to_string().parse().ok()?);
+        let mut client = RetentionClient::new(self.channel_to(call.source)?);
+        let answer = await_answer(client.prefetch_blocks(request), timeout).await?;
+        Some(answer.outcomes().collect())
+    }
+
     /// Returns a client for the Pool service of a node; `None` if the node is unknown or its address is invalid.
     fn client_for(&self, node: NodeId) -> Option<PoolClient<Channel>> {
+        self.channel_to(node).map(PoolClient::new)
+    }
+
+    fn channel_to(&self, node: NodeId) -> Option<Channel> {
         let address = self.cluster.node(node)?.control_address;
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&address) {
-            return Some(PoolClient::new(channel.clone()));
+            return Some(channel.clone());
         }
         let channel = open_channel(&self.cluster, &address, PEER_CALL_TIMEOUT)?;
         channels.insert(address, channel.clone());
-        Some(PoolClient::new(channel))
+        Some(channel)
     }
 
     fn cluster_id(&self) -> Bytes {

@@ -67,11 +67,12 @@ impl BlockRetention {
         self.priority > Priority::DEFAULT && self.expires_at_us.is_some_and(|end_us| end_us > at_us)
     }
 
-    /// True if this retention and `other` have an equal priority above the default, both have an end, and `other` ends
-    /// earlier. The caller then keeps this retention, because several clients may retain a shared prefix in any order,
-    /// and each relies on its own duration.
+    /// True if `other` has a priority above the default that is not higher than this one, and ends earlier. The caller
+    /// then keeps this retention, because several clients may retain a shared prefix in any order, and each relies on
+    /// its own duration.
     pub(crate) fn outlasts(&self, other: &Self) -> bool {
-        self.priority == other.priority
+        self.priority >= other.priority
+            && other.priority > Priority::DEFAULT
             && other.expires_at_us.is_some_and(|at_us| self.is_promised_after(at_us))
     }
 }

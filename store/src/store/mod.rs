@@ -195,14 +195,19 @@ impl Store {
         get::get(self.core(), id, urgency, request, None, deadline).await
     }
 
-    /// Like [`Store::get`] with the lowest urgency, but the block always stays in the arena.
+    /// Like [`Store::get_with`] with the lowest urgency, but the block always stays in the arena.
     ///
     /// # Errors
     /// The errors of [`Store::get`].
     ///
     /// *Cancel safe*, as [`Store::get`] is.
-    pub async fn prefetch(&self, id: &BlockId, deadline: Instant) -> Result<GetOutcome, GetError> {
-        get::get(self.core(), id, Urgency::Background, None, Some(Promotion::Always), deadline).await
+    pub async fn prefetch(
+        &self,
+        id: &BlockId,
+        request: Option<TraceParent>,
+        deadline: Instant,
+    ) -> Result<GetOutcome, GetError> {
+        get::get(self.core(), id, Urgency::Background, request, Some(Promotion::Always), deadline).await
     }
 
     /// The tiers that hold a block. Does not count as a use.
@@ -324,8 +329,8 @@ impl Store {
     /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the block.
     ///
     /// A priority above the default counts as a use, applies only in the last tier, and is renewed by each further use. It
-    /// ends early if such blocks exceed half of the tier. It is not shortened by a retention with an equal priority and an
-    /// earlier end, because another client may rely on the later end.
+    /// ends early if such blocks exceed half of the tier. It is not shortened by an equal or lower raised priority with
+    /// an earlier end, because another client may rely on the later end.
     pub fn retain(&self, id: &BlockId, retention: Retention) -> bool {
         // A use renews a raised priority for the time between the previous use and the end, which must be the duration.
         if retention.priority > Priority::DEFAULT {

@@ -283,7 +283,7 @@ impl Store {
     ///
     /// The rank of a copy contributes a higher age, a later use and a stronger retention. A lookup by an engine
     /// contributes only its use, which this node then passes on to the other copies. A retention that a client has
-    /// set applies as in [`Store::retain`].
+    /// set applies as in [`Store::retain`], and its demotion as in [`Store::demote`].
     pub fn update_rank(&self, id: &BlockId, rank: &v1::BlockRank, source: v1::RankSource) -> bool {
         let core = self.core();
         match source {
@@ -298,6 +298,7 @@ impl Store {
                 core.merge_last_use(id, rank)
             }
             v1::RankSource::Retention => self.retain(id, rank.retention()),
+            v1::RankSource::Demotion => self.demote(id),
         }
     }
 

@@ -3,6 +3,7 @@
 mod cli;
 mod engine;
 mod explain;
+mod hints;
 mod indexer;
 mod placement;
 mod revocation;

@@ -123,6 +123,35 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn even_writers_write_each_block_about_once() {
+    const NODES: u64 = 4;
+    const ROUNDS: u64 = 80;
+    let cluster = start(&[(128, 128); NODES as usize]).await;
+    let mut engines = Vec::new();
+    for index in 0..cluster.nodes.len() {
+        engines.push(cluster.client(index).await.expect("the node answers"));
+    }
+    // In each round, every engine loads two of its earlier prompts and stores a new one. A node is full after 32 rounds.
+    for round in 0..ROUNDS {
+        let turns = engines.iter().zip(0..).map(async |(client, engine): (&Client, u64)| {
+            for earlier in [round.saturating_sub(3), round.saturating_sub(20)] {
+                let prompt = chain(earlier * NODES + engine, BLOCKS);
+                get_all(client, &prompt, MIB, TIMEOUT).await.expect("all bytes are correct");
+            }
+            let seed = round * NODES + engine;
+            put_chains(client, seed..seed + 1, AckLevel::Durable).await;
+        });
+        futures::future::join_all(turns).await;
+    }
+
+    let put_bytes = NODES * ROUNDS * (BLOCKS * MIB) as u64;
+    let status = hearth_ok(&cluster.nodes[0].control_address(), &["status", "-o", "json"]).json();
+    let moved_bytes = status["cache"]["moved_bytes"].as_u64().expect("a number");
+    eprintln!("{:.3} bytes were written for each byte put", 1.0 + moved_bytes as f64 / put_bytes as f64);
+    assert!(moved_bytes <= put_bytes / 20, "{moved_bytes} of {put_bytes} bytes have moved");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn simultaneous_puts_evict_nothing_while_the_pool_has_space() {
     const PROMPT_BLOCKS: usize = 24;
     let cluster = start(&[(128, 0); 4]).await;

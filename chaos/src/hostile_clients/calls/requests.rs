@@ -104,6 +104,10 @@ pub(super) fn http_body(path: &str) -> Option<Value> {
             "chain": chain, "request_id": request_id, "prompt_tokens": 4, "output_tokens": 1, "session": COUNTER,
             "explain": true, "expires_in_ms": 1_000, "block_bytes": 1,
         }),
+        "/v1/hint" => json!({
+            "chain": chain, "retain": [{ "tokens": 1, "priority": 80, "duration_ms": 1_000 }], "demote_from": 2,
+            "prefetch": { "session": COUNTER },
+        }),
         "/v1/complete" => json!({ "request_id": request_id }),
         "/v1/report" => json!({
             "model": MODEL, "instance": MODEL, "dp_rank": 1, "blocks_max": 1 << 20, "block_bytes": 1,

@@ -20,6 +20,8 @@ fn role_name(node: &v1::Node) -> &'static str {
         "voter"
     } else if node.directory {
         "directory"
+    } else if node.is_cold {
+        "cold"
     } else {
         "storage"
     }

@@ -19,14 +19,12 @@ const VLLM_PACKAGE: &str = "hearth.vllm";
 /// model.
 const VLLM_ADVICE: &str = "for agents behind hearth-gateway, also set:
   --enable-auto-tool-choice --tool-call-parser NAME --reasoning-parser NAME  (the names depend on the model)
-  --enable-prompt-tokens-details  (reports cached tokens in the usage)
-  --scheduling-policy priority  (orders requests by their priority)";
+  --enable-prompt-tokens-details  (reports cached tokens in the usage)";
 /// Advice on the flags of SGLang for agents. They are not in the configuration, because the parsers depend on
 /// the model.
 const SGLANG_ADVICE: &str = "for agents behind hearth-gateway, also set:
   --tool-call-parser NAME --reasoning-parser NAME  (the names depend on the model)
-  --enable-cache-report  (reports cached tokens in the usage)
-  --enable-priority-scheduling  (orders requests by their priority)";
+  --enable-cache-report  (reports cached tokens in the usage)";
 /// Advice on the router of Dynamo.
 const DYNAMO_ADVICE: &str =
     "every worker loads what any worker has stored, but Dynamo's router does not see which blocks Hearth has";
@@ -149,6 +147,9 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<EngineFlag> {
         // The router can compute these hashes from tokens. vLLM's default depends on Python's pickle format.
         flags.push(EngineFlag::new("prefix_caching_hash_algo", "sha256_cbor"));
     }
+    if args.priority {
+        flags.push(EngineFlag::new("scheduling_policy", "priority"));
+    }
     if let Some(mut events) = kv_events_flag(&args.events) {
         events.value["enable_kv_cache_events"] = json!(true);
         flags.push(events);
@@ -243,6 +244,9 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<EngineFlag> {
     let store_flags = if args.linker { sglang_linker(store) } else { sglang_hicache(store) };
     let mut flags = vec![EngineFlag::new("page_size", args.page_size)];
     flags.extend(store_flags);
+    if args.priority {
+        flags.push(EngineFlag::new("enable_priority_scheduling", true));
+    }
     flags.extend(kv_events_flag(&args.events));
     flags
 }

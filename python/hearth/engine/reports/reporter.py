@@ -53,6 +53,7 @@ class EngineReporter:
         dp_rank: int = 0,
         list_adapters: Callable[[], Sequence[EngineAdapter]] = tuple,
         has_only_problems: bool = False,
+        ignores_priority: bool = False,
     ) -> None:
         """Starts the reports of an engine that serves `model`.
 
@@ -64,6 +65,7 @@ class EngineReporter:
             dp_rank: Its data-parallel rank.
             list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
             has_only_problems: Whether this is the reporter of a `ProblemReporter`.
+            ignores_priority: Whether it serves requests in the order of their arrival, whatever their priority.
         """
         self.read_cache_epoch: Callable[[], int] = lambda: 0
         """Returns the field `cache_epoch` of a report. It is called on the reporting thread."""
@@ -78,6 +80,7 @@ class EngineReporter:
             "pid": os.getpid(),
         }
         self._has_only_problems = has_only_problems
+        self._ignores_priority = ignores_priority
         self._list_adapters = list_adapters
         self._lock = Lock()
         self._problems: dict[str, EngineProblem] = {}
@@ -159,6 +162,7 @@ class EngineReporter:
             report = self._take_report(layout, traits)
         # This takes a lock whose holder may be calling `set_layout`.
         report["cache_epoch"] = self.read_cache_epoch()
+        report["ignores_priority"] = self._ignores_priority
 
         # Even a stopping engine registers all waiting layouts first, because a purge must find their blocks.
         is_last = self._is_stopping and not has_later_layout

@@ -22,11 +22,10 @@ use hearth_service_common::peers::{is_serving, open_channel};
 use hearth_service_common::run_blocking;
 use tokio::sync::Semaphore;
 
-use super::causes::{MissCauses, latest};
+use super::causes::{MissCauses, latest, reasons};
 use super::chain::ChainQuery;
 use super::lookup::PrefixLookup;
 use super::lookup_result::LookupResult;
-use super::reasons;
 use super::stored::StoredSegments;
 use crate::error::ApiError;
 use crate::forwarding::FORWARD_TIMEOUT;

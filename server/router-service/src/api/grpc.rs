@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use hearth_proto::router::router_server::Router;
 use hearth_proto::router::{
-    ExplainMissRequest, ExplainMissResponse, LookupPrefixRequest, LookupPrefixResponse, PlacePromptRequest,
-    PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, ReportMeasurementsRequest,
-    ReportMeasurementsResponse,
+    ExplainMissRequest, ExplainMissResponse, HintPromptRequest, HintPromptResponse, LookupPrefixRequest,
+    LookupPrefixResponse, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest,
+    ReportCompletionResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
 };
 use hearth_service_common::grpc::request::deadline_of;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::place::placed_worker;
-use super::{Explainer, Placer, PrefixLookup};
+use super::{Explainer, Hinter, Placer, PrefixLookup};
 use crate::forwarding::{Destination, Forwarder};
 use crate::ingest::EngineReports;
 use crate::run_request;
@@ -24,6 +24,7 @@ pub(crate) struct RouterApi {
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) lookup: Arc<PrefixLookup>,
     pub(crate) placer: Arc<Placer>,
+    pub(crate) hinter: Arc<Hinter>,
     pub(crate) reports: Arc<EngineReports>,
     pub(crate) explainer: Arc<Explainer>,
 }
@@ -84,6 +85,20 @@ impl Router for RouterApi {
                 .await;
         }
         Ok(Response::new(self.placer.complete(request.get_ref())?))
+    }
+
+    async fn hint_prompt(
+        &self,
+        request: Request<HintPromptRequest>,
+    ) -> Result<Response<HintPromptResponse>, Status> {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
+            return router
+                .forward_grpc(request, |mut client, request| async move { client.hint_prompt(request).await })
+                .await;
+        }
+        let hinter = Arc::clone(&self.hinter);
+        let request = request.into_inner();
+        Ok(Response::new(run_request(request.encoded_len(), move || hinter.hint(&request)).await?))
     }
 
     async fn report_measurements(

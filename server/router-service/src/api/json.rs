@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::explain::EXPLAIN_TIMEOUT;
 use super::place::placed_worker;
-use super::{Explainer, Placer, PrefixLookup, RouterApi};
+use super::{Explainer, Hinter, Placer, PrefixLookup, RouterApi};
 use crate::error::ApiError;
 use crate::ingest::EngineReports;
 use crate::json::parse_json;
@@ -28,6 +28,7 @@ pub(crate) fn routes(api: RouterApi) -> Router {
         .route("/v1/lookup", post(lookup).with_state(api.lookup))
         .route("/v1/place", post(place).with_state(Arc::clone(&api.placer)))
         .route("/v1/complete", post(complete).with_state(api.placer))
+        .route("/v1/hint", post(hint).with_state(api.hinter))
         .route("/v1/report", post(report).with_state(api.reports))
         .route("/v1/explain", post(explain).with_state(api.explainer))
 }
@@ -46,6 +47,10 @@ async fn place(State(placer): State<Arc<Placer>>, body: Bytes) -> Response {
 
 async fn complete(State(placer): State<Arc<Placer>>, body: Bytes) -> Response {
     handle(body, None, move |request| placer.complete(&request).map(Json)).await
+}
+
+async fn hint(State(hinter): State<Arc<Hinter>>, body: Bytes) -> Response {
+    handle(body, TOKENS_DEPTH, move |request| hinter.hint(&request).map(Json)).await
 }
 
 async fn report(State(reports): State<Arc<EngineReports>>, body: Bytes) -> Response {

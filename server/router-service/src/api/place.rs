@@ -65,9 +65,34 @@ impl Placer {
             if !request.dry_run {
                 self.metrics.count_miss(lookup.key, response.miss.as_ref());
             }
+            if request.has_priority && !request.dry_run {
+                let model = chain_query.store_query().model;
+                self.lookup.store.reports.record_priority(model, &response.instance, response.dp_rank);
+            }
             self.usage.record_placement(request, lookup.key, &response);
             Ok(response)
         })
+    }
+
+    /// Selects the worker that will get the next request for a prompt, and makes the session of the `hint` prefer it.
+    /// The worker is not reserved.
+    pub(super) fn expect_request<'a>(
+        &self,
+        hint: &router::PrefetchHint,
+        chain_query: &ChainQuery<'_>,
+        lookup: &LookupResult<'a>,
+    ) -> Result<&'a WorkerKey, ApiError> {
+        let request =
+            PlacePromptRequest { session: hint.session.clone(), dry_run: true, ..Default::default() };
+        let routing_request = build_request(&request, chain_query, lookup)?;
+        let candidates = PlacementCandidates::of(lookup, &hint.instances)?;
+
+        let mut fleet = self.fleet.lock();
+        let placement = fleet.place(&routing_request, &candidates.workers, unix_ms())?.placement;
+        if let Some(session) = routing_request.session {
+            fleet.prefer_worker(session, placement.worker);
+        }
+        Ok(candidates.names[placement.candidate_index])
     }
 
     /// Lets the fleet select one of the candidates and, unless the request is a dry run, reserve it. The response

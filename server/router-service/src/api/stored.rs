@@ -13,7 +13,7 @@ use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
 use hearth_proto::router::{EngineAdapter, EngineLayout};
 use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
 use hearth_router::catalog::WorkerKey;
-use hearth_router::stored::{HashedPrompt, StoredLayout, StoredPrefix};
+use hearth_router::stored::{HashedPrompt, PromptKeys, StoredLayout, StoredPrefix};
 
 use super::engines::layouts_of_model;
 use crate::ingest::{EngineReports, ReportingEngine, decode_layout};
@@ -78,6 +78,8 @@ pub(super) struct LayoutLookup {
 pub(super) struct StoredSegments {
     pub(super) prefix: StoredPrefix,
     pub(super) keys: Vec<BlockKey>,
+    /// The keys of all blocks of the prompt; `None` if the request has stated those of the segments.
+    pub(super) prompt_keys: Option<PromptKeys>,
     pub(super) replicas: ChainReplicas,
     /// Upper bound for the age of the directory copy. `None` if it is unknown.
     pub(super) staleness: Option<Duration>,
@@ -189,7 +191,13 @@ impl StoreMatches {
             token_bytes: 0,
             is_in_use: true,
             has_known_hashes: true,
-            segments: Ok(StoredSegments { prefix, keys, replicas, staleness: in_directory.staleness }),
+            segments: Ok(StoredSegments {
+                prefix,
+                keys,
+                prompt_keys: None,
+                replicas,
+                staleness: in_directory.staleness,
+            }),
         };
         Self { layouts: vec![lookup], unnamed_layout: Some(0), ..Self::default() }
     }
@@ -216,19 +224,23 @@ impl StoreMatches {
     /// Returns the stored prefix that a worker can load, and the node on the worker's host. If no engine has reported
     /// this instance and rank, the worker is assumed to be one of the engines without a name.
     pub(crate) fn of_worker(&self, instance: &str, dp_rank: u32) -> WorkerStore<'_> {
-        match self.named.binary_search_by_key(&(instance, dp_rank), NamedEngine::instance_and_rank) {
-            Ok(index) => {
-                let engine = &self.named[index];
-                WorkerStore { node: engine.node, prefix: self.prefix_in(engine.layout) }
-            }
-            Err(_) => WorkerStore { node: None, prefix: self.prefix_in(self.unnamed_layout) },
-        }
+        let (node, layout) = self.layout_of_worker(instance, dp_rank);
+        let stored = layout.and_then(|layout| layout.segments.as_ref().ok());
+        WorkerStore { node, prefix: stored.map(|stored| &stored.prefix) }
     }
 
-    /// Returns the stored prefix in the layout at this position, if there is one and its keys are known.
-    fn prefix_in(&self, layout: Option<usize>) -> Option<&StoredPrefix> {
-        let stored = self.layouts[layout?].segments.as_ref().ok()?;
-        Some(&stored.prefix)
+    /// Returns the node on a worker's host and the result for its layout, as far as they are known.
+    pub(super) fn layout_of_worker(
+        &self,
+        instance: &str,
+        dp_rank: u32,
+    ) -> (Option<NodeId>, Option<&LayoutLookup>) {
+        let found = self.named.binary_search_by_key(&(instance, dp_rank), NamedEngine::instance_and_rank);
+        let (node, position) = match found {
+            Ok(index) => (self.named[index].node, self.named[index].layout),
+            Err(_) => (None, self.unnamed_layout),
+        };
+        (node, position.map(|position| &self.layouts[position]))
     }
 
     /// Returns the engines on which a request can be placed without KV events, by instance and rank.
@@ -301,7 +313,13 @@ impl StoredSegments {
         let complete_segments = (loadable_tokens / layout.segment_tokens()) as usize;
         let loaded = segments.replicas.iter().take(complete_segments).chain(tail.replicas.iter());
         let prefix = stored_prefix(loadable_tokens, layout.segment_tokens(), loaded);
-        Self { prefix, keys, replicas: segments.replicas, staleness: segments.staleness }
+        Self {
+            prefix,
+            keys,
+            prompt_keys: Some(prompt_keys),
+            replicas: segments.replicas,
+            staleness: segments.staleness,
+        }
     }
 }
 

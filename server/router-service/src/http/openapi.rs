@@ -62,6 +62,13 @@ call!(
     "Reports that a request, or its prefill, is complete."
 );
 call!(
+    hint,
+    "/v1/hint",
+    router::HintPromptRequest,
+    200 router::HintPromptResponse,
+    "Retains, demotes or prefetches the stored blocks of a prompt."
+);
+call!(
     report,
     "/v1/report",
     router::ReportMeasurementsRequest,
@@ -133,6 +140,7 @@ view!(metrics, "/metrics", [], String as "text/plain", "Returns the metrics of t
         lookup,
         place,
         complete,
+        hint,
         report,
         explain,
         register,

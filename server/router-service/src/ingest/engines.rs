@@ -66,6 +66,9 @@ pub(crate) struct ReportingEngine {
     first_report_ms: u64,
     last_report_ms: u64,
     has_stopped: bool,
+    ignores_priority: bool,
+    /// When a request with a priority was last placed on the engine.
+    last_priority_ms: Option<u64>,
 }
 
 /// The prompt tokens of an engine in the current period of [`PERIOD_MS`], and in the one before it.
@@ -107,6 +110,11 @@ impl ReportingEngine {
     pub(super) fn must_be_emptied(&self, epochs: &PurgeEpochs) -> bool {
         let Some(model_tag) = self.model_tag else { return false };
         !self.has_stopped && self.cache_epoch.max(PurgeEpochs::FIRST) < epochs.of(model_tag)
+    }
+
+    /// Whether the engine has recently received a request with a priority that it ignores.
+    pub(super) fn has_ignored_priority(&self, now_ms: u64) -> bool {
+        self.ignores_priority && self.last_priority_ms.is_some_and(|at_ms| now_ms < at_ms + 2 * PERIOD_MS)
     }
 
     /// Whether the engine has been silent for so long that the table forgets it.
@@ -205,6 +213,8 @@ impl EngineTable {
             first_report_ms: previous.as_ref().map_or(now_ms, |engine| engine.first_report_ms),
             last_report_ms: now_ms,
             has_stopped: report.is_stopping,
+            ignores_priority: report.ignores_priority,
+            last_priority_ms: previous.as_ref().and_then(|engine| engine.last_priority_ms),
         };
         table.engines.insert(report.process.clone(), Arc::new(engine));
         // Only the first report of a process sets its name, so that a late report of a replaced process does not take
@@ -232,6 +242,18 @@ impl EngineTable {
         if engine.worker.as_ref() != Some(worker) {
             let process = process.clone();
             table.give_name(&process, worker.clone());
+        }
+    }
+
+    /// Records that a request with a priority was placed on an engine of the default namespace.
+    pub(crate) fn record_priority(&mut self, model: &str, worker: &WorkerKey, now_ms: u64) {
+        let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
+        let is_placed =
+            |engine: &ReportingEngine| engine.worker.as_ref() == Some(worker) && engine.serves(model);
+        if let Some(engine) =
+            table.engines.values_mut().find(|engine| engine.ignores_priority && is_placed(engine))
+        {
+            Arc::make_mut(engine).last_priority_ms = Some(now_ms);
         }
     }
 

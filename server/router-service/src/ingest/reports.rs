@@ -225,6 +225,13 @@ impl EngineReports {
         problems.into_iter().collect()
     }
 
+    /// Records that a request with a priority was placed on a worker, which is a finding if its engine ignores priorities.
+    pub(crate) fn record_priority(&self, model: &str, instance: &str, dp_rank: u32) {
+        if let Ok(worker) = WorkerKey::new(instance, dp_rank) {
+            self.table.lock().record_priority(model, &worker, self.node.clock.now_ms());
+        }
+    }
+
     /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
     pub(crate) fn engines_serving(&self, model: &str) -> Vec<Arc<ReportingEngine>> {
         let table = self.table.lock();

@@ -1,7 +1,8 @@
 //! Whether each running engine shares its blocks, is alone or is off, and why (INV-VISIBLE). Pure.
 //!
 //! Engines report the problems that they can observe. This module adds those that only the router can observe: no
-//! other engine of the model has the same layout, or the engine's caches are older than a purge.
+//! other engine of the model has the same layout, the engine's caches are older than a purge, or it ignores the
+//! priorities of its requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,6 +76,13 @@ pub(super) fn running_engines(
                 cause: "its own cache is older than a purge, so its answers may be wrong, and it does not share the \
                     prompts in that cache".into(),
                 fix: "empty the engine's caches or restart it; see \"Answers are wrong\" in Troubleshooting".into(),
+            });
+        }
+        if process.has_ignored_priority(now_ms) {
+            problems.push(EngineProblem {
+                state: SharingState::Sharing.into(),
+                cause: "it ignores the priorities that its requests have".into(),
+                fix: "add --priority to `hearth engine-config`, and restart the engine".into(),
             });
         }
         engines.push(RunningEngine {

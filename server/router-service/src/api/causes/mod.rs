@@ -1,5 +1,7 @@
 //! Causes of misses according to the records of this node. The module `explain` also asks other nodes.
 
+pub(super) mod reasons;
+
 use std::sync::Arc;
 
 use hearth_proto::BlockKey;
@@ -8,7 +10,6 @@ use hearth_router::catalog::Query;
 
 use super::chain::ChainQuery;
 use super::lookup_result::LookupResult;
-use super::reasons;
 use super::stored::StoredSegments;
 use crate::node::OwnNode;
 

@@ -14,7 +14,7 @@ const ENGINE_RULE: &str = "evicted by the engine";
 /// Returns the reason for a block of which no eviction is recorded. `holder` names the worker or node concerned, and
 /// may be empty. If records up to the Unix time `forgotten_ms` were dropped, the reason adds that the block may have
 /// been evicted before that time.
-pub(super) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u64>) -> Miss {
+pub(in crate::api) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u64>) -> Miss {
     let detail = if forgotten_ms.is_some() { "or evicted so long ago that the record is gone" } else { "" };
     Miss {
         block: block as u32,
@@ -28,7 +28,7 @@ pub(super) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u6
 
 /// Converts a node's eviction record for the block at this position of the chain. `holder` returns the node's name.
 /// Returns `None` for an empty record, which means that the node knows of no eviction.
-pub(super) fn from_node(
+pub(in crate::api) fn from_node(
     block: usize,
     holder: impl FnOnce() -> String,
     record: EvictionRecord,
@@ -41,7 +41,7 @@ pub(super) fn from_node(
 }
 
 /// Returns the reason for a block that only an offline node holds.
-pub(super) fn node_down(block: usize, holder: String, replica: &OfflineReplica) -> Miss {
+pub(in crate::api) fn node_down(block: usize, holder: String, replica: &OfflineReplica) -> Miss {
     Miss {
         block: block as u32,
         reason: MissReason::NodeDown.into(),
@@ -53,7 +53,7 @@ pub(super) fn node_down(block: usize, holder: String, replica: &OfflineReplica) 
 }
 
 /// Returns the reason for a block that is stored although an earlier block of the chain is missing.
-pub(super) fn parent_missing(block: usize, holder: String) -> Miss {
+pub(in crate::api) fn parent_missing(block: usize, holder: String) -> Miss {
     Miss {
         block: block as u32,
         reason: MissReason::ParentMissing.into(),
@@ -64,7 +64,7 @@ pub(super) fn parent_missing(block: usize, holder: String) -> Miss {
 }
 
 /// Returns the reason for a block that a worker evicted.
-pub(super) fn evicted_by_worker(block: usize, eviction: &WorkerEviction, clock: Clock) -> Miss {
+pub(in crate::api) fn evicted_by_worker(block: usize, eviction: &WorkerEviction, clock: Clock) -> Miss {
     Miss {
         block: block as u32,
         reason: MissReason::Evicted.into(),
@@ -77,7 +77,7 @@ pub(super) fn evicted_by_worker(block: usize, eviction: &WorkerEviction, clock: 
 
 /// Converts the reason why the prefix of a worker ends to the wire format. Returns `None` if the worker is not known to
 /// have ever held the block. The caller then uses [`never_stored`].
-pub(super) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
+pub(in crate::api) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
     let worker = worker_name(&end.worker);
     match end.cause {
         MissCause::NeverStored => None,
@@ -93,7 +93,7 @@ pub(super) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
 }
 
 /// Returns the reason for a chain of which another partition of the model holds more.
-pub(super) fn in_other_partition(
+pub(in crate::api) fn in_other_partition(
     block: usize,
     own: &PartitionKey,
     other: &PartitionKey,
@@ -126,14 +126,14 @@ pub(super) fn in_other_partition(
 }
 
 /// Returns the reason for a block that is stored in a layout which no running engine uses.
-pub(super) fn in_unused_layout(block: usize, layout_id: &[u8]) -> Miss {
+pub(in crate::api) fn in_unused_layout(block: usize, layout_id: &[u8]) -> Miss {
     let detail = format!("stored in layout {}, which no running engine uses", hex::encode(layout_id));
     Miss { block: block as u32, reason: MissReason::LayoutDiffers.into(), detail, ..Miss::default() }
 }
 
 /// Returns the reason for a block that a worker may have held before the router lost track of that worker's blocks.
 /// `holder` names that worker, and may be empty. `at_ms` is the Unix time of the loss.
-pub(super) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u64) -> Miss {
+pub(in crate::api) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u64) -> Miss {
     let reason = match loss {
         StateLoss::Cleared => MissReason::Deleted,
         StateLoss::Restarted
@@ -153,7 +153,7 @@ pub(super) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u
 }
 
 /// Returns the name of a worker in responses.
-pub(super) fn worker_name(worker: &WorkerKey) -> String {
+pub(in crate::api) fn worker_name(worker: &WorkerKey) -> String {
     match worker.dp_rank() {
         0 => worker.instance().to_owned(),
         rank => format!("{} rank {rank}", worker.instance()),

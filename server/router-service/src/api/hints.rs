@@ -1,0 +1,346 @@
+//! The `HintPrompt` call: retention, demotion and prefetch of a prompt's blocks, without its engine.
+//!
+//! The router computes the keys, and answers at once. A task then passes the hint to the nodes that store the blocks.
+//! Hints are optional, so those that a router has not carried out are lost when it stops.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use hearth_cluster::{Cluster, ReplicaLocation};
+use hearth_proto::limits::RAISED_PRIORITY_MS_MAX;
+use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint, RetainedPrefix};
+use hearth_proto::v1::PrefetchOutcome;
+use hearth_proto::{BlockKey, NamespaceId, NodeId, Priority, Retention, Tier, TraceId, TraceParent};
+use hearth_router::stored::{PromptKeys, SeriesBlocks};
+use metrics::counter;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Placer;
+use super::chain::ChainQuery;
+use super::lookup_result::LookupResult;
+use super::stored::LayoutLookup;
+use crate::error::ApiError;
+use crate::node::{HintTarget, OwnNode, PrefetchCall};
+
+/// Time for which a hint waits for its blocks, or a prefetch runs. An engine saves a prompt within seconds.
+const HINT_TIMEOUT: Duration = Duration::from_secs(60);
+/// First pause of a hint that waits for its blocks. Each further pause is twice as long.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// Time after the last segment of a prompt by which its checkpoints are stored too.
+const LAST_PAUSE: Duration = Duration::from_secs(1);
+/// Memory for the keys of the hints in progress: those of 4,000 prompts of 128,000 tokens (INV-BOUND).
+const KEYS_BYTES_MAX: usize = 256 << 20;
+/// Memory of a hint's task without its keys.
+const TASK_BYTES: usize = 4 << 10;
+/// Limit of the retained prefixes in a request, as in the hints that engines read.
+const PREFIXES_MAX: usize = 64;
+
+/// Answers `HintPrompt`, and owns the tasks that carry out hints.
+pub(crate) struct Hinter {
+    node: Arc<OwnNode>,
+    placer: Arc<Placer>,
+    /// One permit for each byte of [`KEYS_BYTES_MAX`].
+    memory: Arc<Semaphore>,
+    threads: Handle,
+    stop: CancellationToken,
+}
+
+/// A retention or a demotion of blocks.
+struct RankChange {
+    blocks: SeriesBlocks,
+    /// `None` for a demotion.
+    retention: Option<Retention>,
+}
+
+/// The blocks of a prefetch.
+struct Prefetch {
+    series: Vec<SeriesBlocks>,
+    /// The node of the worker. If that is unknown, each block comes into the memory of a node that has it.
+    destination: Option<NodeId>,
+}
+
+impl Hinter {
+    /// The tasks of hints run on `threads`, and end when `stop` is cancelled.
+    pub(crate) fn new(
+        node: Arc<OwnNode>,
+        placer: Arc<Placer>,
+        threads: Handle,
+        stop: CancellationToken,
+    ) -> Self {
+        Self { node, placer, memory: Arc::new(Semaphore::new(KEYS_BYTES_MAX)), threads, stop }
+    }
+
+    /// Answers `HintPrompt`. A refused request has no effect on any block.
+    pub(crate) fn hint(&self, request: &HintPromptRequest) -> Result<HintPromptResponse, ApiError> {
+        let answer = self.start(request);
+        let result = match &answer {
+            Ok(_) => "accepted",
+            Err(ApiError::TooManyHints) => "over_budget",
+            Err(_) => "refused",
+        };
+        counter!("hearth_router_hints_total", "result" => result).increment(1);
+        answer
+    }
+
+    fn start(&self, request: &HintPromptRequest) -> Result<HintPromptResponse, ApiError> {
+        let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+        if chain_query.prompt_tokens().is_none() {
+            return Err(ApiError::Missing("`chain.token_ids`"));
+        }
+        let retentions = parse_retentions(&request.retain)?;
+
+        self.placer.lookup.with_result(&chain_query, |lookup| {
+            let stored_tokens = lookup.store.best().map_or(0, |stored| stored.prefix.tokens());
+            let mut response = HintPromptResponse { stored_tokens, ..HintPromptResponse::default() };
+
+            let mut changes = Vec::new();
+            for keys in keys_in_all_layouts(&lookup)? {
+                changes.extend(rank_changes(keys, &retentions, request.demote_from));
+            }
+            let mut prefetch = None;
+            if let Some(hint) = &request.prefetch {
+                prefetch = self.plan_prefetch(hint, &chain_query, &lookup, &mut response)?;
+            }
+            self.spawn(changes, prefetch)?;
+            Ok(response)
+        })
+    }
+
+    /// Chooses the worker for a prefetch, and writes it into the `response`. Returns `None` if the keys of that worker's
+    /// layout are unknown.
+    fn plan_prefetch(
+        &self,
+        hint: &PrefetchHint,
+        chain_query: &ChainQuery<'_>,
+        lookup: &LookupResult<'_>,
+        response: &mut HintPromptResponse,
+    ) -> Result<Option<Prefetch>, ApiError> {
+        let worker = self.placer.expect_request(hint, chain_query, lookup)?;
+        worker.instance().clone_into(&mut response.instance);
+        response.dp_rank = worker.dp_rank();
+
+        let (destination, layout) = lookup.store.layout_of_worker(worker.instance(), worker.dp_rank());
+        let Some(LayoutLookup { segments: Ok(stored), token_bytes, .. }) = layout else { return Ok(None) };
+        let Some(keys) = &stored.prompt_keys else { return Ok(None) };
+
+        // A longer prefetch would evict the blocks that it has just loaded. Each node checks only its own part.
+        let mut tokens = stored.prefix.tokens();
+        let record = destination.and_then(|id| self.node.cluster()?.node(id));
+        if let Some(record) = record
+            && let Some(fitting_tokens) = (record.host_capacity_bytes / 2).checked_div(*token_bytes)
+        {
+            tokens = tokens.min(u32::try_from(fitting_tokens).unwrap_or(u32::MAX));
+        }
+
+        let segment_tokens = stored.prefix.segment_tokens();
+        let segments = stored.replicas.iter().take((tokens / segment_tokens) as usize);
+        let absent_count = segments.filter(|replicas| !is_in_memory(replicas, destination)).count();
+        response.prefetched_tokens = absent_count as u32 * segment_tokens;
+        Ok(Some(Prefetch { series: keys.loaded_for(tokens), destination }))
+    }
+
+    /// Starts the task that carries out the hints of one request. Fails if too many hints are in progress.
+    fn spawn(&self, changes: Vec<RankChange>, prefetch: Option<Prefetch>) -> Result<(), ApiError> {
+        let changed = changes.iter().map(|change| &change.blocks);
+        let prefetched = prefetch.iter().flat_map(|prefetch| &prefetch.series);
+        let key_count: usize = changed.chain(prefetched).map(|blocks| blocks.keys.capacity()).sum();
+        let size_bytes = u32::try_from(TASK_BYTES + key_count * size_of::<BlockKey>()).unwrap_or(u32::MAX);
+        let memory = Arc::clone(&self.memory).try_acquire_many_owned(size_bytes);
+        let memory = memory.map_err(|_| ApiError::TooManyHints)?;
+
+        let node = Arc::clone(&self.node);
+        self.threads.spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            let _memory = memory;
+            let (Some(cluster), Some(target)) = (node.cluster(), node.hint_target()) else { return };
+            let deadline = Instant::now() + HINT_TIMEOUT;
+            let prefetching = async {
+                if let Some(prefetch) = &prefetch {
+                    prefetch.run(cluster, target, deadline).await;
+                }
+            };
+            let changing = change_ranks(changes, cluster, target);
+            let work = futures::future::join(prefetching, changing);
+            let _may_be_late = tokio::time::timeout_at(deadline, work).await;
+        }));
+        Ok(())
+    }
+}
+
+/// Checks the retained prefixes of a request, and returns the end and the retention of each.
+fn parse_retentions(prefixes: &[RetainedPrefix]) -> Result<Vec<(u32, Retention)>, ApiError> {
+    if prefixes.len() > PREFIXES_MAX {
+        let given = prefixes.len() as u64;
+        return Err(ApiError::OutOfRange { what: "the length of `retain`", given, max: PREFIXES_MAX as u64 });
+    }
+    if !prefixes.is_sorted_by_key(|prefix| prefix.tokens) {
+        return Err(ApiError::UnorderedPrefixes);
+    }
+
+    let mut retentions = Vec::new();
+    for prefix in prefixes {
+        if prefix.priority == 0 {
+            return Err(ApiError::Missing("`priority` of a retained prefix"));
+        }
+        let priority = Priority::new(u8::try_from(prefix.priority).unwrap_or(u8::MAX))?;
+        let duration_ms = match prefix.duration_ms {
+            0 => RAISED_PRIORITY_MS_MAX,
+            duration_ms => duration_ms.min(RAISED_PRIORITY_MS_MAX),
+        };
+        retentions.push((prefix.tokens, Retention { priority, duration_ms: Some(duration_ms) }));
+    }
+    Ok(retentions)
+}
+
+/// Returns the keys of a prompt in each searched layout. Fails with the cause if they are known in none.
+fn keys_in_all_layouts<'a>(lookup: &LookupResult<'a>) -> Result<Vec<&'a PromptKeys>, ApiError> {
+    let mut all_keys = Vec::new();
+    let mut problem = "no engine of this model has used Hearth yet";
+    for layout in &lookup.store.layouts {
+        match &layout.segments {
+            Ok(stored) => all_keys.extend(&stored.prompt_keys),
+            Err(cause) => problem = cause,
+        }
+    }
+    if all_keys.is_empty() {
+        return Err(ApiError::UnknownKeys(problem.to_owned()));
+    }
+    Ok(all_keys)
+}
+
+/// Returns the changes for a prompt in one layout. `retentions` are the ends of prefixes in ascending order.
+fn rank_changes(
+    keys: &PromptKeys,
+    retentions: &[(u32, Retention)],
+    demote_from: Option<u32>,
+) -> Vec<RankChange> {
+    let mut changes = Vec::new();
+    let mut start = 0;
+    for &(end, retention) in retentions {
+        let end = end.min(demote_from.unwrap_or(u32::MAX));
+        for blocks in keys.ending_in(&(start..end)) {
+            changes.push(RankChange { blocks, retention: Some(retention) });
+        }
+        start = end;
+    }
+    if let Some(first_token) = demote_from {
+        for blocks in keys.beginning_from(first_token) {
+            changes.push(RankChange { blocks, retention: None });
+        }
+    }
+    changes.retain(|change| !change.blocks.keys.is_empty());
+    changes
+}
+
+/// Applies changes to their blocks as these appear in the directory, until all segments have appeared.
+async fn change_ranks(changes: Vec<RankChange>, cluster: &Cluster, target: &dyn HintTarget) {
+    let mut pause = FIRST_PAUSE;
+    let mut changed_count = 0;
+    let mut is_last_round = false;
+    loop {
+        let stored: Vec<Vec<BlockKey>> = changes.iter().map(|change| change.stored_keys(cluster)).collect();
+        let stored_count = stored.iter().map(Vec::len).sum();
+        if stored_count != changed_count {
+            // A retention counts as a use. The start of a prompt must not become older than its end, so it is changed
+            // last, and again whenever later blocks have appeared.
+            for (change, keys) in changes.iter().zip(&stored).rev() {
+                change.apply(keys, target).await;
+            }
+            changed_count = stored_count;
+        }
+
+        let mut lacks_segments = false;
+        let mut lacks_checkpoints = false;
+        for (change, keys) in changes.iter().zip(stored) {
+            let is_incomplete = keys.len() < change.blocks.keys.len();
+            lacks_segments |= is_incomplete && !change.blocks.is_checkpoint;
+            lacks_checkpoints |= is_incomplete && change.blocks.is_checkpoint;
+        }
+        if is_last_round || !(lacks_segments || lacks_checkpoints) {
+            return;
+        }
+        // Most checkpoints are never stored. The others follow their segments closely, so they get one more round.
+        is_last_round = !lacks_segments;
+        tokio::time::sleep(if is_last_round { LAST_PAUSE } else { pause }).await;
+        pause *= 2;
+    }
+}
+
+impl RankChange {
+    /// Returns the keys of the stored blocks, from the end of the prompt to its start.
+    fn stored_keys(&self, cluster: &Cluster) -> Vec<BlockKey> {
+        let replicas = cluster.lookup(NamespaceId::DEFAULT, &self.blocks.first_parts()).replicas;
+        let blocks = self.blocks.keys.iter().zip(replicas.iter());
+        let mut keys: Vec<BlockKey> =
+            blocks.filter(|(_, replicas)| !replicas.is_empty()).map(|(key, _)| *key).collect();
+        keys.reverse();
+        keys
+    }
+
+    /// Applies the change to all parts of some of its blocks.
+    async fn apply(&self, keys: &[BlockKey], target: &dyn HintTarget) {
+        for batch in keys.chunks(self.blocks.batch_len()) {
+            let parts = self.blocks.parts_of(batch);
+            match self.retention {
+                Some(retention) => target.retain(parts, retention).await,
+                None => target.demote(parts).await,
+            }
+        }
+    }
+}
+
+impl Prefetch {
+    /// Asks the nodes with the blocks to bring them into memory, in the order of the prompt.
+    async fn run(&self, cluster: &Cluster, target: &dyn HintTarget, deadline: Instant) {
+        let trace_id = TraceId(uuid::Uuid::new_v4().into_bytes());
+        let trace = TraceParent { trace_id, span_id: TraceParent::NO_SPAN, is_sampled: false };
+        for blocks in &self.series {
+            for batch in blocks.keys.chunks(blocks.batch_len()) {
+                let mut calls = Vec::new();
+                for (source, keys) in self.group_by_source(cluster, &blocks.parts_of(batch)) {
+                    let destination = self.destination.unwrap_or(source);
+                    calls.push(target.prefetch(PrefetchCall { source, keys, destination, trace, deadline }));
+                }
+                for outcomes in join_all(calls).await {
+                    count_outcomes(&outcomes);
+                }
+            }
+        }
+    }
+
+    /// Returns the stored blocks among `keys` by the node from which they are cheapest: the destination if possible, and
+    /// otherwise a node with the fastest tier.
+    fn group_by_source(&self, cluster: &Cluster, keys: &[BlockKey]) -> BTreeMap<NodeId, Vec<BlockKey>> {
+        let mut replicas = cluster.lookup(NamespaceId::DEFAULT, keys).replicas;
+        replicas.mark_remote(|id| cluster.node(id).is_some_and(|node| node.is_cold));
+        let mut by_source: BTreeMap<NodeId, Vec<BlockKey>> = BTreeMap::new();
+        for (&key, replicas) in keys.iter().zip(replicas.iter()) {
+            let cost = |replica: &&ReplicaLocation| (Some(replica.node) != self.destination, replica.tier);
+            if let Some(source) = replicas.iter().min_by_key(cost) {
+                by_source.entry(source.node).or_default().push(key);
+            }
+        }
+        by_source
+    }
+}
+
+/// Returns whether a block is in the memory of a node, or without a `node` in that of any.
+fn is_in_memory(replicas: &[ReplicaLocation], node: Option<NodeId>) -> bool {
+    replicas.iter().any(|replica| replica.tier == Tier::Host && node.is_none_or(|node| node == replica.node))
+}
+
+fn count_outcomes(outcomes: &[PrefetchOutcome]) {
+    for outcome in outcomes {
+        let result = match outcome {
+            PrefetchOutcome::Ready => "ready",
+            PrefetchOutcome::NotStored => "not_stored",
+            PrefetchOutcome::Full => "full",
+            PrefetchOutcome::Failed | PrefetchOutcome::Unspecified => "failed",
+        };
+        counter!("hearth_router_prefetched_blocks_total", "result" => result).increment(1);
+    }
+}

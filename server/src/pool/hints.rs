@@ -1,0 +1,47 @@
+//! The pool as the target of the router's hints.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use hearth_pool::{Host, PrefetchTarget};
+use hearth_proto::v1::PrefetchOutcome;
+use hearth_proto::{BlockId, BlockKey, NamespaceId, Retention};
+use hearth_router_service::{HintTarget, PrefetchCall};
+use hearth_store::LocalTier;
+
+use super::Pool;
+
+/// Passes hints to the nodes that store their blocks, which may include this one.
+pub(crate) struct PoolHints {
+    pub(crate) pool: Arc<Pool>,
+}
+
+impl HintTarget for PoolHints {
+    fn retain(&self, keys: Vec<BlockKey>, retention: Retention) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.pool.ranks.retain_everywhere(&ids_of(&keys), retention).await })
+    }
+
+    fn demote(&self, keys: Vec<BlockKey>) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.pool.ranks.demote_everywhere(&ids_of(&keys)).await })
+    }
+
+    fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>> {
+        Box::pin(async move {
+            let host = self.pool.host();
+            let mut outcomes = Vec::new();
+            if call.source != host.node_id() {
+                outcomes = host.prefetch_on_source(&call).await.unwrap_or_default();
+            } else if let Some(node) = host.node(call.destination) {
+                let target = PrefetchTarget { node, tier: LocalTier::Host };
+                let ids = ids_of(&call.keys);
+                outcomes = self.pool.prefetcher.prefetch(ids, &target, Some(call.trace), call.deadline).await;
+            }
+            outcomes.resize(call.keys.len(), PrefetchOutcome::Failed);
+            outcomes
+        })
+    }
+}
+
+fn ids_of(keys: &[BlockKey]) -> Vec<BlockId> {
+    keys.iter().map(|&key| BlockId { namespace: NamespaceId::DEFAULT, key }).collect()
+}
