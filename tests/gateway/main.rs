@@ -5,6 +5,7 @@ mod clients;
 mod engines;
 mod limits;
 mod models;
+mod next_turn;
 mod process;
 mod scripted;
 mod sessions;
@@ -712,25 +713,6 @@ async fn unfinished_bodies_of_one_tenant_leave_memory_for_the_others() {
         json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }] }).to_string();
     body.push_str(&" ".repeat(40 << 20));
     assert_eq!(fixture.post(PATHS[0], body, &[("x-api-key", "b")]).await.status, StatusCode::OK);
-}
-
-#[tokio::test]
-async fn the_start_of_the_next_prompt_is_computed_in_advance() {
-    let fixture = Fixture::start(1, call_twice).await;
-    let mut messages = vec![json!({ "role": "user", "content": "List." })];
-    let tools = json!([{ "type": "function", "function": { "name": "Bash", "parameters": {} } }]);
-    let hints = json!({ "agent_hints": { "speculative_prefill": true } });
-    let body = json!({ "model": MODEL, "messages": messages, "tools": tools, "nvext": hints });
-    let answer = fixture.ask(PATHS[0], &body).await.json();
-    until(async || fixture.engines[0].requests().len() == 2).await;
-    let message = answer["choices"][0]["message"].clone();
-    let id = message["tool_calls"][0]["id"].clone();
-    messages.extend([message, json!({ "role": "tool", "tool_call_id": id, "content": "a b" })]);
-    fixture.ask(PATHS[0], &json!({ "model": MODEL, "messages": messages, "tools": tools })).await;
-    let requests = fixture.engines[0].requests();
-    assert_eq!(requests[1].body["max_tokens"], 1);
-    let known = requests[1].prompt.split_once("<tool_response>").expect("a placeholder for the result").0;
-    assert!(known.contains("</tool_call>") && requests[2].prompt.starts_with(known), "{known}");
 }
 
 #[tokio::test]

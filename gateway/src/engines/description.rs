@@ -68,6 +68,7 @@ struct SglangInfo {
     /// If true, the capacity of the cache is a multiple of `max_total_num_tokens`.
     enable_kv_cache_sharding: Option<bool>,
     kv_events: Option<SglangEvents>,
+    page_size: Option<u32>,
     tool_call_parser: Option<String>,
     enable_priority_scheduling: Option<bool>,
     schedule_low_priority_values_first: Option<bool>,
@@ -269,7 +270,7 @@ impl EngineDescription {
 
         Self {
             publishers,
-            block_tokens: info.kv_events.map(|events| events.block_size),
+            block_tokens: info.kv_events.map(|events| events.block_size).or(info.page_size),
             cache_tokens,
             tokenizer: info.tokenizer_path,
             ranks,

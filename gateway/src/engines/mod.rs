@@ -34,7 +34,7 @@ use client::{CONNECT_TIMEOUT, is_connect_error, read_start};
 pub use description::{EngineDescription, EngineTraits, EventPublisher};
 use health::EngineHealth;
 pub use health::{ProbeOutcome, SilenceLimits};
-pub use rank::EngineRank;
+pub use rank::{EngineRank, SpeculationPermit};
 
 /// Timeout of a request that computes no tokens, such as for an engine's models, description or metrics. Such a request does
 /// not wait in the engine's queue.
@@ -113,6 +113,8 @@ struct EngineState {
     /// The last prompts of finished subagents, by the index of their rank. Engines accept hints only with requests, so the next
     /// request reports them.
     ended_prompts: HashMap<usize, Vec<Uuid>>,
+    /// The indexes of the ranks that compute a prompt in advance.
+    speculating_ranks: Vec<usize>,
 }
 
 /// Counts a request as in flight on a rank until this is dropped.

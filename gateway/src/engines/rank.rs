@@ -19,6 +19,12 @@ pub struct EngineRank {
     index: usize,
 }
 
+/// The right to let a rank compute a prompt in advance, until this is dropped.
+pub struct SpeculationPermit {
+    /// The rank that computes the prompt.
+    pub rank: EngineRank,
+}
+
 impl EngineRank {
     /// Returns the rank of an engine that the router calls `dp_rank`; `None` if the engine has several ranks, and none
     /// with that number. For an engine with a single rank, `dp_rank` is ignored.
@@ -54,6 +60,17 @@ impl EngineRank {
         self.engine.generate(rank_index, body).await
     }
 
+    /// Returns the permit for a speculative prefill; `None` while the rank has another one. One prefill uses all of its
+    /// GPUs, and a request then waits for one at most.
+    pub fn try_speculate(&self) -> Option<SpeculationPermit> {
+        let mut state = self.engine.state();
+        if state.speculating_ranks.contains(&self.index) {
+            return None;
+        }
+        state.speculating_ranks.push(self.index);
+        Some(SpeculationPermit { rank: self.clone() })
+    }
+
     /// Records the id of a prompt that no request will continue. The next request to this rank carries a hint that
     /// demotes the prompt's blocks. The id is dropped if too many ids wait for that request.
     pub fn record_ended_prompt(&self, id: Uuid) {
@@ -67,5 +84,11 @@ impl EngineRank {
     /// Removes and returns the ids that [`record_ended_prompt`](Self::record_ended_prompt) has collected for this rank.
     pub fn take_ended_prompts(&self) -> Vec<Uuid> {
         self.engine.state().ended_prompts.remove(&self.index).unwrap_or_default()
+    }
+}
+
+impl Drop for SpeculationPermit {
+    fn drop(&mut self) {
+        self.rank.engine.state().speculating_ranks.retain(|index| *index != self.rank.index);
     }
 }

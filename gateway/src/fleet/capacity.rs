@@ -1,4 +1,4 @@
-//! The capacity of Hearth's nodes, of which the budgets for retention are a share.
+//! The capacity of Hearth's nodes, of which the budgets for retention and prefetch are a share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,6 +12,8 @@ use crate::engines::EngineTraits;
 pub struct StoreCapacity {
     /// The bytes of different blocks that fit into the nodes.
     bytes: AtomicU64,
+    /// The bytes that fit into the memory of the nodes.
+    memory_bytes: AtomicU64,
     /// The average size of the blocks of one node.
     block_bytes: AtomicU64,
 }
@@ -19,7 +21,15 @@ pub struct StoreCapacity {
 impl StoreCapacity {
     /// Returns how many tokens of an engine fit into the nodes; `None` until the capacity and the size of a token are known.
     pub fn tokens(&self, engine: EngineTraits) -> Option<u64> {
-        let capacity_bytes = self.bytes.load(Ordering::Relaxed);
+        self.to_tokens(self.bytes.load(Ordering::Relaxed), engine)
+    }
+
+    /// Returns how many tokens of an engine fit into the memory of the nodes; `None` until that is known.
+    pub fn memory_tokens(&self, engine: EngineTraits) -> Option<u64> {
+        self.to_tokens(self.memory_bytes.load(Ordering::Relaxed), engine)
+    }
+
+    fn to_tokens(&self, capacity_bytes: u64, engine: EngineTraits) -> Option<u64> {
         if capacity_bytes == 0 {
             return None;
         }
@@ -50,10 +60,11 @@ impl StoreCapacity {
 
         // A node with a disk writes all blocks of its memory to it, so the two capacities do not add up.
         // Retained blocks are evicted last, and so stay on the nodes that are not cold.
-        let node_capacities = nodes
-            .iter()
-            .filter(|node| !node.is_cold)
-            .map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
+        let warm_nodes = nodes.iter().filter(|node| !node.is_cold);
+        let memory_bytes =
+            warm_nodes.clone().map(|node| node.host_capacity_bytes).fold(0, u64::saturating_add);
+        self.memory_bytes.store(memory_bytes, Ordering::Relaxed);
+        let node_capacities = warm_nodes.map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
         let total_bytes = node_capacities.fold(0, u64::saturating_add);
         let replica_count = read_replica_count(hearth).await;
         self.bytes.store(total_bytes / replica_count, Ordering::Relaxed);

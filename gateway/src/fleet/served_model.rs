@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::engines::{Engine, is_called};
+use crate::engines::{Engine, EngineTraits, is_called};
 use crate::model::{Model, Rewrites, TemplateCheck};
 use crate::placement::Placement;
 
@@ -138,27 +138,8 @@ impl ServedModel {
         self.engines.iter().all(|serving| serving.check.always_reasons)
     }
 
-    /// Whether hints about the retention of blocks can have an effect: at least one engine of the model is not SGLang, or
-    /// the model has no engines at the moment. Logs once for each SGLang engine that it accepts no hints.
-    pub fn accepts_hints(&self) -> bool {
-        let mut has_accepting_engine = false;
-        for serving in &self.engines {
-            if serving.engine.traits().is_sglang {
-                let advice =
-                    "SGLang's OpenAI-compatible paths accept no hints, so cache markers have no effect";
-                serving.engine.advise(advice);
-            } else {
-                has_accepting_engine = true;
-            }
-        }
-        has_accepting_engine || self.engines.is_empty()
-    }
-
-    /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown. If the engines report
-    /// different sizes of a token, the largest size applies.
-    pub fn capacity_tokens(&self, capacity: &super::StoreCapacity) -> Option<u64> {
-        let all_traits = self.engines.iter().map(|serving| serving.engine.traits());
-        let with_largest_tokens = all_traits.max_by_key(|traits| traits.token_bytes)?;
-        capacity.tokens(with_largest_tokens)
+    /// Returns the traits of the engine with the largest tokens, which decides how many tokens fit into Hearth.
+    pub fn largest_traits(&self) -> Option<EngineTraits> {
+        self.engines.iter().map(|serving| serving.engine.traits()).max_by_key(|traits| traits.token_bytes)
     }
 }

@@ -11,11 +11,12 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::wait::WaitClock;
-use super::{EngineRequest, EventWriter, UnfinishedUsage, record_stage};
+use super::{EngineRequest, EventWriter, record_stage};
 use crate::engines::{AnswerStream, Engine, ProbeOutcome};
 use crate::fleet::ServedModel;
 use crate::placement::{EngineFilter, PlacedRequest, Prefill, Turn};
 use crate::protocols::{Answer, ApiError, ErrorKind};
+use crate::tenants::UnfinishedUsage;
 
 /// Attempts that may fail after an engine has received the request. The request itself may crash engines, and must not
 /// reach all of them.
@@ -25,7 +26,7 @@ const FAILURES_MAX: usize = 3;
 const ENGINE_PAUSE: Duration = Duration::from_millis(500);
 /// Interval at which a request checks whether an engine has become usable, or its own one has stalled. No event reports these
 /// changes.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const _: () = assert!(
     POLL_INTERVAL.as_millis() < ENGINE_PAUSE.as_millis(),
     "a request notices the end of a pause only at its next check"

@@ -2,18 +2,23 @@
 //!
 //! Demotion beats LRU at every cache size. Retention does not raise the hit rate, but is a promise to one client, within its
 //! tenant's budget (`bench/results/policy.md`).
+//!
+//! vLLM receives the hints with the request, because only the engine knows the keys of the answer and of prompts with
+//! images. SGLang's OpenAI-compatible paths accept none, so the router carries them out after the answer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_proto::router::Urgency;
+use hearth_proto::router::{self, HintPromptRequest, Urgency};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::prediction::Prompt;
+use crate::fleet::ServedModel;
 use crate::protocols::GenerateRequest;
 use crate::protocols::hints::MarkerPosition;
 use crate::sessions::SessionTurn;
-use crate::tenants::{RetainedPrefix, Retention};
+use crate::tenants::{RetainedPrefix, Retention, ServedPrompt, Tenant};
 
 /// Eviction priority of retained blocks. The default of a block is 35.
 const RETAINED_PRIORITY: u32 = 90;
@@ -37,6 +42,18 @@ pub(super) struct BlockHints {
     pub(super) retention: Retention,
     /// The urgency of the reads for this request, unless it is normal.
     urgency: Option<&'static str>,
+}
+
+/// A request whose hints the router carries out.
+pub(super) struct HintedRequest<'a> {
+    pub(super) served: &'a ServedModel,
+    pub(super) tenant: &'a Arc<Tenant>,
+    pub(super) tokens: &'a Arc<[u32]>,
+    pub(super) cache_salt: Option<&'a str>,
+    /// The earlier prompts of its session that no request will continue.
+    pub(super) ended: &'a [Uuid],
+    /// Whether its own prompt has turned out to be the last one of its conversation.
+    pub(super) is_last: bool,
 }
 
 /// Identifies a prompt for its engine, which remembers the blocks.
@@ -109,7 +126,7 @@ impl BlockHints {
             Urgency::Normal => None,
         };
         let mut hints = Self { urgency, ..Self::default() };
-        if !request.protocol.has_conversation() {
+        if !request.protocol.has_conversation() || request.hints.is_prewarm {
             return hints;
         }
 
@@ -157,19 +174,90 @@ impl BlockHints {
         Some(json!({ "protocol_version": "1.0", "message_id": message_id, "actions": actions }))
     }
 
-    /// Converts the retained prefixes to consecutive ranges of tokens, as payloads of `kv.retain`.
-    fn retained_ranges(&self, prompt: &Prompt) -> Vec<Value> {
+    /// Returns the hints for a speculative prefill, whose loads yield to those of requests.
+    pub(super) fn in_background(retention: Retention) -> Self {
+        Self { retention, urgency: Some("background"), ..Self::default() }
+    }
+
+    /// Returns the start of the tokens that are demoted after the answer. `is_last` states that the answer has ended the
+    /// conversation.
+    pub(super) fn demoted_from(&self, is_last: bool) -> Option<usize> {
+        match self.continued {
+            Some(continued) if is_last => Some(continued.own_from),
+            _ => self.demoted_from,
+        }
+    }
+
+    /// Sends the hints to the router, after the engine has answered. The tenant's memory keeps the prompt, so that a later
+    /// request can demote the blocks that it no longer has.
+    pub(super) fn send_to_router(&self, request: &HintedRequest<'_>) {
+        let served_prompts = &request.tenant.memory().served_prompts;
+        let previous = self.continued.and_then(|continued| continued.previous);
+        for id in request.ended.iter().chain(&previous) {
+            if let Some(earlier) = served_prompts.remove(id) {
+                request.demote_rest_of(&earlier);
+            }
+        }
+
+        if let Some(ContinuedPrompt { id, own_from, .. }) = self.continued
+            && !request.is_last
+        {
+            let prompt = ServedPrompt {
+                model: request.served.name.clone(),
+                cache_salt: request.cache_salt.map(str::to_owned),
+                tokens: Arc::clone(request.tokens),
+                own_from,
+            };
+            served_prompts.insert(id, Arc::new(prompt));
+        }
+
+        let demoted_from = self.demoted_from(request.is_last);
+        let mut hints =
+            HintPromptRequest { demote_from: demoted_from.map(to_u32), ..HintPromptRequest::default() };
+        let mut retained_tokens = 0;
+        for (tokens, duration_ms) in self.retained_prefixes() {
+            hints.retain.push(router::RetainedPrefix {
+                tokens: to_u32(tokens),
+                priority: RETAINED_PRIORITY,
+                duration_ms,
+            });
+            // The prompt of a speculative prefill may be shorter than that of its request.
+            retained_tokens = tokens.min(request.tokens.len());
+        }
+        // The router hashes all tokens that it receives, and most requests retain only their instructions.
+        let hinted_tokens =
+            if demoted_from.is_some() { &request.tokens[..] } else { &request.tokens[..retained_tokens] };
+        if !hinted_tokens.is_empty() {
+            request.served.placement.send_hints(request.tenant, hinted_tokens, request.cache_salt, hints);
+        }
+    }
+
+    /// Returns the length in tokens of each retained prefix, from the shortest to the longest. Each comes with the longest
+    /// duration of the prefixes that contain it, in milliseconds.
+    fn retained_prefixes(&self) -> Vec<(usize, u64)> {
         let prefixes = &self.retention.prefixes;
         debug_assert!(prefixes.is_sorted_by_key(|prefix| prefix.tokens));
 
+        let mut retained = Vec::new();
+        for (index, prefix) in prefixes.iter().enumerate() {
+            let duration = prefixes[index..].iter().map(|longer| longer.duration).max().unwrap_or_default();
+            // A duration of 0 would stand for the longest one.
+            retained.push((prefix.tokens, (duration.as_millis() as u64).max(1)));
+        }
+        retained
+    }
+
+    /// Converts the retained prefixes to consecutive ranges of tokens, as payloads of `kv.retain`.
+    fn retained_ranges(&self, prompt: &Prompt) -> Vec<Value> {
         let mut ranges = Vec::new();
         let mut token_start = 0;
-        // Each range ends with a prefix, and has the longest duration of the prefixes that contain it.
-        for (index, prefix) in prefixes.iter().enumerate() {
-            let token_end = prompt.engine_position(prefix.tokens);
-            let duration = prefixes[index..].iter().map(|longer| longer.duration).max().unwrap_or_default();
+        for (tokens, duration_ms) in self.retained_prefixes() {
+            let token_end = prompt.engine_position(tokens);
             if token_end != token_start {
-                ranges.push(retained_range(token_start, token_end, duration));
+                ranges.push(json!({
+                    "token_start": token_start, "token_end": token_end, "priority": RETAINED_PRIORITY,
+                    "duration_ms": duration_ms,
+                }));
             }
             token_start = token_end;
         }
@@ -177,13 +265,26 @@ impl BlockHints {
     }
 }
 
-/// Returns the payload of an action `kv.retain`.
-fn retained_range(token_start: usize, token_end: usize, duration: Duration) -> Value {
-    // A duration of 0 would never end.
-    let duration_ms = (duration.as_millis() as u64).max(1);
-    json!({
-        "token_start": token_start, "token_end": token_end, "priority": RETAINED_PRIORITY, "duration_ms": duration_ms,
-    })
+impl HintedRequest<'_> {
+    /// Demotes the blocks of an `earlier` prompt of the session that this request lacks.
+    fn demote_rest_of(&self, earlier: &ServedPrompt) {
+        if earlier.model != self.served.name || earlier.cache_salt.as_deref() != self.cache_salt {
+            return;
+        }
+        let common_tokens = earlier.tokens.iter().zip(self.tokens.iter()).take_while(|(a, b)| a == b).count();
+        let start = common_tokens.max(earlier.own_from);
+        // Most prompts differ from the next one only in a few last tokens, which fill no block.
+        let block_tokens = self.served.largest_traits().and_then(|traits| traits.block_tokens).unwrap_or(1);
+        if start + block_tokens as usize <= earlier.tokens.len() {
+            let hints =
+                HintPromptRequest { demote_from: Some(to_u32(start)), ..HintPromptRequest::default() };
+            self.served.placement.send_hints(self.tenant, &earlier.tokens, self.cache_salt, hints);
+        }
+    }
+}
+
+fn to_u32(tokens: usize) -> u32 {
+    u32::try_from(tokens).unwrap_or(u32::MAX)
 }
 
 /// Appends an action to the list `actions` of a `kv_hints` object. The action's id is its index in the list.

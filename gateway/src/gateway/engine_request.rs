@@ -5,14 +5,16 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::block_hints::BlockHints;
+use super::block_hints::{BlockHints, HintedRequest};
 use super::prediction::{Predictor, Prompt};
 use super::{Policy, PriorityOrder};
 use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
 use crate::fleet::ServedModel;
 use crate::placement::PlacementRequest;
 use crate::protocols::conversation::ItemContent;
-use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, Usage};
+use crate::protocols::{
+    Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, StopReason, Usage,
+};
 use crate::sessions::{PromptSource, SessionTurn};
 use crate::tenants::{MediaScope, Tenant};
 
@@ -135,11 +137,35 @@ impl EngineRequest {
             fields.insert("priority".into(), priority.into());
         }
         if request.protocol != Protocol::Embeddings
+            && !engine.traits().is_sglang
             && let Some(hints) = self.hints.to_envelope(&self.prompt, ended)
         {
             fields.insert("kv_transfer_params".into(), json!({ "kv_hints": hints }));
         }
         EngineBody { protocol: request.protocol, fields, conversation: &self.conversation }
+    }
+
+    /// Whether the request is that of a subagent, which has finished because its `answer` calls no further tool.
+    pub(super) fn ends_subagent(&self, answer: &Answer) -> bool {
+        let hints = &self.request.hints;
+        hints.parent.is_some() && !hints.is_prewarm && answer.stop == StopReason::EndOfTurn
+    }
+
+    /// Sends the hints to the router, for an engine that receives none. `is_last` states that the conversation has ended
+    /// with the answer.
+    pub(super) fn send_hints_to_router(&self, is_last: bool) {
+        // Estimated tokens match no stored block.
+        if self.prompt.source == PromptSource::Estimate || !self.served.placement.has_router() {
+            return;
+        }
+        self.hints.send_to_router(&HintedRequest {
+            served: &self.served,
+            tenant: &self.tenant,
+            tokens: &self.prompt.tokens,
+            cache_salt: self.request.hints.cache_salt.as_deref(),
+            ended: &self.turn.ended,
+            is_last,
+        });
     }
 
     /// Returns the value of the field `priority` for an engine; `None` if the field is omitted. In the gateway a higher

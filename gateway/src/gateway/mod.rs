@@ -20,13 +20,13 @@ use hearth_daemon::telemetry::parent_context;
 use opentelemetry::trace::TraceContextExt;
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
-use tokio::sync::Semaphore;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 use crate::engines::{AnswerStream, EngineRank};
 use crate::fleet::{Fleet, ServedModel};
-use crate::protocols::{Answer, ApiError, ErrorKind, OutputReader, Protocol, StopReason};
-use crate::tenants::{RetentionBudgets, Tenant};
+use crate::protocols::chat::empty_completion;
+use crate::protocols::{Answer, ApiError, ErrorKind, OutputReader, Protocol, StopReason, Usage};
+use crate::tenants::{RetentionBudgets, Tenant, UnfinishedUsage};
 pub use access_log::{AccessDetails, AccessRecord};
 use attempts::{Attempts, StartedAnswer};
 pub use engine_request::EngineRequest;
@@ -34,8 +34,6 @@ pub use event_writer::EventWriter;
 pub use policy::{ModelAlias, Policy, PriorityOrder};
 use wait::WaitClock;
 
-/// Largest number of next prompts that engines compute in advance at the same time.
-const NEXT_PROMPTS_MAX: usize = 4;
 /// The start of the names of Anthropic's models. Claude Code asks for them in subagents, whatever its main model is.
 const CLAUDE_PREFIX: &str = "claude-";
 
@@ -45,8 +43,6 @@ pub struct Gateway {
     pub fleet: Arc<Fleet>,
     policy: RwLock<Arc<Policy>>,
     budgets: RetentionBudgets,
-    /// One permit for each next prompt that engines may compute in advance.
-    next_prompts: Semaphore,
     /// The unknown fields that the log has named.
     ignored_fields: Mutex<HashSet<String>>,
 }
@@ -58,7 +54,6 @@ impl Gateway {
             fleet,
             policy: RwLock::new(Arc::new(policy)),
             budgets: RetentionBudgets::default(),
-            next_prompts: Semaphore::new(NEXT_PROMPTS_MAX),
             ignored_fields: Mutex::default(),
         }
     }
@@ -142,8 +137,12 @@ impl Gateway {
         ApiError { message, kind: ErrorKind::NotFound }
     }
 
-    /// Serves a request, within the `trace` of its client. With a `writer`, events are written as they arrive, and so is an
-    /// error. Without one, the result is the body of the answer.
+    /// Sends a prepared request to an engine, passes the answer on, and records the outcome in the metrics and in the
+    /// access log `record`. `trace` is the trace of the client, if it has sent one.
+    ///
+    /// With a `writer`, the answer or the error is streamed to the client, and the returned body is empty. Without a
+    /// `writer`, the result is the body of the answer. If the client has asked for it, a background task then prepares
+    /// the next turn of the conversation.
     ///
     /// Dropping the future stops the engine's work on the request.
     ///
@@ -159,16 +158,8 @@ impl Gateway {
         gen_ai.usage.input_tokens, gen_ai.usage.cache_read.input_tokens, gen_ai.usage.output_tokens,
         hearth.engine, error.r#type,
     ))]
-    /// Sends a prepared request to an engine, passes the answer on, and records the outcome in the metrics and in the
-    /// access log `record`. `trace` is the trace of the client, if it has sent one.
-    ///
-    /// With a `writer`, the answer or the error is streamed to the client, and the returned body is empty. Without a
-    /// `writer`, the result is the body of the answer. If the client has asked for it, a background task then computes
-    /// the start of the next prompt.
-    ///
-    /// Dropping the future stops the engine's work on the request.
     pub async fn serve(
-        self: &Arc<Self>,
+        &self,
         mut prepared: EngineRequest,
         trace: Option<TraceParent>,
         record: &AccessRecord,
@@ -182,11 +173,12 @@ impl Gateway {
         record.details().trace_id = Some(trace.trace_id.to_string());
 
         let mut clock = WaitClock::start(record, prepared.policy.wait_limit);
-        let served = with_trace(
-            Some(trace),
-            self.run(&mut prepared, &mut answer, record, &mut clock, writer.as_mut()),
-        )
-        .await;
+        let served = if prepared.request.hints.is_prewarm {
+            Self::answer_prewarm(&prepared, &mut answer, writer.as_mut()).await
+        } else {
+            let running = self.run(&mut prepared, &mut answer, record, &mut clock, writer.as_mut());
+            with_trace(Some(trace), running).await
+        };
         clock.finish();
 
         let status = match &served {
@@ -197,11 +189,8 @@ impl Gateway {
         metrics::counter!("hearth_gateway_requests_total", &labels).increment(1);
 
         match served {
-            Ok((body, rank)) => {
-                if prepared.request.hints.computes_next_prompt && protocol.has_conversation() {
-                    let gateway = Arc::clone(self);
-                    tokio::spawn(async move { gateway.compute_next_prompt(prepared, answer, &rank).await });
-                }
+            Ok(body) => {
+                next_prompt::prepare_in_background(&self.fleet, prepared, &answer);
                 Ok(body)
             }
             Err(error) => {
@@ -220,8 +209,7 @@ impl Gateway {
     }
 
     /// Finds an engine for a request, collects the engine's output in `answer`, streams it if there is a `writer`, and
-    /// charges the tenant. Returns the body for the client, which is empty for a stream, and the rank that has computed
-    /// the answer.
+    /// charges the tenant. Returns the body for the client, which is empty for a stream.
     async fn run(
         &self,
         prepared: &mut EngineRequest,
@@ -229,7 +217,7 @@ impl Gateway {
         record: &AccessRecord,
         clock: &mut WaitClock<'_>,
         mut writer: Option<&mut EventWriter>,
-    ) -> Result<(Vec<u8>, EngineRank), ApiError> {
+    ) -> Result<Vec<u8>, ApiError> {
         let began = Instant::now();
         let starting = Attempts::new(prepared).start(prepared, clock, answer, writer.as_deref_mut());
         let StartedAnswer { turn, placed, mut usage, mut stream, first } = Box::pin(starting).await?;
@@ -249,7 +237,8 @@ impl Gateway {
         drop(turn);
         drop(stream);
 
-        self.remember(prepared, answer, &rank);
+        Self::remember(prepared, answer);
+        self.finish_hints(prepared, answer, &rank);
         prepared.examine(&rank.engine, answer, &output.usage);
         prepared.measure(answer, first_token_s, began.elapsed().as_secs_f64());
         record.details().usage = Some(answer.usage);
@@ -262,13 +251,39 @@ impl Gateway {
             None if prepared.request.protocol == Protocol::Embeddings => embeddings,
             None => prepared.request.to_body(answer, output.body).to_string().into_bytes(),
         };
-        Ok((body, rank))
+        Ok(body)
+    }
+
+    /// Gives a request that only announces its conversation an empty answer, without an engine. Returns the body for the
+    /// client, which is empty for a stream.
+    async fn answer_prewarm(
+        prepared: &EngineRequest,
+        answer: &mut Answer,
+        writer: Option<&mut EventWriter>,
+    ) -> Result<Vec<u8>, ApiError> {
+        let request = &prepared.request;
+        answer.usage = Usage::default();
+        // Clients of Responses continue only a completed response.
+        if request.protocol != Protocol::Responses {
+            answer.stop = StopReason::Length;
+        }
+        Self::remember(prepared, answer);
+
+        let mut chunks = empty_completion(answer, request.is_streamed);
+        let Some(writer) = writer else {
+            return Ok(request.to_body(answer, chunks.remove(0)).to_string().into_bytes());
+        };
+        writer.start(answer).await?;
+        for chunk in chunks {
+            writer.pass_on(chunk, answer).await?;
+        }
+        writer.finish(answer).await?;
+        Ok(Vec::new())
     }
 
     /// Stores what the tenant's later requests need of a complete answer: the exact arguments of its tool calls, the
-    /// response if it may be continued by its id, and its session. Also restarts the retention of the prompt in the
-    /// tenant's budget.
-    fn remember(&self, prepared: &EngineRequest, answer: &Answer, rank: &EngineRank) {
+    /// response if it may be continued by its id, and its session.
+    fn remember(prepared: &EngineRequest, answer: &Answer) {
         let request = &prepared.request;
         let memory = prepared.tenant.memory();
         for call in answer.calls() {
@@ -278,14 +293,17 @@ impl Gateway {
             memory.stored.store(answer, request);
         }
         memory.sessions.record_response(request, &answer.id, &prepared.session);
-        self.budgets.renew(&prepared.hints.retention);
+    }
 
-        // A subagent has finished when it calls no further tool. The next request to the rank then demotes the subagent's
-        // blocks.
-        if let Some(prompt) = prepared.hints.continued
-            && request.hints.parent.is_some()
-            && answer.stop == StopReason::EndOfTurn
-        {
+    /// Completes the hints of a request that `rank` has answered: restarts the retention of the prompt in the tenant's
+    /// budget, and sends the hints that the engine has not received.
+    fn finish_hints(&self, prepared: &EngineRequest, answer: &Answer, rank: &EngineRank) {
+        let is_last = prepared.ends_subagent(answer);
+        self.budgets.renew(&prepared.hints.retention, prepared.hints.demoted_from(is_last));
+        if rank.engine.traits().is_sglang {
+            prepared.send_hints_to_router(is_last);
+        } else if is_last && let Some(prompt) = prepared.hints.continued {
+            // The next request to the rank demotes the subagent's blocks.
             rank.record_ended_prompt(prompt.id);
         }
     }
@@ -360,28 +378,5 @@ fn continue_trace(client_trace: Option<TraceParent>) -> TraceParent {
         trace_id: TraceId(span_context.trace_id().to_bytes()),
         span_id: span_context.span_id().to_bytes(),
         is_sampled: span_context.is_sampled(),
-    }
-}
-
-/// The tokens that a request has used so far. Its tenant is charged for them even if the client disconnects.
-struct UnfinishedUsage {
-    tenant: Arc<Tenant>,
-    /// The tokens that were charged before the request was sent.
-    estimate: usize,
-    tokens: usize,
-}
-
-impl UnfinishedUsage {
-    /// Charges the `estimate` of a prompt at once, so that concurrent requests cannot all spend the same balance. Fails if
-    /// the tenant has reached its limit of tokens.
-    fn begin(tenant: &Arc<Tenant>, estimate: usize) -> Result<Self, ApiError> {
-        tenant.take_tokens(estimate)?;
-        Ok(Self { tenant: Arc::clone(tenant), estimate, tokens: estimate })
-    }
-}
-
-impl Drop for UnfinishedUsage {
-    fn drop(&mut self) {
-        self.tenant.settle_tokens(self.estimate, self.tokens);
     }
 }

@@ -1,76 +1,264 @@
-//! Lets an engine compute the start of the next prompt in advance.
+//! Prepares the next turn of a conversation while its client runs a tool.
 //!
-//! Some templates leave out the reasoning of earlier turns. The prompt after an answer then differs from what the engine has
-//! generated, and would have to be computed from there on.
+//! *Speculative prefill* lets an engine compute the start of the next prompt. Some templates leave out the reasoning of
+//! earlier turns, so that prompt differs from what the engine has generated. *Prefetch* brings the stored blocks of the
+//! prompt into the memory of the host that will get it, and needs no engine.
 
-use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::Gateway;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::attempts::POLL_INTERVAL;
 use super::block_hints::BlockHints;
 use super::engine_request::EngineRequest;
-use crate::engines::EngineRank;
+use super::prediction::{Predictor, Prompt};
+use crate::fleet::{Fleet, ServedModel};
+use crate::placement::{EngineFilter, PlacementRequest};
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
+use crate::protocols::hints::{Precedence, RequestHints};
 use crate::protocols::{Answer, ApiError, OutputReader};
+use crate::sessions::PromptSource;
+use crate::tenants::{Retention, Tenant, UnfinishedUsage};
 
 /// The fields of a request that the next prompt keeps, because the template reads them.
 const TEMPLATE_FIELDS: [&str; 3] = ["chat_template_kwargs", "reasoning_effort", "documents"];
+/// Longest time by which a prefetch precedes the expected request. Blocks that arrive much earlier may be evicted again.
+const PREFETCH_LEAD_MAX: Duration = Duration::from_secs(30);
+/// The share of the nodes' memory that prefetches may fill in [`PREFETCH_CHARGE_TIME`]. The rest is for running requests.
+const PREFETCH_MEMORY_SHARE: f64 = 0.5;
+/// Time for which a prefetch counts against the tenant's budget. The nodes may work on it for that long.
+const PREFETCH_CHARGE_TIME: Duration = Duration::from_secs(60);
 
-impl Gateway {
-    /// Lets `rank` compute the start of a conversation's next prompt, so that the client's next request finds it cached.
-    /// `prepared` is the request that has just been served, and `answer` is its answer.
-    ///
-    /// The tenant is charged for the computed tokens. Does nothing if too many such computations are running.
-    pub(super) async fn compute_next_prompt(
-        &self,
-        mut prepared: EngineRequest,
-        mut answer: Answer,
-        rank: &EngineRank,
-    ) {
-        let Ok(_permit) = self.next_prompts.try_acquire() else { return };
+/// A speculative prefill that waits for its rank.
+struct SpeculativePrefill {
+    /// The previous request with its answer, and with placeholders for the client's next messages.
+    prepared: EngineRequest,
+    /// Number of tokens that the previous prompt does not have.
+    new_tokens: usize,
+}
 
-        append_next_turn(&mut prepared.request.conversation, &answer);
-        prepared.request.fields.retain(|name, _| TEMPLATE_FIELDS.contains(&name.as_str()));
-        prepared.request.is_streamed = false;
-        prepared.hints = BlockHints::default();
-        prepared.encode_conversation();
+/// A prefetch that waits for its time. It has no conversation, because it may wait for an hour.
+struct Prefetch {
+    served: Arc<ServedModel>,
+    tenant: Arc<Tenant>,
+    session: String,
+    hints: RequestHints,
+    prompt: Prompt,
+    due_at: Instant,
+}
 
-        match request_one_token(&prepared, rank).await {
-            Ok(body) => {
-                // The served request is charged already, also if the engine reports no usage for this one.
-                answer.usage = Default::default();
-                OutputReader::default().read_usage(&body, &mut answer);
-                prepared.tenant.settle_tokens(0, answer.usage.computed_tokens());
-            }
-            Err(error) => tracing::debug!(%error, "the next prompt was not computed in advance"),
+/// Starts the speculative prefill and the prefetch that a request has asked for, after its `answer`.
+pub(super) fn prepare_in_background(fleet: &Arc<Fleet>, mut prepared: EngineRequest, answer: &Answer) {
+    let hints = &prepared.request.hints;
+    let is_wanted = hints.computes_next_prompt || hints.wants_prefetch();
+    let has_ended = hints.ends_conversation() || prepared.ends_subagent(answer);
+    if !is_wanted || has_ended || !prepared.request.protocol.has_conversation() {
+        return;
+    }
+    let delay = hints.next_request_after.unwrap_or_default();
+    let prefetch_at = Instant::now() + (delay / 2).max(delay.saturating_sub(PREFETCH_LEAD_MAX));
+    append_next_turn(&mut prepared.request.conversation, answer);
+
+    let fleet = Arc::clone(fleet);
+    tokio::spawn(async move { prepare(&fleet, prepared, prefetch_at).await });
+}
+
+/// Carries out the hints for the next turn, within the tenant's memory. The conversation of `prepared` has that turn.
+async fn prepare(fleet: &Fleet, prepared: EngineRequest, prefetch_at: Instant) {
+    let computes = prepared.request.hints.computes_next_prompt;
+    let prefetches = prepared.request.hints.wants_prefetch();
+    let next_turn = prepared.turn.next_turn.clone();
+    let tenant = Arc::clone(&prepared.tenant);
+    // The conversation exists twice: as items, and as JSON.
+    let text_memory = tenant.memory().reserve_for_hint(2 * prepared.conversation.len());
+    let token_memory = tenant.memory().reserve_for_hint(size_of_val(&*prepared.prompt.tokens));
+    if text_memory.is_none() || token_memory.is_none() {
+        if computes {
+            count_prefill("over_budget");
         }
-        metrics::counter!("hearth_gateway_next_prompts_total").increment(1);
+        if prefetches {
+            count_prefetch("over_budget");
+        }
+        return;
+    }
+
+    let Ok(prefill) = tokio::task::spawn_blocking(move || SpeculativePrefill::predict(prepared)).await else {
+        return;
+    };
+    let prefetch = Prefetch::of(&prefill.prepared, prefetch_at);
+    let computing = async {
+        if computes {
+            count_prefill(next_turn.run_until_cancelled(prefill.run()).await.unwrap_or("cancelled"));
+        }
+        drop(prefill);
+        drop(text_memory);
+    };
+    let prefetching = async {
+        if prefetches {
+            prefetch.run(fleet, &next_turn).await;
+        }
+    };
+    tokio::join!(computing, prefetching);
+}
+
+impl SpeculativePrefill {
+    /// Predicts the next prompt from a request whose conversation has the next turn already. Blocks the thread.
+    fn predict(mut prepared: EngineRequest) -> Self {
+        let request = &mut prepared.request;
+        request.fields.retain(|name, _| TEMPLATE_FIELDS.contains(&name.as_str()));
+        request.is_streamed = false;
+        // Work in advance must not overtake requests.
+        let priority = request.hints.precedence.priority.min(0);
+        request.hints.precedence = Precedence { priority, ..Precedence::default() };
+        // No engine has received the prompt of a prewarm, or its markers.
+        let is_prewarm = request.hints.is_prewarm;
+        let retention =
+            if is_prewarm { std::mem::take(&mut prepared.hints.retention) } else { Retention::default() };
+        prepared.hints = BlockHints::in_background(retention);
+
+        let EngineRequest { served, tenant, request, policy, turn, .. } = &prepared;
+        let predictor = Predictor { served, tenant, request, rewrites: policy.rewrites };
+        let (conversation, prompt) = predictor.predict(turn.findings().source);
+        let pairs = prompt.tokens.iter().zip(prepared.prompt.tokens.iter());
+        let known_tokens = if is_prewarm { 0 } else { pairs.take_while(|(a, b)| a == b).count() };
+        let new_tokens = prompt.tokens.len() - known_tokens;
+        Self { prepared: EngineRequest { conversation, prompt, ..prepared }, new_tokens }
+    }
+
+    /// Lets the session's rank compute the prompt as soon as it has capacity to spare, and charges the tenant. Returns the
+    /// result for the metrics.
+    async fn run(&self) -> &'static str {
+        let EngineRequest { served, tenant, request, policy, .. } = &self.prepared;
+        let filter = EngineFilter::new(&tenant.settings.engines, &request.hints.engines);
+        let placement_request = self.prepared.to_placement();
+        let deadline = Instant::now() + policy.wait_limit;
+        let (permit, _turn) = loop {
+            if let Some(permissions) =
+                served.placement.take_idle_rank(tenant, &placement_request, &filter).await
+            {
+                break permissions;
+            }
+            if Instant::now() >= deadline {
+                return "busy";
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        let Ok(mut usage) = UnfinishedUsage::begin(tenant, self.new_tokens) else { return "over_budget" };
+
+        let rank = &permit.rank;
+        let mut body = self.prepared.body(&rank.engine, &[]);
+        body.fields.insert("max_tokens".into(), 1.into());
+        let answered: Result<_, ApiError> = async { rank.generate(body).await?.next().await }.await;
+        let body = match answered {
+            Ok(body) => body.unwrap_or_default(),
+            Err(error) => {
+                tracing::debug!(%error, "the next prompt was not computed in advance");
+                usage.tokens = 0;
+                return "failed";
+            }
+        };
+
+        let mut answer = Answer::default();
+        OutputReader::default().read_usage(&body, &mut answer);
+        usage.tokens = answer.usage.computed_tokens();
+        if rank.engine.traits().is_sglang {
+            self.prepared.send_hints_to_router(false);
+        }
+        "computed"
     }
 }
 
-/// Appends an answer to its conversation, and placeholders for the client's next messages: a result for each call, or else a
-/// message of the user. What a template omits depends on the kind of these messages.
+impl Prefetch {
+    fn of(prepared: &EngineRequest, due_at: Instant) -> Self {
+        Self {
+            served: Arc::clone(&prepared.served),
+            tenant: Arc::clone(&prepared.tenant),
+            session: prepared.session.clone(),
+            hints: prepared.request.hints.clone(),
+            prompt: prepared.prompt.clone(),
+            due_at,
+        }
+    }
+
+    /// Prefetches the prompt when it is due, unless the `next_turn` begins first. Returns when the prefetch no longer
+    /// counts against the tenant's budget.
+    async fn run(&self, fleet: &Fleet, next_turn: &CancellationToken) {
+        let Self { served, tenant, session, hints, prompt, due_at } = self;
+        if prompt.source == PromptSource::Estimate {
+            return count_prefetch("failed");
+        }
+        if next_turn.run_until_cancelled(sleep_until(*due_at)).await.is_none() {
+            return count_prefetch("cancelled");
+        }
+        let Some(mut charge) =
+            tenant.memory().charge_prefetch(prompt.tokens.len(), self.budget_tokens(fleet))
+        else {
+            return count_prefetch("over_budget");
+        };
+
+        let request = PlacementRequest {
+            tokens: &prompt.tokens,
+            is_estimate: false,
+            session,
+            parent: None,
+            is_first_turn: false,
+            hints,
+            output_tokens: None,
+        };
+        let filter = EngineFilter::new(&tenant.settings.engines, &hints.engines);
+        let Some(response) = served.placement.prefetch(&request, &filter).await else {
+            return count_prefetch("failed");
+        };
+        if response.prefetched_tokens == 0 {
+            return count_prefetch(if response.stored_tokens == 0 { "not_stored" } else { "in_memory" });
+        }
+        count_prefetch("started");
+        charge.reduce_to(response.prefetched_tokens as usize);
+        sleep(PREFETCH_CHARGE_TIME).await;
+    }
+
+    /// Returns how many tokens the tenant may prefetch in [`PREFETCH_CHARGE_TIME`]. That is one context window while the
+    /// size of a token is unknown.
+    fn budget_tokens(&self, fleet: &Fleet) -> usize {
+        match self.served.largest_traits().and_then(|traits| fleet.capacity.memory_tokens(traits)) {
+            Some(tokens) => (tokens as f64 * PREFETCH_MEMORY_SHARE * self.tenant.weight_share) as usize,
+            None => self.served.context_tokens.unwrap_or(self.prompt.tokens.len()),
+        }
+    }
+}
+
+/// Appends an answer to its conversation, and placeholders for the client's next messages: a result for each of the last
+/// calls, or else a message of the user. What a template omits depends on the kind of these messages. A conversation that
+/// does not end with output of the model gets none.
 fn append_next_turn(conversation: &mut Conversation, answer: &Answer) {
     let items = &mut conversation.items;
     for generated in &answer.items {
         items.push(Item::new(None, ItemContent::from(generated)));
     }
-    for call in answer.calls() {
-        let result = ItemContent::ToolResult { call_id: call.id.clone(), parts: placeholder() };
-        items.push(Item::new(None, result));
+    let generated_count = items.iter().rev().take_while(|item| item.content.is_generated()).count();
+
+    let mut next_messages = Vec::new();
+    for item in &items[items.len() - generated_count..] {
+        if let ItemContent::ToolCall(call) = &item.content {
+            next_messages.push(ItemContent::ToolResult { call_id: call.id.clone(), parts: placeholder() });
+        }
     }
-    if answer.calls().next().is_none() {
-        items.push(Item::new(None, ItemContent::User(placeholder())));
+    if next_messages.is_empty() && generated_count > 0 {
+        next_messages.push(ItemContent::User(placeholder()));
     }
+    items.extend(next_messages.into_iter().map(|content| Item::new(None, content)));
 }
 
 fn placeholder() -> Vec<Part> {
     vec![Part::Text("-".into())]
 }
 
-/// Lets a rank compute the prompt of a request, and returns the body of its answer of one token.
-async fn request_one_token(prepared: &EngineRequest, rank: &EngineRank) -> Result<Value, ApiError> {
-    let mut body = prepared.body(&rank.engine, &[]);
-    body.fields.insert("max_tokens".into(), 1.into());
-    let mut stream = rank.generate(body).await?;
-    Ok(stream.next().await?.unwrap_or_default())
+fn count_prefill(result: &'static str) {
+    metrics::counter!("hearth_gateway_next_prompts_total", "result" => result).increment(1);
+}
+
+fn count_prefetch(result: &'static str) {
+    metrics::counter!("hearth_gateway_prefetches_total", "result" => result).increment(1);
 }

@@ -83,7 +83,8 @@ impl Gateway {
         let began = Instant::now();
         let policy = self.policy();
         let served = self.restore(&mut request, &tenant, &policy)?;
-        if policy.rewrites {
+        // A prewarm may end with calls whose tools are still running.
+        if policy.rewrites && !request.hints.is_prewarm {
             request.conversation.pair_results()?;
         }
 
@@ -113,9 +114,15 @@ impl Gateway {
         let sends_hints = served.placement.has_router() && request.protocol != Protocol::Embeddings;
         let mut hints =
             if sends_hints { BlockHints::new(&request, &turn, prefix_tokens) } else { BlockHints::default() };
-        let prefixes = prefixes_to_retain(&request, prompt.tokens.len(), prefix_tokens);
+        // A prewarm that no engine computes stores nothing.
+        let is_computed = !request.hints.is_prewarm || request.hints.computes_next_prompt;
+        let prefixes = if is_computed {
+            prefixes_to_retain(&request, prompt.tokens.len(), prefix_tokens)
+        } else {
+            Vec::new()
+        };
         let retained_tokens = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
-        if sends_hints && !prefixes.is_empty() && served.accepts_hints() {
+        if sends_hints {
             let tokens_max = self.count_budget_tokens(&tenant, &served, &policy);
             let scope = (&served.name, &request.hints.cache_salt);
             hints.retention =
@@ -202,12 +209,13 @@ impl Gateway {
     /// settings give a number, it is the tenant's weighted share of `retained_percent` of Hearth's capacity.
     fn count_budget_tokens(&self, tenant: &Tenant, served: &ServedModel, policy: &Policy) -> usize {
         let share = policy.retained_percent / 100.0 * tenant.weight_share;
-        let default_tokens = match served.capacity_tokens(&self.fleet.capacity) {
-            Some(capacity_tokens) => (capacity_tokens as f64 * share).ceil() as usize,
-            None if share == 0.0 => 0,
-            // An engine reports the size of a token only after its first request, whose markers must have an effect too.
-            None => served.context_tokens.unwrap_or(usize::MAX).min(FIRST_BUDGET_TOKENS),
-        };
+        let default_tokens =
+            match served.largest_traits().and_then(|traits| self.fleet.capacity.tokens(traits)) {
+                Some(capacity_tokens) => (capacity_tokens as f64 * share).ceil() as usize,
+                None if share == 0.0 => 0,
+                // An engine reports the size of a token only after its first request, whose markers must have an effect too.
+                None => served.context_tokens.unwrap_or(usize::MAX).min(FIRST_BUDGET_TOKENS),
+            };
         let tokens = tenant.settings.retained_tokens.unwrap_or(default_tokens);
 
         metrics::gauge!("hearth_gateway_retention_budget_tokens", "tenant" => tenant.name.clone(), "model" => served.base.clone())

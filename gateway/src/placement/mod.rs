@@ -5,6 +5,7 @@
 //! parent, or on an engine that a hash of its name selects. A request leaves that rank if it is much busier than another one.
 
 mod filter;
+mod hints;
 mod prefills;
 mod queue;
 
@@ -440,7 +441,9 @@ impl Placement {
             return None;
         }
 
-        let chain = self.chain(request);
+        // Estimated tokens are left out, because they match no stored block.
+        let tokens: &[u32] = if request.is_estimate { &[] } else { request.tokens };
+        let chain = self.chain(tokens, request.hints.cache_salt.as_deref());
         let deadline = Instant::now() + self.router_timeout(&chain);
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
@@ -489,16 +492,15 @@ impl Placement {
     }
 
     /// Describes the prompt for the router, which computes the keys of its blocks from the tokens and the cache salt.
-    /// Estimated tokens are left out, because they match no stored block.
-    fn chain(&self, request: &PlacementRequest<'_>) -> router::Chain {
+    fn chain(&self, tokens: &[u32], cache_salt: Option<&str>) -> router::Chain {
         let mut chain = router::Chain {
             model: self.model.clone(),
             lora: self.adapter.clone(),
             ..router::Chain::default()
         };
-        if !request.is_estimate && !request.tokens.is_empty() {
-            chain.token_ids = request.tokens.to_vec();
-            chain.cache_salt = request.hints.cache_salt.clone().unwrap_or_default();
+        if !tokens.is_empty() {
+            chain.token_ids = tokens.to_vec();
+            chain.cache_salt = cache_salt.unwrap_or_default().to_owned();
         }
         chain
     }
@@ -543,6 +545,7 @@ impl PlacementRequest<'_> {
             output_tokens: self.hints.output_tokens.or(short_limit),
             urgency: self.hints.urgency().into(),
             session: self.session.to_owned(),
+            has_priority: self.hints.precedence.priority != 0,
             ..router::PlacePromptRequest::default()
         }
     }

@@ -333,6 +333,25 @@ pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) ->
     body
 }
 
+/// Returns what an engine would send for an `answer` without any tokens: the body, or the chunks of a stream.
+pub(crate) fn empty_completion(answer: &Answer, is_streamed: bool) -> Vec<Value> {
+    let (object, field) =
+        if is_streamed { ("chat.completion.chunk", "delta") } else { ("chat.completion", "message") };
+    let choice =
+        json!({ "index": 0, field: { "role": "assistant", "content": "" }, "finish_reason": "length" });
+    let completion = json!({
+        "id": answer.id, "object": object, "created": answer.created_s, "model": answer.model, "choices": [choice],
+    });
+
+    let mut with_usage = completion.clone();
+    with_usage["usage"] = json!({ "prompt_tokens": 0, "completion_tokens": 0, "total_tokens": 0 });
+    if !is_streamed {
+        return vec![with_usage];
+    }
+    with_usage["choices"] = json!([]);
+    vec![completion, with_usage]
+}
+
 /// Writes the tokens that an answer has read from and written to the cache into the engine's `usage`.
 fn write_cache_counts(usage: &mut Map<String, Value>, answer: &Answer) {
     let mut details = match usage.get_mut("prompt_tokens_details") {

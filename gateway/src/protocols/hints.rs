@@ -24,6 +24,8 @@ const _: () = assert!(
         && BREAKPOINT_DURATION.as_secs() <= CACHE_DURATION_MAX.as_secs(),
     "the limit must not shorten a documented default"
 );
+/// Limit of the time for which a prefetch waits, because its prompt takes memory meanwhile.
+const NEXT_REQUEST_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Limit of a session's name in bytes. Longer names are replaced by their digest.
 const SESSION_BYTES_MAX: usize = 256;
 /// The eviction priority of blocks without a retention.
@@ -52,7 +54,10 @@ const NVEXT_FIELDS: &[&str] = &[
 ];
 /// The objects in `nvext`, each with its fields that have an effect. Others are counted as ignored.
 const NVEXT_OBJECTS: [(&str, &[&str]); 4] = [
-    ("agent_hints", &["latency_sensitivity", "osl", "priority", "speculative_prefill", "strict_priority"]),
+    (
+        "agent_hints",
+        &["iat", "latency_sensitivity", "osl", "priority", "speculative_prefill", "strict_priority"],
+    ),
     ("router", &["ttft_target"]),
     ("routing_constraints", &["preferred_taints", "required_taints"]),
     ("session_control", &["action", "session_id", "timeout"]),
@@ -99,6 +104,10 @@ pub struct RequestHints {
     pub markers: Vec<CacheMarker>,
     /// Whether the engine computes the start of the next prompt right after the answer.
     pub computes_next_prompt: bool,
+    /// Whether the request only announces that its conversation will continue. No engine answers it.
+    pub is_prewarm: bool,
+    /// The expected time from the answer to the next request of the session.
+    pub next_request_after: Option<Duration>,
 }
 
 /// The order of waiting requests: the greatest one starts first. Fields are compared in their order.
@@ -316,7 +325,7 @@ impl RequestHints {
     }
 
     /// Removes the fields that ask to cache the whole prompt from a request, and adds a cache marker for each of them.
-    /// `nvext` is Dynamo's extension of the request.
+    /// One of these fields can also make the request a prewarm. `nvext` is Dynamo's extension of the request.
     fn take_prompt_markers(&mut self, fields: &mut Fields, nvext: &Value) {
         let cache_control = fields.take("cache_control").unwrap_or_default();
         let options = fields.take("prompt_cache_options").unwrap_or_default();
@@ -330,8 +339,10 @@ impl RequestHints {
         if retention.is_string() {
             self.mark(MarkerPosition::Prompt, &retention, CACHE_DURATION);
         }
+        self.is_prewarm = options["prewarm"] == true;
         // In the mode `explicit`, only the breakpoints in the prompt count.
-        if options.is_object() && options["mode"] != "explicit" {
+        let is_only_prewarm = options == serde_json::json!({ "prewarm": self.is_prewarm });
+        if options.is_object() && !is_only_prewarm && options["mode"] != "explicit" {
             self.mark(MarkerPosition::Prompt, &options["ttl"], BREAKPOINT_DURATION);
         }
     }
@@ -423,6 +434,10 @@ impl RequestHints {
             ..Self::default()
         };
 
+        // NVIDIA's NeMo Agent Toolkit sends this "inter-arrival time".
+        if let Some(delay_ms) = agent["iat"].as_u64() {
+            hints.next_request_after = Some(Duration::from_millis(delay_ms).min(NEXT_REQUEST_DELAY_MAX));
+        }
         if nvext["greed_sampling"] == true {
             hints.sampling.insert("temperature".into(), 0.into());
         }
@@ -513,6 +528,11 @@ impl RequestHints {
         } else {
             Urgency::Normal
         }
+    }
+
+    /// Whether the client wants the blocks of the conversation in memory before the next request.
+    pub const fn wants_prefetch(&self) -> bool {
+        self.is_prewarm || self.next_request_after.is_some()
     }
 
     /// Whether the blocks of the conversation are useless after this request.

@@ -132,7 +132,10 @@ impl GenerateRequest {
         let mut fields = Fields::new(body, "the request")?;
         let model = fields.required("model")?;
         let wants_stream = fields.optional("stream")?.unwrap_or(false);
-        let hints = RequestHints::take_from(&mut fields);
+        let mut hints = RequestHints::take_from(&mut fields);
+        if fields.optional("generate")? == Some(false) {
+            hints.is_prewarm = true;
+        }
         let mut request = Self {
             protocol,
             model,
@@ -157,11 +160,21 @@ impl GenerateRequest {
         request.ignored =
             field_lists::pass_on(fields.into_map(), protocol, also_passed, &mut request.fields)?;
 
-        if protocol.has_conversation()
-            && let Some(limit) = request.limit_field()
-            && limit.as_u64().is_none_or(|tokens| tokens == 0)
-        {
-            return Err(ApiError::invalid(format!("`max_tokens` is {limit}; send a positive whole number")));
+        if !protocol.has_conversation() {
+            request.hints.is_prewarm = false;
+        } else if let Some(limit) = request.limit_field() {
+            let tokens = limit.as_u64().ok_or_else(|| {
+                ApiError::invalid(format!("`max_tokens` is {limit}; send a whole number, or 0 for a prewarm"))
+            })?;
+            // This is Anthropic's form of a prewarm.
+            request.hints.is_prewarm |= tokens == 0;
+        }
+        let asks_for =
+            |name: &str| request.fields.get(name).is_some_and(|value| !value.is_null() && *value != false);
+        if request.hints.is_prewarm && (asks_for("echo") || asks_for("prompt_logprobs")) {
+            return Err(ApiError::invalid(
+                "no engine reads the prompt of a prewarm; set `max_tokens` to at least 1",
+            ));
         }
         Ok(request)
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use parking_lot::{Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::protocols::GenerateRequest;
@@ -103,6 +104,8 @@ pub struct SessionTurn {
     pub asks_about_unknown: bool,
     /// Earlier prompts of the session that no request will continue.
     pub ended: Vec<Uuid>,
+    /// Cancelled when the next turn of the conversation begins, which ends the preparations for that turn.
+    pub next_turn: CancellationToken,
 }
 
 impl Sessions {
@@ -167,16 +170,17 @@ impl Sessions {
 
         let is_auxiliary = hints.class == RequestClass::Auxiliary;
         let asks_about_unknown = is_auxiliary && !hints.is_final && session.history.is_empty();
-        let ends_earlier_prompts = hints.is_final || hints.follows_compaction;
+        let ends_earlier_prompts = (hints.is_final || hints.follows_compaction) && !hints.is_prewarm;
         let ended = if ends_earlier_prompts { session.history.take_all() } else { Vec::new() };
         // An auxiliary request asks about an earlier conversation of its own session.
         let mut common_items = if is_auxiliary { session.history.count_common_items(&digests) } else { 0 };
-        let origin = if hints.ends_conversation() || conversation.items.is_empty() {
+        let origin = if hints.ends_conversation() || hints.is_prewarm || conversation.items.is_empty() {
             PromptOrigin::unrelated()
         } else {
             session.history.record(conversation, digests.clone())
         };
 
+        let next_turn = session.history.next_turn_of(&digests);
         let size_bytes = session.size_bytes();
         // Two sessions can name each other as parents, so only one is locked at a time.
         drop(session);
@@ -195,7 +199,16 @@ impl Sessions {
             }
         };
         shared.lock().history.set_shared_items(origin.id, shared_items);
-        SessionTurn { session: shared, id_suffix, digests, origin, shared_items, asks_about_unknown, ended }
+        SessionTurn {
+            session: shared,
+            id_suffix,
+            digests,
+            origin,
+            shared_items,
+            asks_about_unknown,
+            ended,
+            next_turn,
+        }
     }
 
     fn find_or_create(&self, name: &str) -> SharedSession {

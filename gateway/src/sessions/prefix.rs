@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, Hash, Hasher};
 
 use rustc_hash::{FxBuildHasher, FxHashSet, FxHasher};
 use serde_json::Value;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::protocols::conversation::Conversation;
@@ -25,6 +26,8 @@ struct RecordedPrompt {
     id: Uuid,
     digests: Vec<u64>,
     shared_items: Option<usize>,
+    /// Cancelled when a request continues this prompt, or when no request will.
+    next_turn: CancellationToken,
 }
 
 /// How well a new prompt matches an earlier one. The greater value is the better match; fields are compared in their order.
@@ -114,11 +117,18 @@ impl PromptHistory {
             if digests.starts_with(&earlier.digests) {
                 origin.previous = Some(earlier.id);
                 origin.shared_items = earlier.shared_items;
+                earlier.next_turn.cancel();
             }
         }
 
         self.prompts.truncate(CONVERSATIONS_MAX - 1);
-        self.prompts.push_front(RecordedPrompt { id: origin.id, digests, shared_items: origin.shared_items });
+        let next_turn = CancellationToken::new();
+        self.prompts.push_front(RecordedPrompt {
+            id: origin.id,
+            digests,
+            shared_items: origin.shared_items,
+            next_turn,
+        });
         origin
     }
 
@@ -151,6 +161,13 @@ impl PromptHistory {
         most_digests.saturating_sub(1)
     }
 
+    /// Returns the token that is cancelled at the next turn of the conversation with these `digests`. The token of a
+    /// conversation that is not recorded is never cancelled.
+    pub(super) fn next_turn_of(&self, digests: &[u64]) -> CancellationToken {
+        let recorded = self.prompts.iter().find(|earlier| digests.starts_with(&earlier.digests));
+        recorded.map(|earlier| earlier.next_turn.clone()).unwrap_or_default()
+    }
+
     /// Sets the [`PromptOrigin::shared_items`] that a continuation of the prompt `id` receives.
     pub(super) fn set_shared_items(&mut self, id: Uuid, items: usize) {
         if let Some(prompt) = self.prompts.iter_mut().find(|prompt| prompt.id == id) {
@@ -160,6 +177,9 @@ impl PromptHistory {
 
     /// Removes all prompts and returns their ids.
     pub(super) fn take_all(&mut self) -> Vec<Uuid> {
+        for prompt in &self.prompts {
+            prompt.next_turn.cancel();
+        }
         self.prompts.drain(..).map(|prompt| prompt.id).collect()
     }
 

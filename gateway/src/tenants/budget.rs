@@ -35,6 +35,8 @@ struct ChunkTable {
 
 struct RetainedChunk {
     until: Instant,
+    /// The time for which each use extends `until`, as in the store.
+    duration: Duration,
     /// The counter of the account that pays for the chunk.
     counter: ChunkCounter,
 }
@@ -73,7 +75,8 @@ pub struct Retention {
 
 impl RetentionBudgets {
     /// Charges the `prefixes` of a prompt with these `tokens` to the retention budget of a `tenant`, and returns those
-    /// that fit. A prefix is admitted completely or not at all, and counts until its duration has passed.
+    /// that fit. A prefix is admitted completely or not at all, and counts until its duration has passed. The retained
+    /// chunks of the prompt begin their duration again, with or without `prefixes`, because a use does that in the store.
     ///
     /// `tokens_max` is the tenant's whole budget in tokens of this `model`. It is divided equally among the models for
     /// which the tenant retains tokens. `scope` is whatever else distinguishes the blocks of the prompt, such as its
@@ -90,13 +93,14 @@ impl RetentionBudgets {
         // Marked prefixes get the budget first, and shorter ones before longer ones.
         prefixes.sort_by_key(|prefix| (Reverse(prefix.is_marked), prefix.tokens));
         let chunk_count = prefixes.iter().map(RetainedPrefix::chunk_count).max().unwrap_or_default();
-        let digests = self.chunk_digests(scope, tokens, chunk_count);
-        debug_assert_eq!(digests.len(), chunk_count, "no prefix is longer than its prompt");
+        let digests = self.chunk_digests(scope, tokens);
+        debug_assert!(chunk_count <= digests.len(), "no prefix is longer than its prompt");
 
         let mut table = self.table.lock();
         let now = Instant::now();
+        table.record_use(&digests, now);
         // The table grows only if the removal of expired chunks does not free enough space.
-        if table.chunks.len() + digests.len() > table.chunks.capacity() {
+        if table.chunks.len() + chunk_count > table.chunks.capacity() {
             table.sweep(now);
         }
         let accounts = table.accounts.entry(tenant.to_owned()).or_default();
@@ -127,11 +131,11 @@ impl RetentionBudgets {
         Retention { prefixes: admitted, digests }
     }
 
-    /// Returns the digests of the first `chunk_count` chunks. Each covers the `scope` and all tokens up to the chunk's end.
-    fn chunk_digests(&self, scope: impl Hash, tokens: &[u32], chunk_count: usize) -> Vec<u64> {
-        let mut digests = Vec::with_capacity(chunk_count);
+    /// Returns the digests of the chunks of a prompt. Each covers the `scope` and all tokens up to the chunk's end.
+    fn chunk_digests(&self, scope: impl Hash, tokens: &[u32]) -> Vec<u64> {
+        let mut digests = Vec::with_capacity(tokens.len().div_ceil(CHUNK_TOKENS));
         let mut digest = self.hasher.hash_one(scope);
-        for chunk in tokens.chunks(CHUNK_TOKENS).take(chunk_count) {
+        for chunk in tokens.chunks(CHUNK_TOKENS) {
             digest = self.hasher.hash_one((digest, chunk));
             digests.push(digest);
         }
@@ -139,8 +143,9 @@ impl RetentionBudgets {
     }
 
     /// Restarts the duration for which each admitted prefix counts against its budget. Call it at the end of the answer,
-    /// because the engine restarts the retention in the store at that time.
-    pub fn renew(&self, retention: &Retention) {
+    /// because the engine restarts the retention in the store at that time. The chunks from the token `demoted_from` on
+    /// no longer count, because a demotion ends their retention.
+    pub fn renew(&self, retention: &Retention, demoted_from: Option<usize>) {
         let mut table = self.table.lock();
         let now = Instant::now();
         for prefix in &retention.prefixes {
@@ -149,6 +154,11 @@ impl RetentionBudgets {
                 if let Some(chunk) = table.chunks.get_mut(digest) {
                     chunk.until = chunk.until.max(until);
                 }
+            }
+        }
+        if let Some(first_token) = demoted_from {
+            for digest in retention.digests.iter().skip(first_token.div_ceil(CHUNK_TOKENS)) {
+                table.chunks.remove(digest);
             }
         }
     }
@@ -217,12 +227,21 @@ impl ChunkTable {
                 && chunk.is_paid(account, prefix, until)
             {
                 chunk.until = chunk.until.max(until);
+                chunk.duration = chunk.duration.max(prefix.duration);
             } else {
                 let counter = Arc::clone(account.counter_for(prefix));
-                self.chunks.insert(*digest, RetainedChunk { until, counter });
+                self.chunks.insert(*digest, RetainedChunk { until, duration: prefix.duration, counter });
             }
         }
         true
+    }
+
+    /// Restarts the duration of the retained chunks at the start of a prompt.
+    fn record_use(&mut self, digests: &[u64], now: Instant) {
+        for digest in digests {
+            let Some(chunk) = self.chunks.get_mut(digest).filter(|chunk| chunk.until > now) else { return };
+            chunk.until = chunk.until.max(now + chunk.duration);
+        }
     }
 
     /// Removes the expired chunks, which frees their part of the budgets. Does nothing during the pause after the
@@ -241,6 +260,24 @@ impl ChunkTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_use_without_a_marker_extends_the_charge_and_a_demotion_ends_it() {
+        let budgets = RetentionBudgets::default();
+        let duration = Duration::from_secs(600);
+        let prefix = RetainedPrefix { tokens: 2 * CHUNK_TOKENS, duration, is_marked: true };
+        let admit = |token, prefixes| {
+            budgets.admit("a", "m", prefix.tokens, "", &[token; 2 * CHUNK_TOKENS], prefixes)
+        };
+        admit(1, vec![prefix]);
+        let used_at = Instant::now();
+        let retention = admit(1, Vec::new());
+        assert!(budgets.table.lock().chunks.values().all(|chunk| chunk.until >= used_at + duration));
+
+        assert!(admit(2, vec![prefix]).prefixes.is_empty());
+        budgets.renew(&retention, Some(0));
+        assert_eq!(admit(2, vec![prefix]).prefixes, [prefix]);
+    }
 
     #[test]
     fn equal_prefixes_count_once_until_they_expire() {

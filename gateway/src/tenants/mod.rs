@@ -4,6 +4,7 @@ mod allowance;
 mod budget;
 mod media_names;
 mod memory;
+mod unfinished_usage;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,8 @@ use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
 pub use budget::{RetainedPrefix, Retention, RetentionBudgets};
 pub use media_names::MediaScope;
-pub use memory::TenantMemory;
+pub use memory::{ServedPrompt, TenantMemory};
+pub use unfinished_usage::UnfinishedUsage;
 
 /// Name of the tenant of `--api-keys`, and of all clients if no key is required.
 const DEFAULT: &str = "default";

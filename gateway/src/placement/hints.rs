@@ -1,0 +1,112 @@
+//! The calls with which hints reach the store through the router, and the choice of a rank for work in advance.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use hearth_client::RouteError;
+use hearth_proto::limits::PEER_CALL_TIMEOUT;
+use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint};
+use tokio::time::Instant;
+
+use super::{EngineFilter, Placement, PlacementRequest, Turn, is_on_candidate, rank_by_name};
+use crate::engines::{EngineRank, SpeculationPermit};
+use crate::tenants::Tenant;
+
+impl Placement {
+    /// Sends the retentions and the demotion in `hints` for a prompt to the router, in the background. They are dropped
+    /// if the tenant's other hints take too much memory.
+    pub fn send_hints(
+        self: &Arc<Self>,
+        tenant: &Arc<Tenant>,
+        tokens: &[u32],
+        cache_salt: Option<&str>,
+        hints: HintPromptRequest,
+    ) {
+        let request = HintPromptRequest { chain: Some(self.chain(tokens, cache_salt)), ..hints };
+        let size_bytes = size_of_val(tokens);
+        let placement = Arc::clone(self);
+        let tenant = Arc::clone(tenant);
+        tokio::spawn(async move {
+            let Some(_memory) = tenant.memory().reserve_for_hint(size_bytes) else {
+                return count_call("over_budget");
+            };
+            placement.call_hint(request).await;
+        });
+    }
+
+    /// Lets the router bring the stored blocks of a prompt into the memory of the host that will get the `request`. The
+    /// session then prefers that rank. Returns the router's answer; `None` if no prefetch has begun.
+    pub async fn prefetch(
+        &self,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) -> Option<HintPromptResponse> {
+        let engines = self.engines();
+        let candidates = self.find_candidates(&engines, request, filter);
+        // The router would take an empty list for all engines.
+        if candidates.is_empty() {
+            return None;
+        }
+        let instances = candidates.iter().map(|engine| engine.name.clone()).collect();
+        let hint = HintPromptRequest {
+            chain: Some(self.chain(request.tokens, request.hints.cache_salt.as_deref())),
+            prefetch: Some(PrefetchHint { session: request.session.to_owned(), instances }),
+            ..HintPromptRequest::default()
+        };
+        let response = self.call_hint(hint).await?;
+
+        if let Some(engine) = candidates.iter().find(|engine| engine.name == response.instance)
+            && let Some(rank) = EngineRank::by_number(engine, response.dp_rank)
+        {
+            self.last_ranks.insert(request.session.to_owned(), rank);
+        }
+        Some(response)
+    }
+
+    /// Returns the permissions to compute the start of a session's next prompt, on its last rank if possible. The session
+    /// then stays there. Returns `None` while that rank or the tenant has no capacity to spare.
+    ///
+    /// Such work gets a rank only while no request waits, and while the rank runs less than half of its requests.
+    pub async fn take_idle_rank(
+        &self,
+        tenant: &Tenant,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) -> Option<(SpeculationPermit, Turn)> {
+        let engines = self.engines();
+        let usable: Vec<_> =
+            engines.iter().filter(|engine| engine.is_available() && filter.allows(engine)).collect();
+        let rank = match self.last_ranks.get(request.session) {
+            Some(rank) if is_on_candidate(&rank, &usable) => rank,
+            _ if usable.is_empty() => return None,
+            _ => rank_by_name(request.session, &usable),
+        };
+
+        let (_, waiting_count) = self.queue.read().counts();
+        if waiting_count > 0 || 2 * rank.request_count() >= self.rank_requests.load(Ordering::Relaxed) {
+            return None;
+        }
+        let permit = rank.try_speculate()?;
+        // Without any time to wait, the queue grants a turn only within the tenant's limits.
+        let turn = self.enter(tenant, request, Instant::now()).await.ok()?;
+        self.last_ranks.insert(request.session.to_owned(), rank);
+        Some((permit, turn))
+    }
+
+    /// Calls the router's `HintPrompt`, and counts the result.
+    async fn call_hint(&self, request: HintPromptRequest) -> Option<HintPromptResponse> {
+        let answer = self.hearth.as_ref()?.routing().hint(request, Some(PEER_CALL_TIMEOUT)).await;
+        count_call(if answer.is_ok() { "accepted" } else { "failed" });
+        match &answer {
+            Ok(_) => {}
+            // Engines need not use Hearth.
+            Err(error @ RouteError::Unknown { .. }) => tracing::debug!(%error, "a hint has no effect"),
+            Err(error) => tracing::warn!(%error, "a hint has no effect"),
+        }
+        answer.ok()
+    }
+}
+
+fn count_call(result: &'static str) {
+    metrics::counter!("hearth_gateway_router_hints_total", "result" => result).increment(1);
+}

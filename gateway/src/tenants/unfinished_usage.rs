@@ -1,0 +1,32 @@
+//! The charge for a request whose answer has not ended.
+
+use std::sync::Arc;
+
+use super::Tenant;
+use crate::protocols::ApiError;
+
+/// The tokens that a request has used so far. Its tenant is charged for them even if the client disconnects.
+pub struct UnfinishedUsage {
+    tenant: Arc<Tenant>,
+    /// The tokens that were charged before the request was sent.
+    estimate: usize,
+    /// The tokens that the tenant pays for when this is dropped.
+    pub tokens: usize,
+}
+
+impl UnfinishedUsage {
+    /// Charges the `estimate` of a prompt at once, so that concurrent requests cannot all spend the same balance.
+    ///
+    /// # Errors
+    /// As [`Tenant::take_tokens`].
+    pub fn begin(tenant: &Arc<Tenant>, estimate: usize) -> Result<Self, ApiError> {
+        tenant.take_tokens(estimate)?;
+        Ok(Self { tenant: Arc::clone(tenant), estimate, tokens: estimate })
+    }
+}
+
+impl Drop for UnfinishedUsage {
+    fn drop(&mut self) {
+        self.tenant.settle_tokens(self.estimate, self.tokens);
+    }
+}
