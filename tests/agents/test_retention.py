@@ -19,8 +19,6 @@ NODE_BYTES = 128 << 20
 # Keys and values of the tiny model: 2 layers with 8 heads of 64 numbers in float32.
 TOKEN_BYTES = 2 * 2 * 8 * 64 * 4
 BLOCK_TOKENS, SEGMENT_TOKENS = 32, 256
-OMITTED_TOKENS = 8
-"""The stored end of a prompt leaves out at least this many tokens (ADR 57)."""
 # vLLM's own cache is hardly larger than its window, so that the prompts of the other tenant replace all of its blocks.
 ENGINE_BLOCKS = 36
 
@@ -105,9 +103,9 @@ def test_prefixes_survive_the_writes_of_another_tenant(cluster: tuple[list[Node]
     for name, usage in written.items():
         prompt_tokens = usage["input_tokens"] + usage["cache_creation_input_tokens"]
         if name == "conversation":
-            shared = (prompt_tokens - OMITTED_TOKENS) // BLOCK_TOKENS * BLOCK_TOKENS
-        else:
-            # The end of the prompt differs in the second request, so the two may share only whole segments.
-            shared = (prompt_tokens - 10) // SEGMENT_TOKENS * SEGMENT_TOKENS
+            assert found[name] == 0, "only a marker retains a conversation"
+            continue
+        # The end of the prompt differs in the second request, so the two may share only whole segments.
+        shared = (prompt_tokens - 10) // SEGMENT_TOKENS * SEGMENT_TOKENS
         assert found[name] >= shared > 0 if retains else found[name] == 0, found
         assert usage["cache_creation_input_tokens"] >= 3 * BLOCK_TOKENS or not retains, name

@@ -5,8 +5,9 @@ import statistics
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from threading import Event, Thread
 
 import numpy as np
 import pytest
@@ -71,6 +72,35 @@ class Site:
         assert np.array_equal(blocks, content_of(number))
         return seconds
 
+    @contextmanager
+    def server_running_for(self, share: float) -> Iterator[None]:
+        """Suspends the file server except for a share of the time."""
+        has_ended = Event()
+
+        def throttle() -> None:
+            while not has_ended.wait(0.1 * (1 - share)):
+                if share:
+                    self.server.send_signal(signal.SIGCONT)
+                    time.sleep(0.1 * share)
+                    self.server.send_signal(signal.SIGSTOP)
+
+        self.server.send_signal(signal.SIGSTOP)
+        thread = Thread(target=throttle)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+            self.server.send_signal(signal.SIGCONT)
+
+    def put_and_read(self, first_number: int) -> float:
+        """Replaces all prompts of the other node, and checks that it has the new ones. Returns the median seconds of a read."""
+        numbers = range(first_number, first_number + WARM_PROMPTS)
+        for number in numbers:
+            self.put(number)
+        return statistics.median(self.read(number) for number in numbers)
+
     def _start_weed(self, *arguments: str) -> subprocess.Popen:
         with (self.folder / "weed.log").open("ab") as log:
             process = subprocess.Popen(["weed", f"-logdir={self.folder}", *arguments], stdout=log, stderr=log, cwd=self.folder)
@@ -124,20 +154,23 @@ def test_another_host_takes_over_the_blocks_but_no_second_node_starts_beside_the
         site.read(number)
 
 
-def test_a_frozen_file_server_costs_only_its_own_blocks_until_it_returns(site: Site, cold: Node):
+def test_a_slow_or_frozen_file_server_costs_the_other_node_no_hits(site: Site, cold: Node):
     """`-s` shows the times of the loads from the other node."""
-    seconds_before = statistics.median(site.read(number) for number in range(80 - WARM_PROMPTS + 4, 80))
-    site.server.send_signal(signal.SIGSTOP)
-    try:
-        new_prompts = range(100, 100 + WARM_PROMPTS)
-        for number in new_prompts:
-            site.put(number)
-        seconds_frozen = statistics.median(site.read(number) for number in new_prompts)
-        print(f"median load: {1_000 * seconds_before:.1f} ms before, {1_000 * seconds_frozen:.1f} ms while frozen")
+    seconds: dict[str, list[float]] = {"as usual": [], "ten times slower": [], "frozen": []}
+    for first_number in range(1_000, 6_000, 1_000):
+        seconds["as usual"].append(site.put_and_read(first_number))
+        with site.server_running_for(0.1):
+            seconds["ten times slower"].append(site.put_and_read(first_number + 100))
+        with site.server_running_for(0):
+            seconds["frozen"].append(site.put_and_read(first_number + 200))
+    print({name: f"{1_000 * statistics.median(times):.1f} ms" for name, times in seconds.items()})
+
+
+def test_a_frozen_file_server_costs_only_its_own_blocks_until_it_returns(site: Site, cold: Node):
+    with site.server_running_for(0):
+        site.put_and_read(100)
         until(lambda: site.client.get_into(keys_of(1), content_of(1), deadline_ms=500).statuses[0] == "not_stored", 60)
         until(lambda: has_failed_drive(site.warm), 60)
-    finally:
-        site.server.send_signal(signal.SIGCONT)
     # The client pauses its calls to a node that has not answered.
     until(lambda: site.client.get_into(keys_of(0), content_of(0)).prefix == BLOCKS, 60)
     site.read(0)
