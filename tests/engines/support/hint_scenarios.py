@@ -50,11 +50,12 @@ Messages = list[dict[str, Any]]
 class Site:
     """A node, the engines `first` and `second`, and a gateway. Only `first` schedules by priority."""
 
-    def __init__(self, node: Node, gateway: str, engines: dict[str, str], flush_path: str) -> None:
+    def __init__(self, node: Node, gateway: str, engines: dict[str, str], flush_path: str, admin_key: str) -> None:
         self.node = node
         self.gateway = gateway
         self.engines = engines
         self._flush_path = flush_path
+        self._admin_key = admin_key
         self.http = httpx.Client(timeout=SECONDS_MAX, verify=False)
 
     def ask(self, messages: Messages, engine: str = "", headers: dict[str, str] | None = None, **fields: Any) -> int:
@@ -119,7 +120,7 @@ class Site:
             yield
 
     def _is_flushed(self, url: str) -> bool:
-        response = self.http.post(f"{url}/{self._flush_path}")
+        response = self.http.post(f"{url}/{self._flush_path}", headers={"authorization": f"Bearer {self._admin_key}"})
         return response.is_success and '"success":false' not in response.text
 
 
@@ -179,6 +180,10 @@ class HintScenarios(ABC):
     """The argument of `hearth engine-config`."""
     flush_path: ClassVar[str]
     """The path at which an engine empties its own caches."""
+    admin_key: ClassVar[str] = "none"
+    """The key that this path requires."""
+    waits_for_other_engines: ClassVar[bool]
+    """Whether an engine waits for a prefix that another one is computing."""
     requests_metric: ClassVar[str]
     """The engine's counter of its finished requests."""
 
@@ -219,7 +224,8 @@ class HintScenarios(ABC):
             cleanup.callback(gateway.wait)
             cleanup.callback(gateway.kill)
 
-            site = Site(node, f"http://{listen}", {name: server.url for name, server in servers.items()}, cls.flush_path)
+            urls = {name: server.url for name, server in servers.items()}
+            site = Site(node, f"http://{listen}", urls, cls.flush_path, cls.admin_key)
             site.flood(DISK_MIB)
             until(lambda: site.metric("hearth_gateway_engines", '"up"') == len(servers), SECONDS_MAX)
             for name in servers:
@@ -273,7 +279,7 @@ class HintScenarios(ABC):
                 return sum(tokens < 2_048 - SEGMENT_TOKENS for tokens in cached)
 
         assert count_computed(["a", "b", "c", "d"]) == 4
-        assert count_computed(4 * ["a"]) == 1
+        assert count_computed(4 * ["a"]) == (1 if self.waits_for_other_engines else len(site.engines))
 
     def test_a_priority_overtakes_waiting_requests_or_is_a_finding(self, site: Site):
         def overtakes(engine: str) -> bool:
@@ -296,7 +302,8 @@ class HintScenarios(ABC):
 
     def test_a_long_expected_answer_leaves_a_busy_engine_and_a_short_one_stays(self, site: Site):
         def is_moved(output_tokens: int) -> bool:
-            prompt = site.store(user(text(1_024)))
+            # The router assumes the decoding speed of a GPU, but measures the prefills of this CPU. So the prompt is short.
+            prompt = site.store(user(text(300)))
             earlier_count = site.metric(self.requests_metric, url=site.engines["second"])
             with ThreadPoolExecutor() as threads, site.occupied("first"):
                 placed_count = site.metric("hearth_gateway_placements_total")
@@ -307,7 +314,7 @@ class HintScenarios(ABC):
             until(lambda: site.metric(self.requests_metric, url=site.engines["second"]) > earlier_count)
             return site.metric(self.requests_metric, url=site.engines["second"]) > earlier_count + 1
 
-        assert [is_moved(output_tokens) for output_tokens in (1, 20_000)] == [False, True]
+        assert [is_moved(output_tokens) for output_tokens in (1, 60_000)] == [False, True]
 
     def test_speculative_prefill_computes_the_prompt_without_its_reasoning(self, site: Site):
         control = tool_loop(300, 1_024)

@@ -14,6 +14,7 @@ LONG_DEADLINES = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
 class TestHints(HintScenarios):
     engine_kind = "vllm"
     flush_path = "reset_prefix_cache"
+    waits_for_other_engines = True
     requests_metric = "vllm:request_success_total"
 
     @staticmethod
