@@ -74,10 +74,10 @@ pub enum ExclusionReason {
     /// The worker does not respond.
     #[error("it does not answer")]
     Offline,
-    /// The request does not fit into the worker's memory, even if the worker is idle.
+    /// The prompt does not fit into the worker's memory, even if the worker is idle.
     #[error("the request needs {blocks} blocks, and the worker's memory has {blocks_max}")]
     TooLarge {
-        /// Blocks that the prompt and the expected output occupy.
+        /// Blocks that the prompt occupies.
         blocks: u64,
         /// Capacity of the worker's memory in blocks.
         blocks_max: u64,
@@ -286,7 +286,7 @@ impl ScoredCandidate {
         settings: &PlacementSettings,
     ) -> Self {
         let worker = candidate.worker;
-        let blocks = u64::from(request.prompt.blocks_with(expected_output(request, settings)));
+        let blocks = u64::from(occupied_blocks(request, worker, settings));
         let cut = LoadCut::fastest(request.prompt, &candidate.prefix, &worker.prefill);
         let terms = cost_terms(request, candidate, blocks, cut, settings);
 
@@ -337,7 +337,7 @@ impl ScoredCandidate {
             candidate_index: self.index,
             terms: self.terms,
             plan: LoadPlan::at(request.prompt, &candidates[self.index].prefix, self.cut),
-            blocks: request.prompt.blocks_with(expected_output(request, settings)),
+            blocks: occupied_blocks(request, candidates[self.index].worker, settings),
             is_overloaded: self.is_overloaded,
         }
     }
@@ -384,6 +384,14 @@ fn cost_terms(
         affinity_s,
         total_s,
     }
+}
+
+/// Returns the blocks that a request occupies on a worker at its end. The length of the output is only an estimate, so it
+/// counts up to the worker's memory, and only a prompt can be too large for a worker.
+fn occupied_blocks(request: &PlacementRequest, worker: &Worker, settings: &PlacementSettings) -> u32 {
+    let expected_blocks = request.prompt.blocks_with(expected_output(request, settings));
+    let blocks_max = u32::try_from(worker.blocks_max).unwrap_or(u32::MAX);
+    expected_blocks.min(blocks_max).max(request.prompt.blocks_with(0))
 }
 
 /// Returns the number of output tokens that the estimate assumes.

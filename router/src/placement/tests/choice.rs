@@ -284,7 +284,7 @@ fn excluded_workers_have_a_reason() {
     let reasons: Vec<_> = explained.candidates.into_iter().map(|one| one.outcome.unwrap_err()).collect();
     // 8,000 tokens and 256 expected output tokens are 516 blocks.
     assert_eq!(reasons[0], ExclusionReason::Draining);
-    assert_eq!(reasons[1], ExclusionReason::TooLarge { blocks: 516, blocks_max: 100 });
+    assert_eq!(reasons[1], ExclusionReason::TooLarge { blocks: 500, blocks_max: 100 });
     assert_eq!(reasons[2], ExclusionReason::Memory { blocks: 516, blocks_free: 100 });
     assert_eq!(reasons[4], ExclusionReason::Offline);
     assert!(matches!(reasons[3], ExclusionReason::Queue { queue_s, queue_max_s: 60.0 } if queue_s > 60.0));
@@ -294,6 +294,13 @@ fn excluded_workers_have_a_reason() {
     assert_eq!(place(&simple(), &[], &strict()), Err(PlaceError::NoCandidates));
     let many = vec![candidates(&workers)[0].clone(); 4_097];
     assert_eq!(place(&simple(), &many, &strict()), Err(PlaceError::TooManyCandidates(4_097)));
+}
+
+#[test]
+fn an_expected_output_beyond_the_memory_excludes_no_worker() {
+    let workers = [(Worker { blocks_max: 600, ..idle(1) }, WorkerPrefix::resident(0))];
+    let endless = PlacementRequest { output_tokens: Some(1_000_000), ..simple() };
+    assert_eq!(place(&endless, &candidates(&workers), &strict()).unwrap().blocks, 600);
 }
 
 #[test]
