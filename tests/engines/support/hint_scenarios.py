@@ -327,7 +327,8 @@ class HintScenarios(ABC):
         assert site.ask(continued(control)) < 700
 
         hinted = tool_loop(300, 1_024)
-        site.ask(hinted, nvext={"agent_hints": {"speculative_prefill": True}})
+        # A single token of this model may have no text, and no message of the user is expected after an empty answer.
+        site.ask(hinted, max_tokens=16, ignore_eos=True, nvext={"agent_hints": {"speculative_prefill": True}})
         until(lambda: site.metric("hearth_gateway_next_prompts_total", '"computed"') == 1, SECONDS_MAX)
         assert site.ask(continued(hinted)) >= 600 + 1_024 - 64
 
