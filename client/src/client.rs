@@ -365,7 +365,7 @@ impl ClientParts {
     /// Creates the parts from the lowest layer upwards. Each part receives only the parts that it uses.
     fn new(config: ClientConfig, seeds: Vec<Arc<ControlPeer>>) -> Self {
         let config = Arc::new(config);
-        let topology = Arc::new(Topology::new(seeds, config.cluster, config.tls.clone()));
+        let topology = Arc::new(Topology::new(seeds, &config));
         let transfer_log = Arc::new(TransferLog::default());
         let cluster_choice = Arc::new(ClusterChoice::new(&topology, &config));
         let peers = Arc::new(PeerCaller::new(&topology, &cluster_choice));

@@ -15,7 +15,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Configuration of a [`Client`](crate::Client).
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// `HOST:PORT` of the gRPC services of one or more nodes, the caller's own node first.
+    /// `HOST:PORT` of the gRPC services of one or more nodes, in any order. The client finds the node of its host. If the
+    /// host has none, or the first address is a loopback address, new blocks go to the node at that address.
     pub seeds: Vec<String>,
     /// The cluster that every node must belong to. With `None`, the client uses the cluster of its seeds, and changes to
     /// a new cluster of the same name once no node of the old cluster answers.

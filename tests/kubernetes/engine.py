@@ -7,6 +7,7 @@ import hashlib
 import os
 import threading
 from dataclasses import dataclass
+from unittest import mock
 from xmlrpc.server import SimpleXMLRPCServer
 
 import hearth
@@ -39,7 +40,11 @@ class Engine:
 
     def put(self, prompt: str, addr: str) -> list[str]:
         """Stores the blocks of a prompt in both namespaces, at `addr` or else as an engine does. Returns their hashes."""
-        clients = [hearth.Client(addr, tls_dir=folder) for folder in TLS_DIRS] if addr else self._clients
+        clients = self._clients
+        if addr:
+            # A client that sees the socket of its own host's node would store the blocks there.
+            with mock.patch.dict(os.environ, HEARTH_SOCKET_DIR="off"):
+                clients = [hearth.Client(addr, tls_dir=folder) for folder in TLS_DIRS]
         for client in clients:
             if not all(client.put_from(keys(prompt), map(payload, keys(prompt)), durable=True, deadline_ms=30_000)):
                 return []

@@ -13,7 +13,7 @@ use crate::chain::Chain;
 use crate::config::ClientConfig;
 use crate::error::{DiscoveryError, LookupError};
 use crate::health::NodeFailure;
-use crate::nodes::Topology;
+use crate::nodes::{Distance, Topology};
 use crate::rpc::Discovery;
 
 /// Self-tests and measurements, from [`Client::diagnostics`](crate::Client::diagnostics).
@@ -47,6 +47,11 @@ impl Diagnostics {
     /// answered since that failure.
     pub fn failures(&self) -> Vec<NodeFailure> {
         self.topology.current_failures()
+    }
+
+    /// Whether the client has found a node on its host, which stores its new blocks.
+    pub fn has_node_on_host(&self) -> bool {
+        self.topology.local_node().is_some_and(|node| self.topology.distance(node) == Distance::OwnHost)
     }
 
     /// Measures the latency and throughput of every transport to each node that is up.

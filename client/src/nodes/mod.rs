@@ -16,4 +16,5 @@ pub(crate) use node::{CONNECT_TIMEOUT, ControlPeer, DataPeer, connection_options
 pub(crate) use recent_misses::RecentMisses;
 pub use service_health::NODE_HEALTH_TARGET;
 pub(crate) use speed::{AVOIDED_FACTOR, Distance, ReadSource, best_rate, choose_source};
+pub use topology::is_own_address;
 pub(crate) use topology::{Failover, Topology, is_up};

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use hearth_fabric::socket_path;
 use hearth_proto::limits::{NODES_MAX, SLOW_NODES_MAX};
 use hearth_proto::{ClusterId, ClusterLabel, ClusterName, NodeId, WrongCluster, is_only_voter, v1};
 use hearth_tls::Tls;
@@ -15,6 +16,7 @@ use parking_lot::RwLock;
 
 use super::node::{ControlPeer, DataPeer, UsedTransports};
 use super::speed::{Distance, NodeSpeed};
+use crate::config::ClientConfig;
 use crate::health::{FailureCause, NodeFailure, NodeLabel};
 
 /// A node is very small if the largest one has more than this many times its capacity.
@@ -31,6 +33,8 @@ const FALLBACK_NODES_MAX: usize = 16;
 pub(crate) struct Topology {
     seeds: Vec<Arc<ControlPeer>>,
     tls: Option<Tls>,
+    /// The folder with the sockets of the nodes on this host.
+    socket_dir: Option<PathBuf>,
     known: RwLock<KnownNodes>,
     /// Begins at a random value, so that clients prefer different replicas among equal ones.
     rotations: AtomicUsize,
@@ -41,9 +45,11 @@ struct KnownNodes {
     /// The configured cluster, or the one that has answered first.
     cluster: Option<ClusterLabel>,
     nodes: BTreeMap<NodeId, KnownNode>,
-    /// The node at the first seed address: the caller's own, preferred for puts.
+    /// The node that has answered at the first seed address.
+    first_seed_node: Option<NodeId>,
+    /// The node that is preferred for puts: one on this host, or else `first_seed_node`.
     local_node: Option<NodeId>,
-    /// Whether that node has an address of this host.
+    /// Whether `local_node` runs on this host.
     is_local_on_host: bool,
     refreshed_at: Option<Instant>,
     failover: Option<Failover>,
@@ -87,12 +93,14 @@ struct MeasuredNode<'a> {
 }
 
 impl Topology {
-    pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, cluster: Option<ClusterId>, tls: Option<Tls>) -> Self {
-        let cluster = cluster.map(|id| ClusterLabel { id, name: ClusterName::default() });
+    /// Creates the topology of a client that knows only its `seeds`, which are the peers for the seeds of `config`.
+    pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, config: &ClientConfig) -> Self {
+        let cluster = config.cluster.map(|id| ClusterLabel { id, name: ClusterName::default() });
         let random_byte = uuid::Uuid::new_v4().as_bytes()[0];
         Self {
             seeds,
-            tls,
+            tls: config.tls.clone(),
+            socket_dir: config.socket_dir.clone(),
             known: RwLock::new(KnownNodes { cluster, ..KnownNodes::default() }),
             rotations: AtomicUsize::new(random_byte.into()),
         }
@@ -188,7 +196,7 @@ impl Topology {
     }
 
     /// Records that `node` has answered a call at the address of `answered_by`, so that errors can name the node. If that
-    /// address is the first seed, the node becomes the client's local node, which is preferred for puts.
+    /// address is the first seed, the client chooses its local node again.
     pub(crate) fn set_answering_node(&self, answered_by: &ControlPeer, node: NodeId) {
         // A seed may have another address than its node advertises.
         if let Some(known) = self.known.read().nodes.get(&node) {
@@ -199,16 +207,51 @@ impl Topology {
         if !is_first_seed {
             return;
         }
-        let mut known = self.known.write();
-        // The check below takes system calls, and every lookup calls this function. It is therefore skipped while the
-        // local node stays the same.
-        if known.local_node == Some(node) {
-            return;
+        // The choice takes system calls, and every lookup calls this function. It is therefore skipped while the node at
+        // the first seed stays the same.
+        let previous = self.known.write().first_seed_node.replace(node);
+        if previous != Some(node) {
+            self.choose_local_node();
         }
-        known.local_node = Some(node);
-        let advertises_own_address =
-            known.nodes.get(&node).is_some_and(|local| is_own_address(&local.data_peer.address));
-        known.is_local_on_host = advertises_own_address || is_own_address(&answered_by.address);
+    }
+
+    /// Chooses the node that stores the client's new blocks, whatever the order of the seeds. That is a node on this host,
+    /// or on a host without one the node at the first seed. The caller repeats the call after each new list of nodes.
+    pub(crate) fn choose_local_node(&self) {
+        let own_node = self.find_node_on_host(&self.known.read());
+        let mut known = self.known.write();
+        known.is_local_on_host = own_node.is_some();
+        known.local_node = own_node.or(known.first_seed_node);
+    }
+
+    /// Returns the best node on this host: the one at the first seed if it stores blocks, or else the largest one.
+    fn find_node_on_host(&self, known: &KnownNodes) -> Option<NodeId> {
+        let first_seed = &self.seeds.first()?.address;
+        // No list that several hosts share has such an address, so the caller has chosen this node.
+        if is_loopback(first_seed) {
+            return known.first_seed_node;
+        }
+
+        let largest_bytes = known.largest_warm_bytes();
+        if let Some(seed_node) = known.first_seed_node.and_then(|id| known.nodes.get(&id))
+            && seed_node.may_be_local()
+            && !is_only_voter(&seed_node.description, largest_bytes)
+            && (is_own_address(first_seed) || self.is_on_host(seed_node))
+        {
+            return known.first_seed_node;
+        }
+
+        let candidates = known.nodes.iter().filter(|(_, node)| node.may_be_local() && self.is_on_host(node));
+        // A node that is down is kept if the host has no other, because it usually restarts.
+        let (id, _) = candidates.max_by_key(|(id, node)| (node.is_up(), node.capacity_bytes(), **id))?;
+        Some(*id)
+    }
+
+    /// Whether a node runs on this host. A client in a container has other addresses than the node of its host, but sees
+    /// that node's socket.
+    fn is_on_host(&self, node: &KnownNode) -> bool {
+        let has_socket = |dir: &PathBuf| socket_path(dir, &node.data_peer.address).exists();
+        is_own_address(&node.data_peer.address) || self.socket_dir.as_ref().is_some_and(has_socket)
     }
 
     /// Returns whether the list of nodes is due for a refresh, which the caller must then perform. A result of true
@@ -226,7 +269,7 @@ impl Topology {
     }
 
     /// Returns the gRPC services to call, in the order of the attempts: the substitute for a detached node if there is
-    /// one, the seeds, and then other nodes that are up.
+    /// one, the node of this host, the seeds, and then other nodes that are up.
     ///
     /// In a large cluster each client has its own random selection of other nodes, so that the clients of a failed seed
     /// do not all turn to the same node.
@@ -241,9 +284,10 @@ impl Topology {
             }
         }
 
-        if let Some(Failover { substitute, .. }) = &known.failover {
-            control_peers.retain(|peer| peer.address != substitute.address);
-            control_peers.insert(0, Arc::clone(substitute));
+        let substitute = known.failover.as_ref().map(|failover| &failover.substitute);
+        for preferred in known.discovered_local_peer().into_iter().chain(substitute) {
+            control_peers.retain(|peer| peer.address != preferred.address);
+            control_peers.insert(0, Arc::clone(preferred));
         }
         control_peers
     }
@@ -279,7 +323,7 @@ impl Topology {
         Some(Arc::clone(&known.up_node(node)?.data_peer))
     }
 
-    /// The node at the first seed address, once it has answered. It stores the client's new blocks.
+    /// The node that stores the client's new blocks; `None` until [`Self::choose_local_node`] has found one.
     pub(crate) fn local_node(&self) -> Option<NodeId> {
         self.known.read().local_node
     }
@@ -334,8 +378,7 @@ impl Topology {
     /// prefer different ones.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
-        let warm_nodes = known.up_nodes().filter(|node| !node.description.is_cold);
-        let largest_bytes = warm_nodes.map(KnownNode::capacity_bytes).max().unwrap_or_default();
+        let largest_bytes = known.largest_warm_bytes();
 
         let mut peers = Vec::new();
         for class in [WriteClass::Regular, WriteClass::Small] {
@@ -375,8 +418,22 @@ impl KnownNodes {
         self.nodes.values().filter(|node| node.is_up())
     }
 
+    /// The capacity of the largest node that is up and not cold.
+    fn largest_warm_bytes(&self) -> u64 {
+        let warm_nodes = self.up_nodes().filter(|node| !node.description.is_cold);
+        warm_nodes.map(KnownNode::capacity_bytes).max().unwrap_or_default()
+    }
+
     fn up_node(&self, id: NodeId) -> Option<&KnownNode> {
         self.nodes.get(&id).filter(|node| node.is_up())
+    }
+
+    /// Returns the gRPC services of the local node, if it is up and is not the node at the first seed.
+    fn discovered_local_peer(&self) -> Option<&Arc<ControlPeer>> {
+        if self.local_node == self.first_seed_node {
+            return None;
+        }
+        self.up_node(self.local_node?)?.control_peer.as_ref()
     }
 
     /// Returns the nodes that this client asks if its seeds fail: at most [`FALLBACK_NODES_MAX`] of those that are up. In
@@ -437,12 +494,13 @@ impl KnownNodes {
         if self.zone_of(node) == self.zone_of(local_node) { Distance::OwnZone } else { Distance::OtherZone }
     }
 
-    /// Whether the client runs on the host of its local node.
+    /// Whether the client runs on the host of its local node. Gets prefer that node only then, because clients on hosts
+    /// without a node often share their first seed, and must not all read from it.
     fn shares_host_with(&self, local_node: NodeId) -> bool {
         if self.is_local_on_host {
             return true;
         }
-        // A client in a container has other addresses than the node of its host.
+        // The socket of a node may appear after the last choice of the local node.
         self.nodes.get(&local_node).is_some_and(|node| node.data_peer.uses_shm())
     }
 
@@ -464,16 +522,10 @@ impl KnownNodes {
 }
 
 /// Whether `HOST:PORT` has an IP address or the name of this host. A name is not resolved, because that could block.
-///
-/// Gets prefer the node at the first seed only if it is on this host. Clients on hosts without a node often share their
-/// first seed, and must not all read from it.
-fn is_own_address(address: &str) -> bool {
+pub fn is_own_address(address: &str) -> bool {
     if let Ok(address) = address.parse::<SocketAddr>() {
-        // A socket can be bound only to an address of this host.
-        return match UdpSocket::bind((address.ip(), 0)) {
-            Ok(_) => true,
-            Err(error) => error.kind() != ErrorKind::AddrNotAvailable,
-        };
+        // A socket can send only from an address of this host. With `ip_nonlocal_bind`, only the connection checks that.
+        return UdpSocket::bind((address.ip(), 0)).is_ok_and(|socket| socket.connect(address).is_ok());
     }
 
     // Either name may have a domain, so only their first labels are compared.
@@ -481,6 +533,11 @@ fn is_own_address(address: &str) -> bool {
     let own_label = own_name.trim().split('.').next();
     let label = address.split([':', '.']).next();
     label == Some("localhost") || label == own_label
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.starts_with("localhost:")
+        || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 /// Whether a node serves blocks. A draining node still does.
@@ -491,6 +548,11 @@ pub(crate) fn is_up(node: &v1::Node) -> bool {
 impl KnownNode {
     fn is_up(&self) -> bool {
         is_up(&self.description)
+    }
+
+    /// Whether the node may store the new blocks of the clients on its host.
+    fn may_be_local(&self) -> bool {
+        !self.description.is_retired() && !self.description.is_cold
     }
 
     /// Returns how well this node suits new blocks, in a cluster whose largest node has `largest_bytes`.
@@ -537,7 +599,7 @@ mod tests {
 
     fn topology() -> Topology {
         let seed = ControlPeer::new("127.0.0.1:7400", None).map(Arc::new).expect("the address is valid");
-        let topology = Topology::new(vec![seed.clone()], None, None);
+        let topology = Topology::new(vec![seed.clone()], &ClientConfig::new([&seed.address]));
         topology.update_nodes(&[
             node(1, v1::NodeState::Up, 7400),
             node(2, v1::NodeState::Up, 7410),
@@ -558,6 +620,65 @@ mod tests {
         assert_eq!(ids(&topology.write_targets(2)), [1, 3, 2]);
         let control_peers: Vec<_> = topology.control_peers().iter().map(|r| r.address.clone()).collect();
         assert_eq!(control_peers, ["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"]);
+    }
+
+    /// A node on another host, with an address that is reserved for documentation.
+    fn remote_node(id: u64) -> v1::Node {
+        let (control_address, data_address) =
+            (format!("203.0.113.{id}:7400"), format!("203.0.113.{id}:7401"));
+        v1::Node { control_address, data_address, ..node(id, v1::NodeState::Up, 0) }
+    }
+
+    /// Returns the topology of a client whose only seed leads to node 1 of `nodes`.
+    fn topology_through(seed: &str, socket_dir: Option<PathBuf>, nodes: &[v1::Node]) -> Topology {
+        let config = ClientConfig { socket_dir, ..ClientConfig::new([seed]) };
+        let seed = ControlPeer::new(seed, None).map(Arc::new).expect("the address is valid");
+        let topology = Topology::new(vec![seed.clone()], &config);
+        topology.update_nodes(nodes);
+        topology.set_answering_node(&seed, NodeId(1));
+        topology
+    }
+
+    #[tokio::test]
+    async fn a_client_finds_the_node_of_its_host_through_any_seed() {
+        for seed in ["203.0.113.1:7400", "hearth.example:7400"] {
+            let own = node(3, v1::NodeState::Up, 7420);
+            let topology = topology_through(seed, None, &[remote_node(1), remote_node(2), own]);
+            assert_eq!(ids(&topology.write_targets(0))[0], 3);
+            assert_eq!(topology.distance(NodeId(3)), Distance::OwnHost);
+            assert_eq!(topology.control_peers()[0].address, "127.0.0.1:7420");
+
+            // The node loses its disk, and joins again with another id.
+            topology.update_nodes(&[node(3, v1::NodeState::Down, 7420), node(4, v1::NodeState::Up, 7420)]);
+            topology.choose_local_node();
+            assert_eq!(topology.local_node(), Some(NodeId(4)));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_in_a_container_finds_the_node_of_its_host_by_the_socket() {
+        let sockets = tempfile::tempdir().expect("a temporary folder");
+        let nodes = [remote_node(1), remote_node(2)];
+        let topology = topology_through("203.0.113.1:7400", Some(sockets.path().into()), &nodes);
+        assert_eq!(topology.local_node(), Some(NodeId(1)), "the host has no node");
+        assert_eq!(topology.distance(NodeId(1)), Distance::OwnZone);
+
+        std::fs::write(socket_path(sockets.path(), "203.0.113.2:7401"), "").expect("the folder is writable");
+        topology.choose_local_node();
+        assert_eq!(topology.local_node(), Some(NodeId(2)));
+    }
+
+    #[tokio::test]
+    async fn of_several_nodes_on_its_host_a_client_takes_the_largest_that_is_not_cold() {
+        let sized =
+            |id, nvme_capacity_bytes| v1::Node { nvme_capacity_bytes, ..node(id, v1::NodeState::Up, 7400) };
+        let cold = v1::Node { is_cold: true, ..sized(4, 1 << 50) };
+        let topology = topology_through(
+            "203.0.113.1:7400",
+            None,
+            &[remote_node(1), sized(2, 1 << 40), sized(3, 0), cold],
+        );
+        assert_eq!(topology.local_node(), Some(NodeId(2)));
     }
 
     #[tokio::test]

@@ -190,6 +190,7 @@ impl Discovery {
             self.topology.update_nodes(&answer.nodes);
         }
         self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
+        self.topology.choose_local_node();
         Ok(answer)
     }
 

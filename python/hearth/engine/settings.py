@@ -15,7 +15,7 @@ class EngineSettings:
     """The settings that all engines have."""
 
     addr: str | list[str]
-    """`HOST:PORT` of one or more nodes, that of the engine's own host first. The default is the variable `HEARTH_ADDR`,
+    """`HOST:PORT` of one or more nodes. The engine finds the node of its own host. The default is the variable `HEARTH_ADDR`,
     which is a comma-separated list."""
     lookup_timeout_ms: int = 100
     """How long a request may wait for the lookup of its blocks. Blocks with an unknown status are then computed."""

@@ -57,6 +57,10 @@ impl HttpEngine {
         &self.url
     }
 
+    pub(super) fn is_on_this_host(&self) -> bool {
+        hearth_client::is_own_address(self.url.to_string().trim_start_matches("http://"))
+    }
+
     /// Lets the engine tokenize a `request`, which is JSON with a `prompt` or with `messages`, and returns the tokens.
     pub(crate) async fn tokenize(&self, request: &Value) -> anyhow::Result<Vec<u32>> {
         #[derive(Deserialize)]

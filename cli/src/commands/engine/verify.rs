@@ -36,6 +36,8 @@ const CONFIG_FIX: &str = "start the engine with the flags of `hearth engine-conf
     search its log for warnings of `hearth`";
 const CLUSTER_FIX: &str =
     "check the cluster with `hearth status`; with TLS, use a certificate of a reader or an operator";
+const NO_OWN_NODE_WARNING: &str = "no node was found on the engine's host, so all its blocks cross the network; start \
+    hearthd there, and in a container mount the folder of HEARTH_SOCKET_DIR";
 
 /// A step that has failed.
 #[derive(Debug, Serialize)]
@@ -69,6 +71,8 @@ struct Verification {
     paths: Vec<String>,
     /// The value of `--resume` with which a later run proves the load.
     resume: Option<String>,
+    /// A problem that makes loads slower, but does not fail a step.
+    warning: Option<&'static str>,
     failure: Option<StepFailure>,
 }
 
@@ -87,6 +91,14 @@ pub(crate) async fn verify(
     };
 
     let mut result = Verification::default();
+    // This program finds the same node as an engine beside it. It cannot check the host of another engine, and without
+    // the sockets it cannot tell the node of its host from others.
+    if first.is_on_this_host()
+        && client.config().socket_dir.is_some()
+        && !client.diagnostics().has_node_on_host()
+    {
+        result.warning = Some(NO_OWN_NODE_WARNING);
+    }
     if let Err(failure) = run_steps(client, &args, &first, second.as_ref(), &mut result).await {
         result.failure = Some(failure);
     }
@@ -429,6 +441,9 @@ fn print_result(result: &Verification, args: &VerifyArgs) {
         }
     }
 
+    if let Some(warning) = result.warning {
+        print_step("warning", warning);
+    }
     if let Some(StepFailure { step, problem, fix }) = &result.failure {
         print_step("FAILED", &format!("step {step}: {problem}"));
         print_step("fix", fix);

@@ -399,7 +399,7 @@ mod tests {
 
     #[tokio::test]
     async fn blocks_lost_over_rdma_try_other_replicas_then_retry_once() {
-        let topology = Topology::new(Vec::new(), None, None);
+        let topology = Topology::new(Vec::new(), &crate::ClientConfig::new(["127.0.0.1:1"]));
         let listed = |node_id| v1::Node {
             node_id,
             incarnation: INCARNATION.0,

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -28,6 +29,16 @@ BATCH_BYTES = 2 * SEGMENT_BYTES
 LINK_BYTES_PER_SECOND = 60_000_000
 TIMEOUT_MS = 20_000
 CPU = torch.device("cpu")
+PUT_PROGRAM = f"""
+import sys
+import hearth
+
+keys = [bytes.fromhex(key) for key in sys.argv[2:]]
+segments = [sys.stdin.buffer.read({SEGMENT_BYTES}) for _ in keys]
+with hearth.Client([sys.argv[1]], layout=hearth.Layout("remote loads"), deadline_ms={TIMEOUT_MS}) as client:
+    assert client.put_from(keys, segments).prefix == len(keys)
+"""
+"""Stores the segments of its input on the node of its first argument. The other arguments are their keys."""
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create network namespaces")
 
@@ -79,8 +90,12 @@ def connect(node: Node) -> hearth.Client:
     return hearth.Client([node.addr], layout=hearth.Layout("remote loads"), deadline_ms=TIMEOUT_MS)
 
 
+def random_prompt(count: int) -> Prompt:
+    return Prompt([os.urandom(32) for _ in range(count)], torch.randint(1, 255, (count, SEGMENT_BYTES), dtype=torch.uint8))
+
+
 def store(node: Node, count: int = SEGMENTS) -> Prompt:
-    prompt = Prompt([os.urandom(32) for _ in range(count)], torch.randint(1, 255, (count, SEGMENT_BYTES), dtype=torch.uint8))
+    prompt = random_prompt(count)
     with connect(node) as client:
         assert client.put_from(prompt.keys, prompt.segments).prefix == count
     return prompt
@@ -116,7 +131,15 @@ class TwoHosts:
         for node in self.source, self.own:
             node.start()
             cleanup.callback(node.kill)
-        self.prompt = store(self.source)
+        self.prompt = self.store_on_source()
+
+    def store_on_source(self, count: int = SEGMENTS) -> Prompt:
+        """Stores a prompt from a process in the namespace, because a client puts blocks on the node of its own host."""
+        prompt = random_prompt(count)
+        command = ["ip", "netns", "exec", self._namespace, sys.executable, "-c", PUT_PROGRAM, self.source.addr]
+        command += [key.hex() for key in prompt.keys]
+        subprocess.run(command, input=prompt.segments.numpy().tobytes(), check=True)
+        return prompt
 
     def sent_bytes(self) -> int:
         """Returns the bytes that have passed the link, with the headers of their packets."""
@@ -171,9 +194,9 @@ def test_a_byte_enters_a_host_once(start_hosts):
     hosts, ranks = start_hosts(RANKS, host_capacity="384MiB", nvme_capacity="384MiB")
     for _ in range(5):
         store(hosts.own)
-    single_ratio, single_seconds = measure_load(hosts, ranks[:1], store(hosts.source), is_shared=False)
+    single_ratio, single_seconds = measure_load(hosts, ranks[:1], hosts.store_on_source(), is_shared=False)
     shared_ratio, shared_seconds = measure_load(hosts, ranks, hosts.prompt, is_shared=True)
-    direct_ratio, _ = measure_load(hosts, ranks, store(hosts.source, 4), is_shared=False)
+    direct_ratio, _ = measure_load(hosts, ranks, hosts.store_on_source(4), is_shared=False)
 
     print(f"bytes: one rank {single_ratio:.2f}, all ranks {shared_ratio:.2f}, without the own node {direct_ratio:.2f}")
     print(f"seconds: one rank {single_seconds:.2f}, all ranks {shared_seconds:.2f}")
@@ -219,7 +242,7 @@ def test_a_load_bypasses_a_frozen_own_node_before_computing_would_be_faster(star
     hosts, (rank,) = start_hosts(1)
     # The load has less than half a second, which a busy machine can exceed.
     for _ in range(5):
-        prompt = store(hosts.source, 1)
+        prompt = hosts.store_on_source(1)
         wait_until_listed(prompt, [rank])
         engine_step = rank.locate(hosts.own, prompt, compute_seconds=1.9)
         hosts.own.pause()
@@ -236,7 +259,7 @@ def test_a_load_bypasses_a_frozen_own_node_before_computing_would_be_faster(star
 @pytest.mark.parametrize("change", ["moved", "evicted"])
 def test_blocks_may_leave_their_node_after_the_lookup(start_hosts, change: str, *, is_shared: bool):
     hosts, (rank,) = start_hosts(1)
-    prompt = store(hosts.source, 8)
+    prompt = hosts.store_on_source(8)
     wait_until_listed(prompt, [rank])
     engine_step = rank.locate(hosts.own, prompt, is_shared=is_shared)
     with connect(hosts.own) as client:
