@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::database::{Database, Identity};
 use super::log_store::LogStore;
+use super::sync_witness::WITNESS_FILE;
 use crate::raft::group::Group;
 use crate::raft::types::{Entry, TypeConfig, Vote};
 
@@ -74,6 +75,11 @@ fn files(dir: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     found
 }
 
+fn cut_end(file: &Path, cut_bytes: u64) {
+    let file = std::fs::File::options().write(true).open(file).unwrap();
+    file.set_len(file.metadata().unwrap().len() - cut_bytes).unwrap();
+}
+
 fn is_log_file(name: &str) -> bool {
     name.ends_with(".log") || name.starts_with("MANIFEST-")
 }
@@ -125,17 +131,57 @@ async fn a_flipped_bit_in_a_table_file_is_refused_or_harmless() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_torn_last_write_is_dropped() {
     let dir = crashed_folder(false).await;
-    let (vote, mut entries) = read_back(copy(dir.path()).path()).await.unwrap();
-    let log = files(dir.path(), |name| name.ends_with(".log")).pop().unwrap();
-    let size = std::fs::metadata(&log).unwrap().len();
+    let stored = read_back(copy(dir.path()).path()).await.unwrap();
+    let database = Arc::new(Database::open(dir.path(), IDENTITY).unwrap());
+    let log = LogStore::new(GROUP, database.clone(), Group::start_wal_sync(&database).unwrap());
+    let mut batch = database.log_batch();
+    log.put_entries(&mut batch, &[18, 19].map(|index| blank_ent::<TypeConfig>(8, 1, index))).unwrap();
+    database.write_unsynced(batch).unwrap();
+    assert_eq!(read_back(copy(dir.path()).path()).await.unwrap().1.len(), stored.1.len() + 2);
+
+    let file = files(dir.path(), |name| name.ends_with(".log")).pop().unwrap();
     // The last write contained two entries. Either both are read back or none.
-    entries.truncate(entries.len() - 2);
     for cut in 1..60 {
         let image = copy(dir.path());
-        let log = image.path().join(log.strip_prefix(dir.path()).unwrap());
-        std::fs::File::options().write(true).open(&log).unwrap().set_len(size - cut).unwrap();
-        let read = read_back(image.path()).await.unwrap();
-        assert_eq!(read, (vote, entries.clone()), "{cut} bytes were cut off");
+        cut_end(&image.path().join(file.strip_prefix(dir.path()).unwrap()), cut);
+        assert_eq!(read_back(image.path()).await.unwrap(), stored, "{cut} bytes were cut off");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_file_that_is_missing_or_has_lost_synced_records_is_refused() {
+    for flushed in [false, true] {
+        let dir = crashed_folder(flushed).await;
+        for file in files(dir.path(), |name| name.ends_with(".log")) {
+            let size = std::fs::metadata(&file).unwrap().len();
+            for cut in [None, Some(size), Some(size / 2), Some(1)] {
+                let image = copy(dir.path());
+                let damaged = image.path().join(file.strip_prefix(dir.path()).unwrap());
+                match cut {
+                    Some(cut) => cut_end(&damaged, cut),
+                    None => std::fs::remove_file(&damaged).unwrap(),
+                }
+                let read = read_back(image.path()).await;
+                assert!(
+                    read.as_ref().is_err_and(|error| error.contains("damaged")),
+                    "{file:?}, {cut:?}: {read:?}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_witness_that_a_power_failure_has_left_old_or_torn_is_harmless() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = log_store(dir.path()).unwrap();
+    let old = std::fs::read(dir.path().join(WITNESS_FILE)).unwrap();
+    write_log(&mut log, 1..3).await;
+    let stored = read_back(copy(dir.path()).path()).await.unwrap();
+    for content in [&old[..], &[], &[0; 12], &[0xff; 12]] {
+        let image = copy(dir.path());
+        std::fs::write(image.path().join(WITNESS_FILE), content).unwrap();
+        assert_eq!(read_back(image.path()).await.unwrap(), stored);
     }
 }
 
@@ -168,6 +214,7 @@ async fn rocksdb_mistakes_a_damaged_length_for_a_torn_write() {
     let mut options = Options::default();
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     drop(DB::open_cf(&options, dir.path().join("rocksdb"), ["log", "vote"]).unwrap());
+    std::fs::remove_file(dir.path().join(WITNESS_FILE)).unwrap();
     let without_check = read_back(dir.path()).await;
     assert!(without_check.is_ok_and(|(vote, _)| vote < stored.0), "the vote was not lost");
 }

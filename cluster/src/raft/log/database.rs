@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use hearth_proto::{ClusterEpoch, ClusterId, GroupId, NodeId};
 use hearth_rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Options, WriteOptions};
 
+use super::sync_witness::{SyncWitness, WitnessError};
 use super::wal_check::{self, WalCheckError};
 
 /// The on-disk format that this build writes and reads.
@@ -53,6 +54,8 @@ pub(crate) enum OpenError {
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(super) backend: LogBackend,
+    /// `None` on a simulated disk.
+    witness: Option<SyncWitness>,
     snapshots: PathBuf,
 }
 
@@ -74,7 +77,7 @@ impl Database {
         std::fs::create_dir_all(&snapshots).map_err(OpenError::Io)?;
         #[cfg(feature = "sim")]
         if let Some(disk) = crate::environment::sim_hooks::disk_of(dir) {
-            return Ok(Self { backend: LogBackend::Simulated(disk), snapshots });
+            return Ok(Self { backend: LogBackend::Simulated(disk), witness: None, snapshots });
         }
 
         let path = dir.join("rocksdb");
@@ -92,9 +95,16 @@ impl Database {
 
         let families = ["default", "log", "vote"].map(column_family_descriptor);
         let db = DB::open_cf_descriptors(&database_options(), path, families).map_err(open_error)?;
-        let database = Self { backend: LogBackend::Rocks(db), snapshots };
+        let mut database = Self { backend: LogBackend::Rocks(db), witness: None, snapshots };
         database.check_identity(identity)?;
+        database.witness = Some(SyncWitness::open(dir, database.db()).map_err(witness_error)?);
         Ok(database)
+    }
+
+    /// Makes all earlier writes durable. Blocks the thread.
+    pub(super) fn sync_log(&self) -> Result<(), WitnessError> {
+        let witness = self.witness.as_ref().expect("a simulated disk has its own sync");
+        witness.sync(self.db())
     }
 
     /// Checks that the database belongs to `expected`. A new database gets that identity.
@@ -180,6 +190,8 @@ fn database_options() -> Options {
     // A torn last record was never acknowledged and may be dropped. `wal_check` first refuses damage that looks like a
     // torn record, because acknowledged votes and entries may follow it (INV-ACK).
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    // `SyncWitness` detects the loss of the newest log file, and this the loss of an older one.
+    options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     // This limits RocksDB's old diagnostic logs, not the write-ahead log.
     options.set_keep_log_file_num(4);
@@ -253,6 +265,14 @@ pub(super) fn io_error(error: hearth_rocksdb::Error) -> io::Error {
     match error.kind() {
         hearth_rocksdb::ErrorKind::Corruption => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => io::Error::other(error),
+    }
+}
+
+fn witness_error(error: WitnessError) -> OpenError {
+    match error {
+        WitnessError::LostWrites { .. } => OpenError::Damaged(error.to_string()),
+        WitnessError::Database(error) => open_error(error),
+        WitnessError::Io(error) => OpenError::Io(error),
     }
 }
 

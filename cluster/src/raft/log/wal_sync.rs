@@ -100,12 +100,11 @@ fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
         }
 
         // A failed sync may have dropped the dirty pages, so a later success proves nothing (INV-EIO).
-        if failure.is_none() {
-            let syncs_to_disk = true;
-            if let Err(error) = database.db().flush_wal(syncs_to_disk) {
-                tracing::error!(%error, "the metadata log cannot be synced; this node stops writing it");
-                failure = Some(error.into_string());
-            }
+        if failure.is_none()
+            && let Err(error) = database.sync_log()
+        {
+            tracing::error!(%error, "the metadata log cannot be synced; this node stops writing it");
+            failure = Some(error.to_string());
         }
 
         for waiter in batch.drain(..) {
