@@ -31,7 +31,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "No node of the cluster is ready, usually for lack of a leader. New blocks are not shared between nodes."
+          summary: "No node of the cluster is ready, usually for lack of a leader. New blocks are not shared between nodes. If most voters are lost for good, run hearth recover."
           runbook_url: docs/operations/troubleshooting.md#hearthnonodeready
       - alert: HearthIdentityConflict
         expr: max by (job, code) (hearth_finding{code=~"two_clusters|foreign_seed|duplicate_name"}) == 1

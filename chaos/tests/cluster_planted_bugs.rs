@@ -23,10 +23,18 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("CallNotMarked", 10),
     ("CausesDropped", 2),
 ];
+/// The bugs that only the history of an autoscaler's day shows.
+const AUTOSCALER_BUGS: &[&str] =
+    &["AbsentVoterKept", "SpareLearnerMissing", "StopNotAnnounced", "ExpiredHostRefused"];
 
 fn find_violation(bug: impl Debug) -> Option<String> {
     let program = Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"));
     let name = format!("{bug:?}");
+    if AUTOSCALER_BUGS.contains(&name.as_str()) {
+        let history =
+            run_seed(program, 0, &["--autoscaler", "--planted-bug", &name]).expect("the simulation runs");
+        return history.violation;
+    }
     let known = KNOWN_SEEDS.iter().filter(|(of, _)| *of == name).map(|(_, seed)| *seed);
     known.chain(0..SEEDS).find_map(|seed| {
         let history = run_seed(program, seed, &["--planted-bug", &name]).expect("the simulation runs");

@@ -55,3 +55,12 @@ fn a_seed_determines_the_history() {
         assert_eq!(first, report(), "seed {seed}");
     }
 }
+
+#[test]
+#[ignore = "is run by `make sim`"]
+fn a_cluster_serves_while_all_its_hosts_are_replaced() {
+    for seed in seeds(1, 2) {
+        let history = run_seed(program(), seed, &["--autoscaler"]).expect("the simulation starts");
+        assert_eq!(history.violation, None, "hearth-chaos-cluster --autoscaler --seed {seed} --verbose");
+    }
+}

@@ -556,6 +556,11 @@ pub enum MemberError {
          --data-dir and --join"
     )]
     Removed { node: NodeId },
+    /// The cluster has removed the node because it was down for long. It may join as a new node.
+    #[error(
+        "node {node} was removed from the cluster, because it was down for longer than --remove-down-after-s"
+    )]
+    Expired { node: NodeId },
     /// The data folder is older than the last registration of this node: it was restored, or another process uses a copy
     /// of it. The folder lacks votes and entries that the node has acknowledged, so the node must not vote with it. It
     /// may join as a new node (INV-MEMBER).
@@ -583,6 +588,16 @@ pub enum MemberError {
         /// Why it stopped.
         detail: String,
     },
+}
+
+impl MemberError {
+    /// Whether the identity of the node has ended, but its host may join the cluster again with a new one.
+    pub fn allows_new_identity(&self) -> bool {
+        matches!(
+            self,
+            Self::Expired { .. } | Self::OldFolder { .. } | Self::LeftBehind { .. } | Self::Damaged { .. }
+        )
+    }
 }
 
 impl Classified for MemberError {

@@ -74,6 +74,11 @@ impl v1::Node {
     pub fn is_retired(&self) -> bool {
         self.state() == v1::NodeState::Removed || self.is_replaced
     }
+
+    /// Whether the node should be running, so that its silence is a fault. It is neither retired nor stopped in order.
+    pub fn is_expected(&self) -> bool {
+        !self.is_retired() && !self.is_stopped
+    }
 }
 
 impl v1::Purge {

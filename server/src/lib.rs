@@ -26,7 +26,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let config = Config::from_arguments(std::env::args_os())?;
 //! let stop = CancellationToken::new();
-//! Node::start(config, stop).await?.run_until_stopped().await?;
+//! Node::start(config).await?.run_until_stopped(&stop).await?;
 //! # Ok(())
 //! # }
 //! ```

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hearth_cluster::{Cluster, ClusterConfig, Freshness, JoinRequest, NodeAddresses, request_join};
-use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
+use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, REPLACE_DOWN_AFTER_MS};
 use hearth_proto::{BlockKey, ClusterEpoch, ClusterId, DirectoryGroups, NamespaceId, NodeId};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -252,7 +252,7 @@ async fn start_member(
         storage_only: false,
         election_timeout_ms: RAFT_ELECTION_MS_MAX,
         directory_memory_bytes: u64::MAX,
-        voter_lost_after_ms: VOTER_LOST_AFTER_MS,
+        replace_down_after_ms: REPLACE_DOWN_AFTER_MS,
         remove_down_after_ms: u64::MAX,
         boot_id: rand::rng().random(),
         start_count: 0,

@@ -3,6 +3,7 @@
 //! `hearth-chaos cluster` runs many histories. Each has its own process, because the simulation replaces the clock and
 //! the random numbers of the whole process.
 
+mod autoscaler;
 mod exchange;
 mod faults;
 mod formation;
@@ -17,6 +18,8 @@ use std::process::ExitCode;
 use clap::Parser;
 use hearth_client::planted_bugs::PlantedBug as ClientBug;
 use hearth_cluster::planted_bugs::PlantedBug;
+
+use crate::run::HistoryKind;
 
 /// Exit status after a violated invariant or a panic.
 const VIOLATION_STATUS: u8 = 5;
@@ -34,6 +37,9 @@ struct Arguments {
     /// Virtual milliseconds with faults. The time for recovery comes on top.
     #[arg(long, default_value_t = 12_000)]
     faults_ms: u64,
+    /// Replaces every host of a cluster one after the other, instead of the history that the seed selects.
+    #[arg(long)]
+    autoscaler: bool,
     /// Name of a planted bug to switch on.
     #[arg(long)]
     planted_bug: Option<String>,
@@ -59,8 +65,9 @@ fn main() -> ExitCode {
     }
 
     // The history runs on a new thread, because this thread may have drawn random numbers that do not depend on the seed.
-    let history =
-        std::thread::spawn(move || run::run(arguments.seed, arguments.faults_ms, arguments.verbose));
+    let Arguments { seed, faults_ms, verbose, .. } = arguments;
+    let kind = if arguments.autoscaler { HistoryKind::Autoscaler } else { HistoryKind::of_seed(seed) };
+    let history = std::thread::spawn(move || run::run(kind, seed, faults_ms, verbose));
     let Ok(outcome) = history.join() else { return ExitCode::from(VIOLATION_STATUS) };
 
     println!("{}", outcome.to_json());

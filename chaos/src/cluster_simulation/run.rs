@@ -7,6 +7,7 @@ use mad_turmoil::time::SimClocksGuard;
 use rand_010::SeedableRng;
 use turmoil::Sim;
 
+use crate::autoscaler::{self, AutoscalerDay};
 use crate::faults::{FaultCounts, Faults};
 use crate::invariants::InvariantChecks;
 use crate::workload::{Clients, WorkloadCounts};
@@ -34,13 +35,26 @@ const SIMULATION_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// What happens in a history.
 #[derive(Clone, Copy)]
-enum HistoryKind {
+pub(crate) enum HistoryKind {
     /// One cluster under load and faults.
     Workload,
     /// A cluster with an irregular shape forms, and loses the disks of its seeds. See [`formation`].
     Formation,
     /// Two clusters exchange hosts, names and addresses. See [`exchange`].
     Exchange,
+    /// Every host of a cluster is replaced under load. See [`autoscaler`].
+    Autoscaler,
+}
+
+impl HistoryKind {
+    /// Of eight seeds, one has a history of [`formation`] and one of [`exchange`]. The others run a workload.
+    pub(crate) fn of_seed(seed: u64) -> Self {
+        match seed % 8 {
+            2 => Self::Exchange,
+            6 => Self::Formation,
+            _ => Self::Workload,
+        }
+    }
 }
 
 /// The result of a history, printed as JSON.
@@ -67,17 +81,12 @@ impl Outcome {
     }
 }
 
-/// Runs the history of a seed, and returns its counts and its violation, if any. Of eight seeds, one has a history of
-/// [`formation`] and one of [`exchange`]. The others run a workload, with faults for `faults_ms`. A process can call this
-/// only once, because it has one `World`.
-pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
+/// Runs the history of a seed, and returns its counts and its violation, if any. A workload has faults for `faults_ms`.
+/// A process can call this only once, because it has one `World`.
+pub(crate) fn run(kind: HistoryKind, seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let kind = match seed % 8 {
-        2 => HistoryKind::Exchange,
-        6 => HistoryKind::Formation,
-        _ => HistoryKind::Workload,
-    };
     let plans = match kind {
+        HistoryKind::Autoscaler => autoscaler::draw_plans(&mut rng),
         HistoryKind::Exchange => exchange::draw_plans(&mut rng),
         HistoryKind::Formation => formation::draw_plans(seed, &mut rng),
         HistoryKind::Workload => draw_plans(seed, &mut rng),
@@ -102,14 +111,15 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
 
     let mut faults = Faults::new(seed, FOUNDING_MS);
     let mut checks = InvariantChecks::new(clients.clone());
+    if matches!(kind, HistoryKind::Workload | HistoryKind::Autoscaler) {
+        let clients = clients.clone();
+        sim.host("clients", move || clients.clone().run());
+    }
     let result = match kind {
+        HistoryKind::Autoscaler => AutoscalerDay::new(&mut sim, world, &mut checks, &clients).run(seed),
         HistoryKind::Exchange => exchange::run(&mut sim, world),
         HistoryKind::Formation => formation::run(&mut sim, world),
-        HistoryKind::Workload => {
-            let clients = clients.clone();
-            sim.host("clients", move || clients.clone().run());
-            run_workload(&mut sim, world, &mut faults, &mut checks, faults_ms)
-        }
+        HistoryKind::Workload => run_workload(&mut sim, world, &mut faults, &mut checks, faults_ms),
     };
     let violation = result.err();
     if let Some(violation) = &violation {

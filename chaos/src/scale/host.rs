@@ -12,7 +12,7 @@ use hearth_cluster::sim::{Hooks, SimDisk};
 use hearth_cluster::{
     BlockSource, Cluster, ClusterConfig, DeltaStatus, JoinRequest, NodeAddresses, grpc_server, request_join,
 };
-use hearth_proto::limits::VOTER_LOST_AFTER_MS;
+use hearth_proto::limits::REPLACE_DOWN_AFTER_MS;
 use hearth_proto::{
     BlockDelta, BlockId, BlockKey, ClusterEpoch, ClusterId, DirectoryGroups, NamespaceId, NodeId, Tier,
 };
@@ -293,7 +293,7 @@ impl Host {
             storage_only: self.is_storage_only(),
             election_timeout_ms: options.election_timeout_ms,
             directory_memory_bytes: u64::MAX,
-            voter_lost_after_ms: VOTER_LOST_AFTER_MS,
+            replace_down_after_ms: REPLACE_DOWN_AFTER_MS,
             remove_down_after_ms: u64::MAX,
             boot_id: boot_id.to_le_bytes(),
             start_count,

@@ -155,8 +155,8 @@ pub(crate) enum Command {
     EngineConfig(EngineCommand),
     /// Proves that an engine stores a new prompt, and that an engine without it loads it and answers the same.
     Verify(VerifyArgs),
-    /// Continues a cluster with one directory node after the majority of its voters was lost for good. Run it on that
-    /// node while its hearthd is stopped.
+    /// Continues a cluster with one node after the majority of its voters was lost for good. Run it on a directory node,
+    /// or on any node if none is left, while its hearthd is stopped.
     Recover(RecoverArgs),
     /// Completes the upgrade of a cluster.
     #[command(subcommand)]

@@ -21,8 +21,9 @@ pub(super) fn group_statuses(node: &NodeParts) -> Vec<v1::GroupStatus> {
             status.stopped = reason.to_string();
         }
 
-        // On the wire, zero stands for no leader.
-        status.leader = node.leaders.leader(group).map_or(0, |leader| leader.0);
+        // Raft keeps naming a leader that is gone, so only a confirmed one counts. On the wire, zero stands for none.
+        let leader = if node.leaders.has_leader(group) { node.leaders.leader(group) } else { None };
+        status.leader = leader.map_or(0, |leader| leader.0);
         let is_directory_group = group != GroupId::CONTROL;
         status.is_full = is_directory_group && !is_storage_node && node.groups.is_directory_full();
         statuses.push(status);

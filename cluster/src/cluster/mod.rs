@@ -4,6 +4,7 @@
 
 mod bootstrap;
 mod group_status;
+mod handover;
 mod member;
 mod readiness;
 mod router_choice;
@@ -115,6 +116,13 @@ impl Cluster {
             group.write_snapshot().await?;
         }
         Ok(())
+    }
+
+    /// Announces that this process is about to end, and waits until other nodes have taken its leaderships and votes, at
+    /// most until `deadline`. The call does not wait if no node could take them. [`Self::run_member`] must keep running
+    /// meanwhile.
+    pub async fn hand_over(&self, deadline: Instant) {
+        handover::hand_over(&self.0.node, &self.0.registration, deadline).await;
     }
 
     /// Stops the groups, and ends the streams that peers hold open to them. Acknowledged data is on disk. The database
@@ -772,7 +780,7 @@ impl Cluster {
         force: bool,
         deadline: Instant,
     ) -> Result<bool, OperateError> {
-        let remove = v1::RemoveNode { node_id: node.0, force };
+        let remove = v1::RemoveNode { node_id: node.0, force, is_expired: false };
         self.0.node.proposer.operate(Body::RemoveNode(remove), deadline).await
     }
 

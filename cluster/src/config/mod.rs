@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_proto::limits::{
-    NODE_DOWN_AFTER_MS, PROPOSE_ATTEMPT_MS, RAFT_ELECTION_MS_MAX, RAFT_HEARTBEAT_MS, VOTER_LOST_AFTER_MS,
+    NODE_DOWN_AFTER_MS, PROPOSE_ATTEMPT_MS, RAFT_ELECTION_MS_MAX, RAFT_HEARTBEAT_MS, REPLACE_DOWN_AFTER_MS,
 };
 use hearth_proto::{ClusterEpoch, ClusterId, ClusterLabel, ClusterName, DirectoryGroups, NodeId};
 use hearth_tls::Tls;
@@ -112,8 +112,8 @@ pub struct ClusterConfig {
     pub election_timeout_ms: u64,
     /// Memory for this node's copy of the directory. Beyond it, the groups that this node leads list no new blocks.
     pub directory_memory_bytes: u64,
-    /// How long a voter may be down before another node votes in its place.
-    pub voter_lost_after_ms: u64,
+    /// How long a directory node may be down before another node replaces it.
+    pub replace_down_after_ms: u64,
     /// How long a node may be down before the cluster removes it.
     pub remove_down_after_ms: u64,
     /// Random bytes that distinguish this process from another one with the same folder.
@@ -159,7 +159,7 @@ pub(crate) struct Tuning {
     /// Interval at which a leader checks its members.
     pub(crate) leader_tick_ms: u64,
     pub(crate) node_down_after_ms: u64,
-    pub(crate) voter_lost_after_ms: u64,
+    pub(crate) replace_down_after_ms: u64,
     pub(crate) remove_down_after_ms: u64,
     /// Interval at which the states of a group's members are compared.
     pub(crate) state_check_ms: u64,
@@ -174,7 +174,7 @@ impl Tuning {
             election_ms: config.scale_ms(RAFT_ELECTION_MS_MIN)..config.election_timeout_ms,
             raft_heartbeat_ms: config.scale_ms(RAFT_HEARTBEAT_MS),
             node_down_after_ms: config.scale_ms(NODE_DOWN_AFTER_MS),
-            voter_lost_after_ms: config.voter_lost_after_ms,
+            replace_down_after_ms: config.replace_down_after_ms,
             remove_down_after_ms: config.remove_down_after_ms,
             ..Self::default()
         }
@@ -201,7 +201,7 @@ impl Default for Tuning {
             snapshot_keep_entries: SNAPSHOT_KEEP_ENTRIES,
             leader_tick_ms: HEARTBEAT_MS,
             node_down_after_ms: NODE_DOWN_AFTER_MS,
-            voter_lost_after_ms: VOTER_LOST_AFTER_MS,
+            replace_down_after_ms: REPLACE_DOWN_AFTER_MS,
             remove_down_after_ms: u64::MAX,
             state_check_ms: STATE_CHECK_MS,
             command_version: command::newest_version(),

@@ -73,6 +73,14 @@ hearth_proto::planted_bugs! {
     OlderClusterIgnored,
     /// An older cluster stops a newer one that has another name.
     StrangerTakesPrecedence,
+    /// A voter that is stopping or down keeps its vote for a minute.
+    AbsentVoterKept,
+    /// A group whose learners are all absent adds no further one for a minute.
+    SpareLearnerMissing,
+    /// A node that stops in order does not announce that.
+    StopNotAnnounced,
+    /// A host that the cluster has removed by itself cannot join again.
+    ExpiredHostRefused,
     /// A new node joins any cluster that answers at one of its seeds.
     StrangerJoined,
 }

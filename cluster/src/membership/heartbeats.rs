@@ -91,7 +91,7 @@ impl HeartbeatReceiver {
             if has_vote {
                 return Err(register_again);
             }
-            return Err(HeartbeatReply::Removed(v1::NodeRemoved {}));
+            return Err(HeartbeatReply::Removed(v1::NodeRemoved { is_expired: record.is_expired }));
         }
 
         let is_other_process = record.boot_id != heartbeat.boot_id;

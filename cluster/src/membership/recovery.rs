@@ -161,7 +161,7 @@ impl Survivor {
     /// serves again once the operator starts the node.
     ///
     /// # Errors
-    /// [`RecoverError::Metadata`] if the disk fails. Nothing has changed then.
+    /// [`RecoverError::Metadata`] if the disk fails. The call may then be repeated.
     pub fn recover(self) -> Result<(), RecoverError> {
         // By the former epochs, the recovered cluster recognises the nodes that it has left behind.
         let mut former_epochs = self.groups.with_control(|control| match control.cluster_record() {

@@ -2,12 +2,13 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{GroupId, Incarnation, v1};
+use hearth_proto::{GroupId, Incarnation, planted_bug, v1};
 use tokio::sync::watch;
 use v1::RefusalReason;
 use v1::send_heartbeat_response::Result as HeartbeatReply;
@@ -43,6 +44,8 @@ pub(crate) struct Registration {
     receiver: Arc<HeartbeatReceiver>,
     /// The incarnation under which this process is registered.
     registered: watch::Sender<Option<Incarnation>>,
+    /// Whether this process has begun to end in order.
+    is_stopping: AtomicBool,
     /// The name of this node while it lacks file descriptors. It accepts no connection then, so only its heartbeats can
     /// report that.
     own_exhaustion: RecentMember,
@@ -68,6 +71,7 @@ impl Registration {
             other_clusters,
             receiver,
             registered: watch::Sender::new(None),
+            is_stopping: AtomicBool::new(false),
             own_exhaustion: RecentMember::default(),
             confirmed_exhaustion: RecentMember::default(),
         }
@@ -86,6 +90,17 @@ impl Registration {
     /// Records that this process is no longer registered.
     pub(crate) fn clear(&self) {
         self.registered.send_replace(None);
+    }
+
+    /// Records in the control state that this process is about to end, and returns whether the cluster has confirmed that
+    /// by `deadline`. A process that is not registered announces nothing.
+    pub(crate) async fn announce_stop(&self, deadline: Instant) -> bool {
+        if self.incarnation().is_none() {
+            return false;
+        }
+        self.is_stopping.store(true, Ordering::Relaxed);
+        let proposal = self.proposer.propose(GroupId::CONTROL, self.registration_command(), deadline);
+        matches!(proposal.await, Ok((_, Kind::Registered(_))))
     }
 
     /// Records that this node has no file descriptors for new connections. For some seconds its heartbeats report that to
@@ -122,7 +137,7 @@ impl Registration {
 
             match self.send_heartbeats(incarnation).await {
                 HeartbeatEnd::Superseded(newer) => return MemberError::Superseded { node, newer },
-                HeartbeatEnd::Removed => return MemberError::Removed { node },
+                HeartbeatEnd::Removed(removed) => return self.removal_error(removed),
                 HeartbeatEnd::Outdated => outdated_incarnation = Some(incarnation),
                 HeartbeatEnd::Down => {
                     tracing::warn!(%node, %incarnation, "was declared down, registers again");
@@ -196,6 +211,7 @@ impl Registration {
             host_capacity_bytes: config.host_capacity_bytes,
             nvme_capacity_bytes: config.nvme_capacity_bytes,
             is_cold: config.is_cold,
+            is_stopping: self.is_stopping.load(Ordering::Relaxed),
             zone: config.zone.clone(),
             command_version: self.tuning.command_version,
             storage_only: config.storage_only,
@@ -221,8 +237,8 @@ impl Registration {
                     return Err(MemberError::Refused { node, detail });
                 }
                 Err(ProposeError::Refused { reason: RefusalReason::NodeRemoved, .. }) => {
-                    self.await_release().await;
-                    return Err(MemberError::Removed { node });
+                    let removed = self.await_release().await;
+                    return Err(self.removal_error(removed));
                 }
                 Err(ProposeError::Refused { reason: RefusalReason::OldFolder, .. }) => {
                     return Err(MemberError::OldFolder { node });
@@ -249,7 +265,7 @@ impl Registration {
                     return HeartbeatEnd::Superseded(Incarnation(superseded.incarnation));
                 }
                 Some(HeartbeatReply::RegisterAgain(_)) => return HeartbeatEnd::Down,
-                Some(HeartbeatReply::Removed(_)) => return HeartbeatEnd::Removed,
+                Some(HeartbeatReply::Removed(removed)) => return HeartbeatEnd::Removed(removed),
                 Some(HeartbeatReply::Ack(ack)) => {
                     self.other_clusters.record_confirmed(&ack.preceding_member);
                     self.confirmed_exhaustion.set(&ack.exhausted_node);
@@ -277,6 +293,7 @@ impl Registration {
             || record.nvme_capacity_bytes != config.nvme_capacity_bytes
             || record.zone != config.zone
             || record.is_cold != config.is_cold
+            || record.is_stopping != self.is_stopping.load(Ordering::Relaxed)
             || record.storage_only != config.storage_only
             || record.command_version != self.tuning.command_version
             || record.start_count < self.introductions.start_count();
@@ -285,7 +302,7 @@ impl Registration {
 
     /// Keeps a removed node running until the leader answers a heartbeat with `Removed`, which it does once the node
     /// votes in no group. The groups may need the node's vote to remove it.
-    async fn await_release(&self) {
+    async fn await_release(&self) -> v1::NodeRemoved {
         self.clear();
         tracing::warn!(node = %self.config.node_id, "was removed; waiting until no group needs its vote");
         let mut interval = heartbeat_interval();
@@ -294,10 +311,17 @@ impl Registration {
         loop {
             interval.tick().await;
             let reply = self.send_heartbeat(&heartbeat, &mut member_position).await;
-            if let Some(HeartbeatReply::Removed(_)) = reply {
-                return;
+            if let Some(HeartbeatReply::Removed(removed)) = reply {
+                return removed;
             }
         }
+    }
+
+    /// Returns the error with which this node ends after its removal. Only an operator's removal is final for the host.
+    fn removal_error(&self, removed: v1::NodeRemoved) -> MemberError {
+        let node = self.config.node_id;
+        planted_bug!(ExpiredHostRefused => return MemberError::Removed { node });
+        if removed.is_expired { MemberError::Expired { node } } else { MemberError::Removed { node } }
     }
 
     /// Builds a heartbeat. It also carries what the leader passes on to all nodes: a member of another cluster that takes
@@ -386,7 +410,7 @@ enum HeartbeatEnd {
     /// Another process with this identity has registered, with this incarnation.
     Superseded(Incarnation),
     /// The node was removed, and no group needs its vote any more.
-    Removed,
+    Removed(v1::NodeRemoved),
 }
 
 /// Returns the timer for heartbeats. After a delay it does not catch up on missed ticks, so heartbeats never come in a

@@ -190,6 +190,7 @@ impl Deref for ControlView<'_> {
 }
 
 fn describe_node(node: &v1::NodeRecord, members: &Members) -> v1::Node {
+    let is_voter = members.voters.contains(&NodeId(node.node_id));
     v1::Node {
         node_id: node.node_id,
         name: node.name.clone(),
@@ -197,7 +198,7 @@ fn describe_node(node: &v1::NodeRecord, members: &Members) -> v1::Node {
         state: node.state,
         control_address: node.control_address.clone(),
         data_address: node.data_address.clone(),
-        voter: members.voters.contains(&NodeId(node.node_id)),
+        voter: is_voter,
         directory: members.contains(NodeId(node.node_id)),
         storage_only: node.storage_only,
         host_capacity_bytes: node.host_capacity_bytes,
@@ -207,5 +208,6 @@ fn describe_node(node: &v1::NodeRecord, members: &Members) -> v1::Node {
         command_version: node.command_version,
         rdma_address: node.rdma_address.clone(),
         is_replaced: node.is_replaced,
+        is_stopped: node.state() == v1::NodeState::Down && node.is_stopping && !is_voter,
     }
 }

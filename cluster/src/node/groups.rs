@@ -179,12 +179,12 @@ impl LocalGroups {
         self.control()?.own_staleness()
     }
 
-    /// Term and index of the last entry of the control group in this node's folder; zeros if it has none.
+    /// Term and index of the last entry of the control group that this node has; zeros if it has none.
     pub(crate) async fn last_control_entry(&self) -> LogPosition {
         match self.control() {
             Some(group) => group.last_entry().await,
-            // A former directory node still has its log.
-            None => self.control.loaded().last_applied(),
+            // A storage node has the relayed state, and a former directory node also its log.
+            None => self.control.copies().last_applied(),
         }
     }
 

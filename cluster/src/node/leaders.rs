@@ -157,7 +157,7 @@ impl Leaders {
     }
 
     /// Records the directory nodes that other nodes have named in the last round of introductions, up to
-    /// `INTRODUCED_NODES_MAX`. A storage node that knows no leader tries them too, because its control state may be
+    /// `INTRODUCED_NODES_MAX`. A node that knows no leader tries them too, because its control state may be
     /// outdated.
     pub(crate) fn set_named_members(&self, named: impl IntoIterator<Item = NodeId>) {
         let mut members = BTreeSet::new();
@@ -170,7 +170,7 @@ impl Leaders {
     }
 
     /// Returns the nodes that this node can ask as directory nodes, without itself. These are the members of the control
-    /// group. A node that is no member and knows no leader adds the nodes from introductions, because its control state
+    /// group. A node that knows no leader adds the nodes from introductions, because its control state
     /// may be empty or outdated.
     pub(crate) fn other_directory_nodes(&self) -> BTreeSet<NodeId> {
         let own_id = self.control.node_id();
@@ -184,8 +184,10 @@ impl Leaders {
         }
 
         // All directory nodes may have been replaced while this node was offline.
-        if !self.has_leader(GroupId::CONTROL) && !nodes.contains(&own_id) {
-            nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
+        if !self.has_leader(GroupId::CONTROL) {
+            if !nodes.contains(&own_id) {
+                nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
+            }
             nodes.extend(&*self.named_members.lock());
         }
 

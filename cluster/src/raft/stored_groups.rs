@@ -2,11 +2,13 @@
 //! voter.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
-use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
+use hearth_proto::{ClusterEpoch, DirectoryGroups, GroupId, NodeId, v1};
 use openraft::entry::RaftEntry;
 use openraft::impls::BasicNode;
 use openraft::{EntryPayload, Membership};
@@ -16,9 +18,9 @@ use prost::Message;
 use super::group::GroupError;
 use super::log::{Database, Identity, LogStore, OpenError, WalSync};
 use super::replicated_state::{LogPosition, ReplicatedState};
-use super::snapshot::SnapshotFolder;
+use super::snapshot::{SnapshotFolder, SnapshotRate, SnapshotWriter};
 use super::state_machine::{ControlCopies, StateMachine};
-use super::types::{CommandBytes, Entry, LogId, Proposal, StoredMembership};
+use super::types::{CommandBytes, Entry, LogId, Proposal, SnapshotMeta, StoredMembership};
 use crate::state::{Control, State};
 
 /// Why the groups cannot be read.
@@ -36,8 +38,10 @@ pub(crate) struct StoredGroups {
     database: Arc<Database>,
     /// The control group, then the directory groups.
     groups: Vec<StoredGroup>,
-    /// The state of the control group after its whole log.
-    control: Arc<RwLock<ReplicatedState>>,
+    /// The state of the control group after its whole log, and the state that was relayed to the node.
+    control: ControlCopies,
+    /// Whether the node is no member of the groups, so that its logs are empty or outdated.
+    is_storage_node: bool,
 }
 
 #[derive(Debug)]
@@ -51,39 +55,40 @@ struct StoredGroup {
 }
 
 impl StoredGroups {
-    /// Opens the metadata folder of a directory node that does not run, and finds the last entry and the members of each
-    /// group. The control state includes the whole log, also entries that may not be committed.
+    /// Opens the metadata folder of a node that does not run, and finds the last entry and the members of each group. On a
+    /// directory node, the control state includes the whole log, also entries that may not be committed. On a storage node
+    /// it is the state that was relayed last, and the directory is empty.
     ///
     /// # Errors
-    /// [`StoredGroupsError`], also while a process has the folder open, and if the node is no directory node.
+    /// [`StoredGroupsError`], also while a process has the folder open, and if the node has no control state.
     pub(crate) fn open(dir: &Path, identity: Identity) -> Result<Self, StoredGroupsError> {
         let database = Arc::new(Database::open(dir, identity)?);
         let sync = WalSync::start(database.clone()).map_err(OpenError::Io)?;
 
-        let control_group = StoredGroup::open(GroupId::CONTROL, &database, &sync)?;
-        let control = control_group.replay(&database).map_err(control_store_error)?;
-
-        let mut groups = vec![control_group];
-        if let State::Control(state) = &control.read().state
-            && let Some(partitioning) = state.directory_groups()
-        {
-            for id in partitioning.ids() {
-                groups.push(StoredGroup::open(id, &database, &sync)?);
-            }
-        }
-
+        let control_log = LogStore::new(GroupId::CONTROL, database.clone(), sync.clone());
+        let control = ControlCopies::new(replay(&database, &control_log).map_err(control_store_error)?);
         // A former directory node has an outdated log, and a later copy of the control state that was relayed to it.
-        let copies = ControlCopies::new(control.clone());
         if let Some(relayed) = database.relayed_control().map_err(OpenError::Io)? {
-            copies.install(&relayed).map_err(OpenError::Io)?;
+            control.install(&relayed).map_err(OpenError::Io)?;
         }
-        if !copies.read().has_member(identity.node) {
-            return Err(control_store_error(no_copy_error(GroupId::CONTROL)).into());
+
+        let mut stored = Self { database, groups: Vec::new(), control, is_storage_node: false };
+        stored.is_storage_node = !stored.control.read().has_member(identity.node);
+        let partitioning = stored.with_control(Control::directory_groups);
+        let directory_ids = partitioning.into_iter().flat_map(DirectoryGroups::ids);
+        for id in std::iter::once(GroupId::CONTROL).chain(directory_ids) {
+            let log = LogStore::new(id, stored.database.clone(), sync.clone());
+            let group = if stored.is_storage_node {
+                StoredGroup::after_relayed_state(id, &stored.control.read(), log)
+            } else {
+                StoredGroup::scan(id, &stored.database, log)
+            };
+            stored.groups.push(group.map_err(|source| GroupError::Store { group: id, source })?);
         }
-        Ok(Self { database, groups, control })
+        Ok(stored)
     }
 
-    /// Calls `read` with the state of the control group after its whole log.
+    /// Calls `read` with the newest control state of the node.
     pub(crate) fn with_control<T>(&self, read: impl FnOnce(&Control) -> T) -> T {
         match &self.control.read().state {
             State::Control(control) => read(control),
@@ -125,10 +130,11 @@ impl StoredGroups {
 
     /// Rewrites the logs to recover a cluster that has lost its majority. One atomic write stores `epoch`, appends a
     /// membership with `node` as the only voter to every log, and appends `command` to the log of the control group.
-    /// Existing entries remain, although some may never have been committed.
+    /// A directory node keeps its entries, although some may never have been committed. A storage node first receives
+    /// snapshots that replace its logs.
     ///
     /// # Errors
-    /// An error of the disk. Nothing has changed then.
+    /// An error of the disk. The node is still in its old cluster then, and the call may be repeated.
     pub(crate) fn make_only_voter(
         &self,
         epoch: ClusterEpoch,
@@ -144,6 +150,11 @@ impl StoredGroups {
         let mut batch = self.database.log_batch();
         batch.put_epoch(epoch);
         for group in &self.groups {
+            if self.is_storage_node {
+                self.write_first_snapshot(group)?;
+                group.log.put_empty_log(&mut batch, group.last, node)?;
+            }
+
             let mut payloads = vec![EntryPayload::Membership(membership.clone())];
             if group.id == GroupId::CONTROL {
                 let command = CommandBytes(command.encode_to_vec().into());
@@ -160,15 +171,42 @@ impl StoredGroups {
         self.database.write_synced(batch)
     }
 
+    /// Writes the snapshot from which a storage node continues a group: its control state, or an empty directory.
+    fn write_first_snapshot(&self, group: &StoredGroup) -> io::Result<()> {
+        let control = self.control.read();
+        let records = if group.id == GroupId::CONTROL { control.state.records() } else { Vec::new() };
+        let meta = SnapshotMeta { last_log_id: Some(group.last), last_membership: group.membership.clone() };
+
+        let snapshots = SnapshotFolder::open(&self.database, group.id)?;
+        let path = snapshots.unfinished_path("recover");
+        let rate = SnapshotRate::new(Arc::default(), Instant::now());
+        let mut writer =
+            SnapshotWriter::create(File::create(&path)?, group.id, control.required_version, &meta, rate)?;
+        for (key, value) in &records {
+            writer.write_record(key, value)?;
+        }
+        writer.finish()?;
+        snapshots.adopt(&meta, &path).map(drop)
+    }
+
     fn control_group(&self) -> &StoredGroup {
         &self.groups[0]
     }
 }
 
 impl StoredGroup {
-    fn open(id: GroupId, database: &Arc<Database>, sync: &WalSync) -> Result<Self, GroupError> {
-        let log = LogStore::new(id, database.clone(), sync.clone());
-        Self::scan(id, database, log).map_err(|source| GroupError::Store { group: id, source })
+    /// Describes a group of which a storage node has no current log. The control group continues after the relayed state.
+    /// A directory group begins empty, at a position after everything that the node had as a former member.
+    fn after_relayed_state(id: GroupId, control: &ReplicatedState, log: LogStore) -> io::Result<Self> {
+        let mut last = control.applied.ok_or_else(|| no_copy_error(id))?;
+        if id != GroupId::CONTROL
+            && let Some(former) = log.end()?
+        {
+            last = LogId::new(last.leader_id.max(former.leader_id), former.index + 1);
+        }
+        // All groups have the same members, and the directory groups follow the votes of the control group.
+        let membership = StoredMembership::new(Some(last), control.membership.membership().clone());
+        Ok(Self { id, log, last, membership })
     }
 
     /// Finds the last entry and the last membership, in the snapshot and in the log after it.
@@ -192,13 +230,14 @@ impl StoredGroup {
         let last = last.ok_or_else(|| no_copy_error(id))?;
         Ok(Self { id, log, last, membership })
     }
+}
 
-    /// Returns the state after the snapshot and the whole log.
-    fn replay(&self, database: &Database) -> io::Result<Arc<RwLock<ReplicatedState>>> {
-        let machine = StateMachine::open(self.id, database)?;
-        machine.apply_log(&self.log)?;
-        Ok(machine.replicated())
-    }
+/// Returns the control state after the snapshot and the whole log.
+fn replay(database: &Database, log: &LogStore) -> io::Result<Arc<RwLock<ReplicatedState>>> {
+    let machine = StateMachine::open(GroupId::CONTROL, database)?;
+    log.check(machine.applied())?;
+    machine.apply_log(log)?;
+    Ok(machine.replicated())
 }
 
 fn control_store_error(source: io::Error) -> GroupError {
@@ -206,7 +245,5 @@ fn control_store_error(source: io::Error) -> GroupError {
 }
 
 fn no_copy_error(group: GroupId) -> io::Error {
-    io::Error::other(format!(
-        "this node has no current copy of group {group}; run the command on a directory node"
-    ))
+    io::Error::other(format!("this node has no copy of group {group}; run the command on another node"))
 }

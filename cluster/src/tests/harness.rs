@@ -319,7 +319,7 @@ impl Member {
             storage_only: self.storage_only,
             election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
             directory_memory_bytes: self.directory_memory_bytes,
-            voter_lost_after_ms: self.tuning.voter_lost_after_ms,
+            replace_down_after_ms: self.tuning.replace_down_after_ms,
             remove_down_after_ms: u64::MAX,
             boot_id: [boot; 16],
             start_count: boot.into(),

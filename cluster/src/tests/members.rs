@@ -158,7 +158,7 @@ fn a_node_that_is_down_for_long_is_removed() {
 
 #[test]
 fn a_lost_voter_is_replaced_in_every_group() {
-    let tuning = Tuning { voter_lost_after_ms: 0, ..electing() };
+    let tuning = Tuning { replace_down_after_ms: 0, ..electing() };
     let mut members = start_split_cluster(tuning, DirectoryGroups::new(2).unwrap());
     let fourth = join(&members[0], 4, |_| ());
     eventually("the fourth is a learner everywhere", || {

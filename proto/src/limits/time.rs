@@ -92,9 +92,9 @@ pub const PROPOSE_ATTEMPT_MS: u64 = 5_000;
 /// which the blocks on disk are available again. It counts from when the node is declared down, and therefore need not
 /// grow with the election timeout.
 pub const REPAIR_GRACE_MS: u64 = 10_000;
-/// Default time for which a Raft voter must be down before another node replaces it as a voter. A voter that
-/// restarts within this time keeps its role.
-pub const VOTER_LOST_AFTER_MS: u64 = 60_000;
+/// Default time for which a directory node must be down before another node receives a copy of the directory in its
+/// place. Its vote moves much earlier, to a node that has a copy already.
+pub const REPLACE_DOWN_AFTER_MS: u64 = 60_000;
 
 const _: () = {
     assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MAX, "one late heartbeat must not end a leader's lease");
@@ -106,7 +106,7 @@ const _: () = {
         RAFT_ELECTION_MS_MAX * 2 < PROPOSE_ATTEMPT_MS,
         "an attempt must outlast the election of a new leader"
     );
-    assert!(NODE_DOWN_AFTER_MS < VOTER_LOST_AFTER_MS, "only a voter that counts as down is replaced");
+    assert!(NODE_DOWN_AFTER_MS < REPLACE_DOWN_AFTER_MS, "only a node that counts as down is replaced");
 };
 
 // Reports between nodes

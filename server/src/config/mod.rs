@@ -273,7 +273,7 @@ mod tests {
             ("--directory-groups", "0"),
             ("--name", "a b"),
             ("--zone", "rack 7"),
-            ("--voter-lost-after-s", "1"),
+            ("--replace-down-after-s", "1"),
             ("--advertise-host", "bad host!"),
             ("--advertise-host", "10.0.0.1:7400"),
             ("--advertise-host", "[fd00::1]:7400"),

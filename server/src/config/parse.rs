@@ -9,9 +9,9 @@ use super::ARENA_BYTES_MIN;
 
 /// Longest time that a setting in seconds has. 136 years never expire, and can be added to any clock without overflow.
 const SECONDS_MAX: u64 = u32::MAX as u64;
-/// Longest time that a voter may be down. A year never expires in practice, and in milliseconds it fits every integer type
+/// Longest wait for a directory node. A year never expires in practice, and in milliseconds it fits every integer type
 /// that stores it.
-const VOTER_LOST_AFTER_MS_MAX: u64 = 365 * 24 * 3_600_000;
+const REPLACE_DOWN_AFTER_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
 /// The value of `--rdma-listen`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,8 +126,8 @@ pub(super) fn seconds_as_ms(text: &str) -> Result<u64, String> {
     Ok(seconds.min(SECONDS_MAX) * 1_000)
 }
 
-/// Parses the seconds of `--voter-lost-after-s`, and returns milliseconds.
-pub(super) fn voter_lost_after_ms(text: &str) -> Result<u64, String> {
+/// Parses the seconds of `--replace-down-after-s`, and returns milliseconds.
+pub(super) fn replace_down_after_ms(text: &str) -> Result<u64, String> {
     let duration_ms = seconds_as_ms(text)?;
     if duration_ms < limits::NODE_DOWN_AFTER_MS {
         return Err(format!(
@@ -135,7 +135,7 @@ pub(super) fn voter_lost_after_ms(text: &str) -> Result<u64, String> {
             limits::NODE_DOWN_AFTER_MS.div_ceil(1_000)
         ));
     }
-    Ok(duration_ms.min(VOTER_LOST_AFTER_MS_MAX))
+    Ok(duration_ms.min(REPLACE_DOWN_AFTER_MS_MAX))
 }
 
 /// Parses a size of memory such as `256MiB`. A size beyond the address space becomes the largest possible one.

@@ -12,7 +12,7 @@ use clap::{ArgAction, value_parser};
 use hearth_daemon::settings::{FIXED, RELOADED, SettingSources};
 use hearth_daemon::telemetry::{LogFormat, LogLevel};
 use hearth_fabric::{RdmaDevices, SOCKET_DIR_VARIABLE, default_socket_dir};
-use hearth_proto::limits::{NODES_MAX, RAFT_ELECTION_MS_MAX, REPAIR_GRACE_MS, VOTER_LOST_AFTER_MS};
+use hearth_proto::limits::{NODES_MAX, RAFT_ELECTION_MS_MAX, REPAIR_GRACE_MS, REPLACE_DOWN_AFTER_MS};
 use hearth_proto::{ClusterId, ClusterName, DirectoryGroups, size};
 use hearth_tls::TLS_DIR_VARIABLE;
 
@@ -158,11 +158,11 @@ pub struct Config {
     #[arg(long, env = "HEARTH_PREFAULT_ARENA", value_name = "BOOL")]
     #[arg(default_value = "true", action = ArgAction::Set)]
     pub prefault_arena: bool,
-    /// Seconds that a voter may be down before another node replaces it as a voter.
-    #[arg(long = "voter-lost-after-s", env = "HEARTH_VOTER_LOST_AFTER_S", value_name = "SECONDS")]
-    #[arg(default_value_t = VOTER_LOST_AFTER_MS / 1_000, value_parser = parse::voter_lost_after_ms)]
-    pub voter_lost_after_ms: u64,
-    /// Seconds that a node may be down before the cluster removes it. It can then only return as a new node. The
+    /// Seconds that a directory node may be down before another node copies the directory and replaces it.
+    #[arg(long = "replace-down-after-s", env = "HEARTH_REPLACE_DOWN_AFTER_S", value_name = "SECONDS")]
+    #[arg(default_value_t = REPLACE_DOWN_AFTER_MS / 1_000, value_parser = parse::replace_down_after_ms)]
+    pub replace_down_after_ms: u64,
+    /// Seconds that a node may be down before the cluster removes it. If it returns, it joins as a new node. The
     /// default is a week.
     #[arg(long = "remove-down-after-s", env = "HEARTH_REMOVE_DOWN_AFTER_S", value_name = "SECONDS")]
     #[arg(default_value = "604800", value_parser = parse::seconds_as_ms)]

@@ -119,7 +119,8 @@ pub(super) const NO_DIRECTORY_NODE: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "No directory node is reachable",
-    fix: "start the nodes of `hearth directory show`, and check the firewall for their `--listen` port",
+    fix: "start the nodes of `hearth directory show`, and check the firewall for their `--listen` port. If all \
+          of them are lost for good, see `hearth recover --help`",
 };
 
 pub(crate) const NOT_READY: FindingKind = FindingKind {

@@ -209,7 +209,7 @@ impl NodeObserver {
     /// cluster.
     fn cluster_facts(&self, groups: Vec<v1::GroupStatus>) -> ClusterFacts {
         let mut members = self.cluster.nodes();
-        members.retain(|node| !node.is_retired());
+        members.retain(v1::Node::is_expected);
         ClusterFacts {
             members,
             groups,

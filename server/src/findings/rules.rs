@@ -64,7 +64,7 @@ pub(super) struct EventCounts {
 /// What a directory node knows about its cluster.
 #[derive(Debug, Default)]
 pub(super) struct ClusterFacts {
-    /// The nodes that are neither removed nor replaced.
+    /// The nodes that should be running.
     pub(super) members: Vec<v1::Node>,
     pub(super) groups: Vec<v1::GroupStatus>,
     pub(super) replicas: usize,

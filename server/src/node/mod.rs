@@ -56,6 +56,9 @@ const _: () = assert!(
     CONNECTION_DRAIN_MS_MAX < DRAIN_TIMEOUT.as_millis() as u64,
     "the block services must close their connections before the node aborts their tasks"
 );
+/// Longest time that a stopping node waits for other nodes to take its votes. It waits at most a quarter of
+/// `--shutdown-timeout-s`.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Without `--directory-memory`, the directory may use 1/N of the memory of the host, where N is this value.
 const DIRECTORY_MEMORY_DIVISOR: u64 = 4;
 
@@ -123,7 +126,7 @@ pub enum NodeError {
     /// The first node could not bootstrap its cluster.
     #[error("cannot found a cluster: {0}")]
     BootstrapCluster(#[from] BootstrapError),
-    /// The metadata of this node is lost, damaged or old. The next start joins the cluster again as a new node.
+    /// The metadata of this node is lost, damaged, old or no longer valid. The next start joins the cluster again as a new node.
     #[error("{cause}")]
     LeftCluster {
         /// What happened to the metadata.
@@ -188,7 +191,9 @@ impl Node {
     /// # Cancel safety
     /// Dropping the future closes the parts that are open. If the node has already joined the cluster, it
     /// remains a member.
-    pub async fn start(config: Config, stop: CancellationToken) -> Result<Self, NodeError> {
+    pub async fn start(config: Config) -> Result<Self, NodeError> {
+        let stop = CancellationToken::new();
+        let stop_on_failure = stop.clone().drop_guard();
         let tls = read_certificates(&config)?;
         let data_plane = DataPlane::start()?;
         let threads = ServiceThreads::start(&config)?;
@@ -252,7 +257,7 @@ impl Node {
             data_dir,
         };
         if let Err(error) = node.spawn_tasks(listeners.control, listeners.blocks, member) {
-            node.close().await;
+            node.close(Instant::now()).await;
             return Err(error);
         }
         tracing::info!(
@@ -261,19 +266,20 @@ impl Node {
             grpc = %endpoints.control, blocks = %endpoints.data, rdma = addresses.rdma, http = %endpoints.http,
             "hearthd is serving"
         );
+        stop_on_failure.disarm();
         Ok(node)
     }
 
-    /// Serves until the stop token is cancelled or a part fails, then drains and closes everything. If the node's
-    /// metadata has turned out to be old or damaged, the node also leaves its cluster, so that its next start joins as a
-    /// new node.
+    /// Serves until `stop_request` is cancelled or a part fails, then drains and closes everything. After a request, the
+    /// node first passes its votes to other nodes. If its metadata has turned out to be old or damaged, or the cluster has
+    /// given it up, the node also leaves its cluster, so that its next start joins as a new node.
     ///
     /// # Errors
     /// [`NodeError`] of the part that failed first.
-    pub async fn run_until_stopped(mut self) -> Result<(), NodeError> {
+    pub async fn run_until_stopped(mut self, stop_request: &CancellationToken) -> Result<(), NodeError> {
         let data_dir = &mut self.data_dir;
         let result = tokio::select! {
-            () = self.stop.cancelled() => Ok(()),
+            () = stop_request.cancelled() => Ok(()),
             ended = self.tasks.join_next() => match ended {
                 Some(Ok(result)) => result,
                 Some(Err(panic)) => Err(listener_failed("server", &panic)),
@@ -281,17 +287,16 @@ impl Node {
             },
             never = self.cluster.advance_start_count(|count| save_start_count(data_dir, count)) => match never {},
         };
-        self.close().await;
+        let stop_began = Instant::now();
+        if stop_request.is_cancelled() {
+            self.frontend.health.set_stopping();
+            self.cluster.hand_over(stop_began + HANDOVER_TIMEOUT.min(self.shutdown_timeout / 4)).await;
+        }
+        self.close(stop_began).await;
         tracing::info!("stopped");
 
         let Err(error) = result else { return Ok(()) };
-        let is_metadata_unusable = matches!(
-            error,
-            NodeError::Member(
-                MemberError::OldFolder { .. } | MemberError::Damaged { .. } | MemberError::LeftBehind { .. }
-            )
-        );
-        if is_metadata_unusable {
+        if matches!(&error, NodeError::Member(cause) if cause.allows_new_identity()) {
             let seeds = self.other_directory_addresses();
             return Err(leave_cluster(&mut self.data_dir, &seeds, error));
         }
@@ -311,8 +316,8 @@ impl Node {
     ///
     /// The databases close only when their last handle is dropped, and aborted tasks keep such handles until their
     /// runtime ends.
-    async fn close(&mut self) {
-        let deadline = Instant::now() + self.shutdown_timeout;
+    async fn close(&mut self, stop_began: Instant) {
+        let deadline = stop_began + self.shutdown_timeout;
         self.frontend.health.set_stopping();
         self.stop.cancel();
 
@@ -508,7 +513,7 @@ async fn open_cluster(
         storage_only: config.storage_only,
         election_timeout_ms: config.election_timeout_ms,
         directory_memory_bytes,
-        voter_lost_after_ms: config.voter_lost_after_ms,
+        replace_down_after_ms: config.replace_down_after_ms,
         remove_down_after_ms: config.remove_down_after_ms,
         boot_id: *uuid::Uuid::new_v4().as_bytes(),
         start_count,

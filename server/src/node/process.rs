@@ -102,11 +102,11 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     });
 
     let node = tokio::select! {
-        node = Node::start(config, stop.clone()) => node?,
+        node = Node::start(config) => node?,
         // The start can take long, because a new node waits for the member named by --join.
         () = stop.cancelled() => return Ok(()),
     };
-    node.run_until_stopped().await?;
+    node.run_until_stopped(&stop).await?;
     Ok(())
 }
 

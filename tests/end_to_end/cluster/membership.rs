@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use hearth_harness::blocks::{chain, get_until_found, put_all};
-use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, v1};
 
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
@@ -137,13 +137,7 @@ async fn a_drain_waits_until_another_node_can_take_the_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_lost_voter_is_replaced_another_may_fail() {
-    let extra = vec!["--voter-lost-after-s".to_owned(), "4".to_owned()];
-    let options = ClusterOptions {
-        nodes: 4,
-        node: NodeOptions { extra, ..NodeOptions::default() },
-        ..Default::default()
-    };
-    let mut cluster = TestCluster::start(options).await.expect("four nodes start");
+    let mut cluster = start_nodes(4).await;
     cluster.nodes[1].kill().expect("node 2 was running");
     for index in [0, 2, 3] {
         wait_voters(&cluster, index, &[1, 3, 4]).await;

@@ -1,5 +1,6 @@
 //! Tests of nodes that join, leave, stop and fail.
 
+mod autoscaler;
 mod detached;
 mod faults;
 mod identity;

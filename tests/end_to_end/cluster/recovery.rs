@@ -11,7 +11,7 @@ use hearth_harness::{
 use hearth_proto::AckLevel;
 use hearth_proto::v1::{ClusterPolicy, NamespaceSpec, NodeState};
 
-use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
+use crate::support::{hearth, hearth_ok, start_nodes, start_with_storage_nodes, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 const PIN_TTL: Duration = Duration::from_secs(3_600);
@@ -111,6 +111,51 @@ async fn one_node_continues_after_the_majority_is_lost() {
     cluster.nodes[second].stop(TIMEOUT).await.expect("a clean stop");
     let (done, text) = recover(&cluster, second, &["--yes"]);
     assert!(!done && text.contains("start hearthd on this node"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_storage_node_continues_after_all_directory_nodes_are_lost() {
+    let mut cluster = start_with_storage_nodes().await;
+    let blocks = chain(1, 10);
+    cluster.put_on(3, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    let storage_address = cluster.nodes[4].control_address();
+    hearth_ok(&storage_address, &["namespace", "put", "kept"]);
+    for node in &mut cluster.nodes[..3] {
+        node.kill().expect("the node runs");
+        std::fs::remove_dir_all(node.data_dir()).expect("the disk is lost");
+    }
+    wait_until("doctor names the command", async || {
+        hearth(&storage_address, &["--deadline-ms=1000", "doctor", "--only=cluster"])
+            .out
+            .contains("hearth recover")
+    })
+    .await;
+
+    // The node with the latest metadata continues, once the other one knows that no leader is left.
+    let mut survivor = 4;
+    cluster.nodes[4].stop(TIMEOUT).await.expect("a clean stop");
+    wait_until("a node may continue", async || {
+        let (done, text) = recover(&cluster, survivor, &[]);
+        if text.contains("has later metadata") {
+            survivor = 3;
+            cluster.nodes[3].stop(TIMEOUT).await.expect("a clean stop");
+        }
+        done
+    })
+    .await;
+    let (done, text) = recover(&cluster, survivor, &["--yes"]);
+    assert!(done && text.contains("is recovered"), "{text}");
+    cluster.launch_all().await.expect("the empty nodes and the other storage node join");
+
+    let client = cluster.client(0).await.expect("the cluster answers");
+    wait_until("the empty nodes have taken the directory", async || {
+        let nodes = client.admin().nodes().await.map_or(Vec::new(), |answer| answer.nodes);
+        let voters = nodes.iter().filter(|node| node.voter && !node.storage_only);
+        voters.count() == 3 && !nodes.iter().any(|node| node.directory && node.storage_only)
+    })
+    .await;
+    wait_visible(&client, &blocks).await;
+    assert!(hearth_ok(&storage_address, &["namespace", "list"]).out.contains("kept"), "INV-ACK");
 }
 
 /// Runs the line of `docs/operations/maintenance.md` that contains `part`, with the folders of a test and as the present user.

@@ -182,3 +182,26 @@ async fn a_restarted_node_serves_no_block_of_an_engine_before_it_has_caught_up()
     cluster.nodes[0].launch().expect("the node starts");
     wait_until("the node serves the engine's block", async || has_block(&cluster, &of_engine).await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_was_removed_for_its_absence_returns_without_the_purged_blocks() {
+    let options = NodeOptions { extra: vec!["--remove-down-after-s=3".into()], ..NodeOptions::default() };
+    let mut cluster = start_nodes_with(3, options).await;
+    let purged = engine_layout(1);
+    let kept = EngineLayout { models: vec!["other".into()], ..engine_layout(200) };
+    for (name, layout) in [("purged", &purged), ("kept", &kept)] {
+        let client =
+            cluster.put_on(2, &prompt_in(layout), SEGMENT_BYTES, AckLevel::Durable).await.expect("stored");
+        report(&client, report_of(name, Some(layout.clone()))).await;
+    }
+    cluster.nodes[2].kill().expect("the node runs");
+    let address = cluster.nodes[0].control_address();
+    wait_until("the node is removed", async || hearth_ok(&address, &["nodes"]).out.contains("removed")).await;
+    hearth_ok(&address, &["purge", "--model=m"]);
+
+    cluster.launch_all().await.expect("the host joins again");
+    assert_eq!(cluster.node_id(2).await.expect("the node answers"), 4);
+    let client = cluster.client(2).await.expect("the node answers");
+    wait_until("the other model's blocks are served", async || is_served(&client, &kept).await).await;
+    assert!(!is_served(&client, &purged).await);
+}

@@ -1,5 +1,6 @@
 //! A simulated machine: its data folder, which survives crashes, and the node that runs on it.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use hearth_cluster::{
 };
 use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, DirectoryGroups, NodeId, Tier};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 use tonic::service::InterceptorLayer;
@@ -27,6 +28,8 @@ use super::world;
 const LIMITS: Limits =
     Limits { snapshot_every_entries: 80, snapshot_keep_entries: 10, node_down_after_ms: 3_000 };
 
+/// Longest time that a stopping node waits for other nodes to take its votes, as in `hearthd`.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one attempt to remove a node.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed attempt to remove a node. A refusal returns at once, and must not be repeated in a busy loop.
@@ -65,6 +68,8 @@ pub(crate) struct Machine {
     dir: PathBuf,
     /// The node that an operator wants to remove through this one.
     removal: watch::Sender<Option<NodeId>>,
+    /// Notified in place of SIGTERM.
+    stop_request: Notify,
     state: Mutex<MachineState>,
 }
 
@@ -74,6 +79,8 @@ struct MachineState {
     seeds: Vec<usize>,
     /// The value of `--name` at the next start.
     node_name: String,
+    /// The value of `--remove-down-after-s` at the next start, in milliseconds.
+    remove_down_after_ms: u64,
     identity: FolderIdentity,
     /// An older copy of the data folder.
     backup: Option<Backup>,
@@ -85,6 +92,8 @@ struct MachineState {
     cluster: Option<Cluster>,
     /// Whether the node has stopped because its data folder is outdated or damaged, and still needs a new identity.
     has_left: bool,
+    /// Whether the running node is ready to end after a request to stop.
+    has_handed_over: bool,
     /// Why the node stopped without a crash, which is a violation.
     exit_error: Option<String>,
 }
@@ -133,12 +142,14 @@ impl Machine {
             seeds: plan.seeds.clone(),
             node_name: name.clone(),
             identity: FolderIdentity::new(index, plan.uuid_rank, 0),
+            remove_down_after_ms: u64::MAX,
             backup: None,
             folder_count: 0,
             port: FIRST_PORT,
             boot_count: 0,
             cluster: None,
             has_left: false,
+            has_handed_over: false,
             exit_error: None,
         };
         Self {
@@ -150,6 +161,7 @@ impl Machine {
             store: Arc::default(),
             clock_ahead_ms: AtomicU64::new(0),
             removal: watch::Sender::new(None),
+            stop_request: Notify::new(),
             state: Mutex::new(state),
         }
     }
@@ -221,6 +233,7 @@ impl Machine {
     /// lost writes.
     pub(crate) fn crash(&self, keep: impl FnOnce(usize) -> usize) -> usize {
         self.state.lock().cluster = None;
+        self.state.lock().has_handed_over = false;
         self.store.crash();
         self.disk.crash(keep)
     }
@@ -246,6 +259,21 @@ impl Machine {
     /// allows the removal.
     pub(crate) fn request_removal(&self, node: NodeId) {
         self.removal.send_replace(Some(node));
+    }
+
+    /// Sets the value of `--remove-down-after-s` for the next start.
+    pub(crate) fn set_remove_down_after(&self, duration_ms: u64) {
+        self.state.lock().remove_down_after_ms = duration_ms;
+    }
+
+    /// Lets the running node hand over its votes, and returns at once. The caller ends the node after
+    /// [`Self::has_handed_over`].
+    pub(crate) fn request_stop(&self) {
+        self.stop_request.notify_one();
+    }
+
+    pub(crate) fn has_handed_over(&self) -> bool {
+        self.state.lock().has_handed_over
     }
 
     /// Changes the address of the stopped machine.
@@ -352,13 +380,23 @@ impl Machine {
             biased;
             ended = cluster.run_member(self.store.clone(), CancellationToken::new()) => ended?,
             never = cluster.advance_start_count(|count| self.save_start_count(count)) => match never {},
+            never = self.hand_over_on_request(&cluster) => match never {},
         }
         bail!("the member task ended")
+    }
+
+    async fn hand_over_on_request(&self, cluster: &Cluster) -> Infallible {
+        loop {
+            self.stop_request.notified().await;
+            cluster.hand_over(Instant::now() + HANDOVER_TIMEOUT).await;
+            self.state.lock().has_handed_over = true;
+        }
     }
 
     /// Returns the configuration with which the node runs as `member` in the current boot.
     fn cluster_config(&self, member: Membership) -> ClusterConfig {
         let identity = self.state.lock().identity.clone();
+        let remove_down_after_ms = self.state.lock().remove_down_after_ms;
         ClusterConfig {
             cpu_count: 1,
             dir: self.dir().into(),
@@ -381,8 +419,8 @@ impl Machine {
             storage_only: self.plan.storage_only,
             election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
             directory_memory_bytes: u64::MAX,
-            voter_lost_after_ms: hearth_proto::limits::VOTER_LOST_AFTER_MS,
-            remove_down_after_ms: u64::MAX,
+            replace_down_after_ms: hearth_proto::limits::REPLACE_DOWN_AFTER_MS,
+            remove_down_after_ms,
         }
     }
 
@@ -508,10 +546,7 @@ impl FolderIdentity {
 /// Whether a node has stopped because its data folder is outdated or damaged, so that it has to join as a new node.
 fn requires_new_identity(error: &anyhow::Error) -> bool {
     let is_refused_at_join = matches!(error.downcast_ref(), Some(JoinError::OldFolder { .. }));
-    let is_refused_as_member = matches!(
-        error.downcast_ref(),
-        Some(MemberError::OldFolder { .. } | MemberError::Damaged { .. } | MemberError::LeftBehind { .. })
-    );
+    let is_refused_as_member = error.downcast_ref().is_some_and(MemberError::allows_new_identity);
     is_refused_at_join || is_refused_as_member
 }
 

@@ -31,6 +31,7 @@ fn state_name(node: &v1::Node) -> &'static str {
     match node.state() {
         v1::NodeState::Up => "up",
         v1::NodeState::Down if node.is_replaced => "replaced",
+        v1::NodeState::Down if node.is_stopped => "stopped",
         v1::NodeState::Down => "down",
         v1::NodeState::Draining => "draining",
         v1::NodeState::Removed => "removed",

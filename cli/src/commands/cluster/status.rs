@@ -76,9 +76,9 @@ async fn ask_nodes<'a>(client: &Client, nodes: &'a [v1::Node]) -> Vec<NodeRow<'a
 }
 
 impl<'a> NodeRow<'a> {
-    /// Asks a node for its status, and returns its row. A node that was removed or replaced is not asked.
+    /// Asks a node for its status, and returns its row. A node that was removed, replaced or stopped is not asked.
     async fn ask(client: &Client, node: &'a v1::Node) -> Self {
-        if node.is_retired() {
+        if !node.is_expected() {
             return Self { node, answer: None };
         }
         Self { node, answer: Some(client.admin().node_status(node).await) }
@@ -294,7 +294,7 @@ fn percent(share: f64) -> String {
 /// Prints the figures of the whole cache, one in each line.
 fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[NodeRow<'_>]) {
     let capacity = output::format_bytes(cache.capacity_bytes);
-    let member_count = listed.nodes.iter().filter(|node| !node.is_retired()).count();
+    let member_count = listed.nodes.iter().filter(|node| node.is_expected()).count();
     print_field("capacity", &format!("{capacity} on {} of {member_count} nodes", cache.nodes));
 
     let used = output::format_bytes(cache.used_bytes);
@@ -365,7 +365,7 @@ fn format_write_budget(rows: &[NodeRow<'_>]) -> String {
     }
 
     let total = output::format_bytes(total_bytes);
-    let member_count = rows.iter().filter(|row| !row.node.is_retired()).count();
+    let member_count = rows.iter().filter(|row| row.node.is_expected()).count();
     format!(
         "{total} per day on {nodes_with_budget} of {member_count} nodes; {deferred_blocks} blocks wait in memory, \
          {unwritten_blocks} were never written"

@@ -19,7 +19,7 @@ const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 #[derive(Debug)]
 pub(super) struct ClusterFacts {
     client: ClientConfig,
-    /// All nodes that are neither removed nor replaced.
+    /// All nodes that should be running.
     nodes: Vec<NodeFacts>,
 }
 
@@ -37,7 +37,7 @@ impl ClusterFacts {
     pub(super) async fn gather(client_config: ClientConfig) -> Result<Self, DiscoveryError> {
         let client = crate::connect::connect(client_config).await?;
         let listed = client.admin().nodes().await?;
-        let members = listed.nodes.into_iter().filter(|node| !node.is_retired());
+        let members = listed.nodes.into_iter().filter(v1::Node::is_expected);
 
         let checks = stream::iter(members).map(|node| NodeFacts::gather(&client, node));
         // In any order, so that a silent node does not delay the nodes after it.

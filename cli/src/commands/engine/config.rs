@@ -102,11 +102,11 @@ pub(crate) async fn engine_config(
 }
 
 /// Returns up to [`ADDRESSES_MAX`] node addresses for an engine's configuration. The addresses with which this command
-/// was called come first. Nodes that are draining, removed or replaced are left out.
+/// was called come first. Nodes that are draining, stopped, removed or replaced are left out.
 async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
     let mut addresses = Vec::new();
     for node in client.admin().nodes().await?.nodes {
-        if matches!(node.state(), NodeState::Up | NodeState::Down) && !node.is_replaced {
+        if matches!(node.state(), NodeState::Up | NodeState::Down) && node.is_expected() {
             addresses.push(node.control_address);
         }
     }

@@ -250,11 +250,6 @@ impl LoadedGroup {
         self.machine.apply_events()
     }
 
-    /// Term and index of the last entry that the state reflects; zeros if it is empty.
-    pub(crate) fn last_applied(&self) -> LogPosition {
-        self.machine.applied().map(LogPosition::of).unwrap_or_default()
-    }
-
     /// Records the time of the group that a directory node has sent.
     pub(crate) fn observe_time(&self, time_ms: u64) {
         self.time.observe(time_ms, Instant::now());

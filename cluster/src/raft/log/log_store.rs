@@ -6,7 +6,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use hearth_proto::{GroupId, planted_bug};
+use hearth_proto::{GroupId, NodeId, planted_bug};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
@@ -251,9 +251,34 @@ impl LogStore {
     /// # Errors
     /// The end of the log cannot be read.
     pub(in crate::raft) fn reaches(&self, applied: Option<LogId>) -> io::Result<bool> {
+        Ok(self.end()? >= applied)
+    }
+
+    /// The last entry of the log on disk, including its purged part.
+    ///
+    /// # Errors
+    /// The end of the log cannot be read.
+    pub(in crate::raft) fn end(&self) -> io::Result<Option<LogId>> {
         let purged = self.read_pointer::<LogId>(PURGED)?;
-        let log_end = self.last_entry_id()?.or(purged);
-        Ok(log_end >= applied)
+        Ok(self.last_entry_id()?.or(purged))
+    }
+
+    /// Adds to a batch the writes after which the log is empty and follows a snapshot that ends at `last`. The vote of
+    /// `node` gets a term that is higher than that of the snapshot, and than any term in which the node has voted.
+    pub(in crate::raft) fn put_empty_log(
+        &self,
+        batch: &mut LogBatch<'_>,
+        last: LogId,
+        node: NodeId,
+    ) -> io::Result<()> {
+        let voted_term = self.read_pointer::<Vote>(VOTE)?.map_or(0, |vote| vote.leader_id.term);
+        let term = voted_term.max(last.leader_id.term) + 1;
+        self.write_pointer(batch, VOTE, &Vote::new(term, node.0))?;
+        self.write_pointer(batch, PURGED, &last)?;
+        batch.delete_vote(&self.pointer_key(COMMITTED));
+        batch.delete_vote(&self.pointer_key(DISCARDED));
+        batch.delete_log(&self.entry_key(0), &self.entry_key(u64::MAX));
+        Ok(())
     }
 
     /// The index up to which this node has discarded its log; zero if it never has.
@@ -267,10 +292,7 @@ impl LogStore {
     /// The vote remains, and `index` is stored as the [discarded index](Self::discarded_index). The node does not vote
     /// until it has applied the entries up to that index again.
     pub(in crate::raft) async fn discard_until(&self, index: u64) -> io::Result<bool> {
-        let last_entry = self.last_entry_id()?;
-        let purged = self.read_pointer::<LogId>(PURGED)?;
-        let log_end = last_entry.or(purged);
-        if log_end.is_some_and(|last| last.index > index) {
+        if self.end()?.is_some_and(|last| last.index > index) {
             return Ok(false);
         }
 

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
 
 use super::{decode_command, invalid_data};
-use crate::raft::replicated_state::ReplicatedState;
+use crate::raft::replicated_state::{LogPosition, ReplicatedState};
 use crate::raft::types::{Entry, LogId, StoredMembership, decode, encode};
 use crate::state::{ApplyEffects, command};
 
@@ -118,6 +118,11 @@ impl ControlCopies {
         }
         drop(own);
         self.relayed.read()
+    }
+
+    /// Term and index of the last entry that the newer copy reflects; zeros if both are empty.
+    pub(crate) fn last_applied(&self) -> LogPosition {
+        self.read().applied.map(LogPosition::of).unwrap_or_default()
     }
 
     /// The last entry that the relayed copy reflects; zero if it is empty.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, VOTER_LOST_AFTER_MS};
+use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, REPLACE_DOWN_AFTER_MS};
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
 
@@ -16,8 +16,8 @@ use crate::raft::{Group, GroupError};
 use crate::state::{PENDING_NODES_MAX, is_pending, is_retired};
 
 /// How long a node may take to register after it was admitted. Until then it is listed as down, so it gets the time that
-/// a voter which is down has to return.
-const REGISTRATION_LIMIT: Duration = Duration::from_millis(VOTER_LOST_AFTER_MS);
+/// a directory node which is down has to return.
+const REGISTRATION_LIMIT: Duration = Duration::from_millis(REPLACE_DOWN_AFTER_MS);
 /// How long one change of members may delay the other leader duties: as long as a proposal may.
 const MEMBER_CHANGE_LIMIT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 
@@ -58,7 +58,7 @@ impl MemberChanges {
     /// the control group. The time counts from when this process first saw the node down.
     pub(super) async fn remove_lost_node(&self, control_group: &Group) {
         let Some(node) = self.find_lost_node() else { return };
-        let remove = v1::RemoveNode { node_id: node.0, force: true };
+        let remove = v1::RemoveNode { node_id: node.0, force: true, is_expired: true };
         let is_applied = propose_to_group(control_group, Body::RemoveNode(remove)).await;
         if is_applied {
             tracing::warn!(%node, "removed: it was down for longer than --remove-down-after-s");
@@ -118,7 +118,9 @@ impl MemberChanges {
     /// `group`, and the number of members that the group should have.
     fn candidates(&self, group: GroupId) -> GroupCandidates {
         let now = Instant::now();
-        let lost_after = Duration::from_millis(self.tuning.voter_lost_after_ms);
+        // A node that was declared down by mistake registers again well within this time, and keeps its vote.
+        let absent_after = Duration::from_millis(self.tuning.node_down_after_ms);
+        let lost_after = Duration::from_millis(self.tuning.replace_down_after_ms);
         let is_control = group == GroupId::CONTROL;
         let mut directory_voters = Vec::new();
         if is_control && let Some(set) = self.groups.directory() {
@@ -131,6 +133,7 @@ impl MemberChanges {
         for node in control.nodes() {
             let id = NodeId(node.node_id);
             let serving = control.serving_incarnation(id).is_some();
+            let down_for = if serving { Duration::ZERO } else { self.down_nodes.down_for(id, now) };
             // The control leader chooses the directory nodes, and the directory groups follow its choice.
             let may_be_member = is_control || directory_nodes.contains(id);
             candidates.push(VoterCandidate {
@@ -142,7 +145,8 @@ impl MemberChanges {
                 removed: is_retired(node),
                 storage_only: node.storage_only || !may_be_member,
                 votes_elsewhere: directory_voters.contains(&id),
-                lost: !serving && self.down_nodes.down_for(id, now) > lost_after,
+                absent: node.is_stopping || down_for > absent_after,
+                lost: down_for > lost_after,
             });
         }
 

@@ -1,6 +1,7 @@
 //! Choice of members and voters: a pure function that returns the next step towards those that a group should have.
 //!
 //! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. A node that is
+//! stopping or down passes its vote to a learner that is ready, and stays a learner in case it returns. A node that is
 //! draining, or down for long, remains a member only until another node can replace it. No step is taken after which a
 //! majority of the voters would not be up. Equal inputs give equal steps.
 
@@ -24,16 +25,18 @@ pub(super) struct VoterCandidate {
     pub(super) removed: bool,
     /// Whether the node must not be a member: by its own setting, or because the control leader has not chosen it.
     pub(super) storage_only: bool,
-    /// Whether the node has been down for so long that another node should vote in its place.
+    /// Whether the node is stopping, or has been down for some seconds.
+    pub(super) absent: bool,
+    /// Whether the node has been down for so long that another node should be a member in its place.
     pub(super) lost: bool,
     /// Whether the node votes in a directory group. Set only for the control group, whose members those groups follow.
     pub(super) votes_elsewhere: bool,
 }
 
 impl VoterCandidate {
-    /// Whether the node can take a vote: it is up, is neither draining nor removed, and may be a member of the group.
+    /// Whether the node can take a vote: it is up and stays up, is not draining, and may be a member of the group.
     fn is_fit(&self) -> bool {
-        self.serving && !self.draining && !self.removed && !self.storage_only
+        self.serving && !self.absent && !self.draining && !self.is_excluded()
     }
 
     /// Whether the node must not be a member of the group, not even a learner.
@@ -50,11 +53,19 @@ impl VoterCandidate {
             Some(Disqualification::StorageOnly)
         } else if self.lost {
             Some(Disqualification::Lost)
+        } else if self.absent {
+            planted_bug!(AbsentVoterKept => return None);
+            Some(Disqualification::Absent)
         } else if self.draining {
             Some(Disqualification::Draining)
         } else {
             None
         }
+    }
+
+    /// Whether the node should remain a member. An absent node does, because it has the state and usually returns.
+    fn remains_member(&self) -> bool {
+        !self.is_excluded() && !self.lost && !self.draining
     }
 }
 
@@ -64,6 +75,7 @@ enum Disqualification {
     Removed,
     StorageOnly,
     Lost,
+    Absent,
     Draining,
 }
 
@@ -140,13 +152,13 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
     }
 
     /// Returns the step that adds a node as a learner, if the group needs one: it has too few members, a member has to be
-    /// replaced, or the voters are in too few zones and the node is in a new one.
+    /// replaced, no learner could take the next vote, or the voters are in too few zones and the node is in a new one.
     fn add_missing_learner(&self) -> Option<MembershipStep> {
         let member_count = self.members.all().count();
         let remaining_members: Vec<&VoterCandidate> =
-            self.member_nodes().filter(|member| member.disqualification().is_none()).collect();
+            self.member_nodes().filter(|member| member.remains_member()).collect();
         let lacks_member = member_count < self.wanted_members;
-        let lacks_replacement = remaining_members.len() < self.wanted_members;
+        let lacks_replacement = remaining_members.len() < self.wanted_members || self.lacks_spare_member();
         let voters_lack_zone = self.voters_by_zone(None).len() < VOTERS_TARGET;
         // For another zone, the group exceeds its size by one member at most.
         let may_add_zone = voters_lack_zone && member_count == self.wanted_members;
@@ -173,6 +185,14 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         Some(MembershipStep::AddLearner(best.node, best.address.clone()))
     }
 
+    /// Whether several members are absent, and none is left to take the next vote. A single absent member, as in a rolling
+    /// restart, causes no copy of the directory.
+    fn lacks_spare_member(&self) -> bool {
+        planted_bug!(SpareLearnerMissing => return false);
+        let present_count = self.member_nodes().filter(|member| member.disqualification().is_none()).count();
+        present_count < (self.wanted_members - 1).min(VOTERS_TARGET + 1)
+    }
+
     /// Returns the step that removes the least useful learner of a group with too many members. There is no step while a
     /// learner that could vote is still catching up.
     fn remove_surplus_learner(&self) -> Option<MembershipStep> {
@@ -182,16 +202,23 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             return None;
         }
 
-        // Disqualified learners leave first, then those that are down, then those in the zone with the most members.
+        // Learners that have to be replaced leave first, then those that are absent or down, then those without any vote,
+        // then those in the zone with the most members.
         let members: Vec<&VoterCandidate> = self.member_nodes().collect();
         let surplus = self.learners().max_by_key(|learner| {
-            let is_disqualified = learner.disqualification().is_some();
-            (is_disqualified, !learner.serving, count_in_zone(&members, &learner.zone), learner.node)
+            let members_in_zone = count_in_zone(&members, &learner.zone);
+            (
+                !learner.remains_member(),
+                !learner.is_fit(),
+                !learner.votes_elsewhere,
+                members_in_zone,
+                learner.node,
+            )
         })?;
 
-        // A draining node stays while it votes in a directory group, because its replacement may need minutes to receive
-        // the directory (INV-ACK).
-        if surplus.draining && surplus.serving && surplus.votes_elsewhere {
+        // A directory group takes the vote of a former member even without a replacement. A disqualified node therefore
+        // stays until that vote has moved, although its replacement may need minutes to receive the directory (INV-ACK).
+        if surplus.votes_elsewhere && surplus.disqualification().is_some() {
             return None;
         }
         Some(MembershipStep::RemoveLearner(surplus.node))
@@ -417,6 +444,34 @@ mod tests {
         nodes[2].lost = true;
         assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), change(Some(5), Some(3)), "a node of the same zone");
         assert_eq!(step(&nodes[..3], &[1, 2, 3], &[]), None, "two of three are better than two of two");
+    }
+
+    #[test]
+    fn an_absent_voter_passes_its_vote_only_to_a_learner_that_is_ready() {
+        let mut nodes: Vec<_> = (1..=7).map(|node| up(node, "")).collect();
+        nodes[1].absent = true;
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), change(Some(4), Some(2)));
+        assert_eq!(step(&nodes, &[1, 3, 4], &[2, 5]), None, "it stays a learner");
+        assert_eq!(step(&nodes[..3], &[1, 2, 3], &[]), None, "the number of voters does not fall");
+        nodes[3].absent = true;
+        assert_eq!(step(&nodes[..4], &[1, 2, 3], &[4]), None, "the learner is stopping too");
+        (nodes[1].absent, nodes[3].absent) = (false, false);
+        assert_eq!(step(&nodes, &[1, 3, 4], &[2, 5]), None, "the vote does not move back");
+    }
+
+    #[test]
+    fn a_group_keeps_a_learner_for_the_next_vote() {
+        let mut nodes: Vec<_> = (1..=7).map(|node| up(node, "")).collect();
+        (nodes[1].absent, nodes[2].absent) = (true, true);
+        assert_eq!(
+            step(&nodes, &[1, 4, 5], &[2, 3]),
+            Some(MembershipStep::AddLearner(NodeId(6), "h:6".into()))
+        );
+        (nodes[1].votes_elsewhere, nodes[2].votes_elsewhere) = (true, true);
+        assert_eq!(step(&nodes, &[1, 4, 5], &[2, 3, 6]), None, "a directory group would lose a voter");
+        nodes[1].votes_elsewhere = false;
+        assert_eq!(step(&nodes, &[1, 4, 5], &[2, 3, 6]), Some(MembershipStep::RemoveLearner(NodeId(2))));
+        assert_eq!(step(&nodes, &[1, 4, 5], &[3, 6]), None);
     }
 
     #[test]

@@ -92,6 +92,7 @@ impl Control {
         }
 
         node.set_state(NodeState::Removed);
+        node.is_expired = remove.is_expired;
         node.changed_at_ms = stamp_ms;
         self.serving.remove(&id);
         outcome::done(true)
@@ -112,7 +113,7 @@ impl Control {
         let mut absent_ids = Vec::new();
         for node in self.nodes_named(&admit.name).filter(|node| !is_retired(node)) {
             let is_starting =
-                node.incarnation == 0 && stamp_ms < node.changed_at_ms + limits::VOTER_LOST_AFTER_MS;
+                node.incarnation == 0 && stamp_ms < node.changed_at_ms + limits::REPLACE_DOWN_AFTER_MS;
             if is_serving(node) || is_starting {
                 let detail = format!(
                     "node {} at {} has the name {:?}, which the new node at {} has too; if they are different \
@@ -203,7 +204,7 @@ mod tests {
     }
 
     fn remove(state: &mut State, node_id: u64, force: bool) -> Kind {
-        apply(state, 9, Body::RemoveNode(v1::RemoveNode { node_id, force }))
+        apply(state, 9, Body::RemoveNode(v1::RemoveNode { node_id, force, is_expired: false }))
     }
 
     fn finalize(state: &mut State, version: u32) -> Kind {
@@ -279,7 +280,7 @@ mod tests {
             ..Default::default()
         };
         apply(&mut state, 12, Body::RegisterNode(registration));
-        let later = limits::VOTER_LOST_AFTER_MS * 2;
+        let later = limits::REPLACE_DOWN_AFTER_MS * 2;
         assert_eq!(refusal(&admit_named(&mut state, 0x31, later)), RefusalReason::NameTaken, "it is up");
         down(&mut state, 3, 1);
         assert_eq!(admit_named(&mut state, 0x31, later), Kind::Admitted(v1::NodeAdmitted { node_id: 4 }));

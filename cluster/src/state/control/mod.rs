@@ -307,6 +307,10 @@ impl Control {
     /// (INV-IDEMPOTENT). Refuses a node that was removed, or that has registered since.
     fn admit_again(&mut self, id: NodeId, admit: &v1::AdmitNode) -> v1::Outcome {
         let node = self.nodes.get_mut(&id).expect("the id is from the table");
+        if node.is_expired {
+            let detail = format!("node {id} was removed because it did not register in time");
+            return refused(RefusalReason::OldFolder, detail);
+        }
         if node.state() == NodeState::Removed {
             let detail = format!(
                 "node {id} was removed permanently; to join again, start it with an empty data folder"
@@ -391,6 +395,7 @@ impl Control {
         node.command_version = register.command_version;
         node.storage_only = register.storage_only;
         node.is_cold = register.is_cold;
+        node.is_stopping = register.is_stopping;
         node.rdma_address = register.rdma_address.clone();
         node.start_count = register.start_count.max(node.start_count);
 

@@ -137,10 +137,10 @@ impl ClusterView {
         PoolSummary::of(statuses.filter_map(|status| status.pool.as_ref()))
     }
 
-    /// Returns the nodes that are neither removed nor replaced, ordered by id.
+    /// Returns the nodes that should be running, ordered by id.
     fn members(&self) -> Vec<v1::Node> {
         let mut nodes = self.cluster.nodes();
-        nodes.retain(|node| !node.is_retired());
+        nodes.retain(v1::Node::is_expected);
         nodes
     }
 

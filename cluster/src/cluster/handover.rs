@@ -1,0 +1,69 @@
+//! The last step of a member before an orderly shutdown: it waits until other nodes have taken its leaderships and votes.
+//!
+//! The leaders move them, once the node has announced its end. This module only decides how long the node waits.
+
+use std::time::{Duration, Instant};
+
+use hearth_proto::{NodeId, planted_bug, v1};
+
+use crate::membership::Registration;
+use crate::node::NodeParts;
+use crate::raft::Group;
+use crate::state::is_serving;
+
+/// Longest wait for the commit of the announcement, in election timeouts. If all nodes stop at once, no majority may be
+/// left to commit it, and each node then stops after this time.
+const ANNOUNCEMENT_ELECTIONS: u32 = 3;
+/// Interval at which the node checks whether a group still needs it.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Announces the end of this process, and waits until no group needs it or `deadline` has passed.
+pub(super) async fn hand_over(node: &NodeParts, registration: &Registration, deadline: Instant) {
+    planted_bug!(StopNotAnnounced => return);
+    if !has_majority(node) {
+        return;
+    }
+    let timeout = Duration::from_millis(node.tuning.election_ms.end) * ANNOUNCEMENT_ELECTIONS;
+    if !registration.announce_stop(deadline.min(Instant::now() + timeout)).await {
+        tracing::info!("no leader has confirmed that this node stops");
+        return;
+    }
+    while node.groups.all().iter().any(|group| awaits_successor(node, group)) {
+        if Instant::now() >= deadline {
+            tracing::warn!("this node stops before another one has taken its vote");
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether most voters of the control group run and have not announced their end. Otherwise the whole cluster is stopping.
+fn has_majority(node: &NodeParts) -> bool {
+    let control = node.control.read();
+    let voters = control.members().voters;
+    let staying = voters.iter().filter(|voter| control.node(**voter).is_some_and(is_staying));
+    staying.count() > voters.len() / 2
+}
+
+fn is_staying(record: &v1::NodeRecord) -> bool {
+    is_serving(record) && !record.is_stopping
+}
+
+/// Whether this node has a vote or the leadership of `group`, and another member could take it.
+fn awaits_successor(node: &NodeParts, group: &Group) -> bool {
+    let members = group.membership();
+    if !members.voters.contains(&node.config.node_id) || group.stopped().is_some() {
+        return false;
+    }
+    let is_leader = group.leading_term().is_some();
+
+    let control = node.control.read();
+    let is_successor = |member: &NodeId| {
+        let may_vote = |record: &v1::NodeRecord| is_staying(record) && !record.draining;
+        *member != node.config.node_id && control.node(*member).is_some_and(may_vote)
+    };
+    // During a change, the group needs a majority of the old voters too.
+    members.joint
+        || members.learners.iter().any(is_successor)
+        || (is_leader && members.voters.iter().any(is_successor))
+}

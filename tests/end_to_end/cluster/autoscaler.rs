@@ -1,0 +1,99 @@
+//! Hosts that leave and return without an operator (INV-RECOVER).
+
+use std::collections::BTreeSet;
+
+use hearth_harness::blocks::{chain, put_all};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_proto::{AckLevel, v1};
+
+use crate::support::{hearth, hearth_ok, start_nodes_with, wait_until, wait_visible};
+
+/// Whether the groups of node `index` have three voters and a learner among the nodes with `running_ids`.
+async fn has_spare_learner(cluster: &TestCluster, index: usize, running_ids: &BTreeSet<u64>) -> bool {
+    let Ok(status) = cluster.status(index).await else { return false };
+    let count_running = |nodes: &[u64]| nodes.iter().filter(|node| running_ids.contains(node)).count();
+    let is_complete = |group: &v1::GroupStatus| {
+        assert!(
+            group.voters.is_empty() || group.voters.len() >= 3,
+            "the number of voters has fallen: {group:?}"
+        );
+        count_running(&group.voters) == 3 && group.voters.len() == 3 && count_running(&group.learners) > 0
+    };
+    status.groups.iter().all(is_complete)
+}
+
+/// Waits until the cluster would survive the loss of the next host, and shares a new block between two nodes.
+async fn wait_settled(cluster: &TestCluster, turn: u64) {
+    let mut running_ids = BTreeSet::new();
+    for index in 0..cluster.nodes.len() {
+        running_ids.insert(cluster.node_id(index).await.expect("the node answers"));
+    }
+    // The oldest node is a directory node, so it knows the members of all groups.
+    wait_until("the votes have moved", async || has_spare_learner(cluster, 0, &running_ids).await).await;
+
+    let prompt = chain(turn, 2);
+    let writer = cluster.client(0).await.expect("the cluster answers");
+    put_all(&writer, &prompt, 64, AckLevel::Host).await.expect("stored");
+    wait_visible(&cluster.client(cluster.nodes.len() - 1).await.expect("the cluster answers"), &prompt).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_host_is_replaced_by_sigterm_or_a_crash_without_an_operator() {
+    let options = NodeOptions::minimal(&["--remove-down-after-s=30"]);
+    let mut cluster = start_nodes_with(7, options.clone()).await;
+    wait_settled(&cluster, 100).await;
+    for turn in 0..7 {
+        let mut oldest = cluster.nodes.remove(0);
+        if turn >= 4 || turn % 2 == 0 {
+            assert!(oldest.stop(TIMEOUT).await.expect("the node stops").success());
+        } else {
+            oldest.kill().expect("the node runs");
+        }
+        cluster.add_node(&options).expect("the folder is writable");
+        cluster.launch_all().await.expect("the new host joins");
+        wait_settled(&cluster, turn).await;
+    }
+
+    let address = cluster.nodes[0].control_address();
+    wait_until("doctor is content", async || hearth(&address, &["doctor", "--only=cluster"]).code == Some(0))
+        .await;
+    assert!(hearth_ok(&address, &["nodes"]).out.contains("stopped"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vote_moves_before_its_node_stops_and_all_nodes_may_stop_at_once() {
+    let mut cluster = start_nodes_with(4, NodeOptions::minimal(&[])).await;
+    wait_settled(&cluster, 1).await;
+    cluster.nodes[0].stop(TIMEOUT).await.expect("a clean stop");
+    // With the vote on the stopped node, this would end the majority.
+    cluster.nodes[1].kill().expect("the node runs");
+    hearth_ok(&cluster.nodes[2].control_address(), &["--deadline-ms=30000", "namespace", "put", "later"]);
+
+    cluster.launch_all().await.expect("both nodes return");
+    let stops = cluster.nodes.iter_mut().map(|node| node.stop(TIMEOUT));
+    for stopped in futures::future::join_all(stops).await {
+        assert!(stopped.expect("the node stops on time").success());
+    }
+    cluster.launch_all().await.expect("the cluster starts again");
+    assert!(hearth_ok(&cluster.nodes[0].control_address(), &["namespace", "list"]).out.contains("later"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_that_has_lost_its_log_file_joins_as_a_new_node() {
+    let options = ClusterOptions { node: NodeOptions::minimal(&[]), ..ClusterOptions::default() };
+    let mut cluster = TestCluster::start_together(options).await.expect("three nodes form a cluster");
+    let old_id = cluster.node_id(2).await.expect("the node answers");
+    cluster.nodes[2].kill().expect("the node runs");
+    for entry in
+        std::fs::read_dir(cluster.nodes[2].data_dir().join("meta/rocksdb")).expect("the folder exists")
+    {
+        let path = entry.expect("the folder can be read").path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            std::fs::write(path, "").expect("the file is writable");
+        }
+    }
+
+    cluster.launch_all().await.expect("the node joins again");
+    assert_ne!(cluster.node_id(2).await.expect("the node answers"), old_id, "INV-MEMBER");
+    assert!(cluster.nodes[2].read_log().contains("a log file is missing or cut"));
+}
