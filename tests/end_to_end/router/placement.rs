@@ -278,6 +278,7 @@ async fn the_openapi_description_matches_every_path_and_response() {
         "/unregister",
         "/v1/complete",
         "/v1/explain",
+        "/v1/hint",
         "/v1/lookup",
         "/v1/place",
         "/v1/report",
