@@ -4,9 +4,11 @@ import base64
 import io
 import os
 import shlex
+import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -46,7 +48,8 @@ class Server:
         self.log = log
         settings = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
         with log.open("wb") as file:
-            self._process = subprocess.Popen(command, env=os.environ | settings | environment, stdout=file, stderr=file)
+            variables = os.environ | settings | environment
+            self._process = subprocess.Popen(command, env=variables, stdout=file, stderr=file, start_new_session=True)
 
     def wait(self) -> None:
         """Waits until the server is ready."""
@@ -122,6 +125,7 @@ class Server:
         self._process.wait(START_SECONDS_MAX)
 
     def kill(self) -> None:
-        """Kills the server."""
-        self._process.kill()
+        """Kills the server with its engine core and its workers, which would otherwise keep their memory."""
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
