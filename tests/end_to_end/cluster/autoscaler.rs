@@ -57,17 +57,33 @@ async fn every_host_is_replaced_by_sigterm_or_a_crash_without_an_operator() {
     let address = cluster.nodes[0].control_address();
     wait_until("doctor is content", async || hearth(&address, &["doctor", "--only=cluster"]).code == Some(0))
         .await;
-    assert!(hearth_ok(&address, &["nodes"]).out.contains("stopped"));
 }
 
+/// The simulation checks that the vote has moved before the process ends. Here that would depend on the machine's speed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vote_moves_before_its_node_stops_and_all_nodes_may_stop_at_once() {
+async fn a_node_that_stops_in_order_is_no_fault_and_all_nodes_may_stop_at_once() {
     let mut cluster = start_nodes_with(4, NodeOptions::minimal(&[])).await;
     wait_settled(&cluster, 1).await;
     cluster.nodes[0].stop(TIMEOUT).await.expect("a clean stop");
+    let address = cluster.nodes[2].control_address();
+    wait_until("the node is listed as stopped", async || {
+        hearth(&address, &["nodes"]).out.contains("stopped")
+    })
+    .await;
+    wait_until("doctor is content", async || hearth(&address, &["doctor", "--only=cluster"]).code == Some(0))
+        .await;
+    wait_until("all groups have other voters", async || {
+        let groups = cluster.status(2).await.map_or(Vec::new(), |status| status.groups);
+        !groups.is_empty() && groups.iter().all(|group| group.voters == [2, 3, 4])
+    })
+    .await;
+
     // With the vote on the stopped node, this would end the majority.
     cluster.nodes[1].kill().expect("the node runs");
-    hearth_ok(&cluster.nodes[2].control_address(), &["--deadline-ms=30000", "namespace", "put", "later"]);
+    wait_until("a command is committed", async || {
+        hearth(&address, &["namespace", "put", "later"]).code == Some(0)
+    })
+    .await;
 
     cluster.launch_all().await.expect("both nodes return");
     let stops = cluster.nodes.iter_mut().map(|node| node.stop(TIMEOUT));

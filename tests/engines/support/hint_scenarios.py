@@ -302,17 +302,15 @@ class HintScenarios(ABC):
 
     def test_a_long_expected_answer_leaves_a_busy_engine_and_a_short_one_stays(self, site: Site):
         def is_moved(output_tokens: int, attempts: int = 10) -> bool:
-            # The router assumes the decoding speed of a GPU, but measures the prefills of this CPU. So the prompt is short.
-            prompt = site.store(user(text(300)))
+            prompt = site.store(user(text(1_024)))
             earlier_count = site.metric(self.requests_metric, url=site.engines["second"])
+            routed_count = site.metric("hearth_gateway_placements_total", '"router"')
             with ThreadPoolExecutor() as threads, site.occupied("first"):
                 placed_count = site.metric("hearth_gateway_placements_total")
-                routed_count = site.metric("hearth_gateway_placements_total", '"router"')
                 threads.submit(site.ask, continued(prompt), nvext={"agent_hints": {"osl": output_tokens}})
                 until(lambda: site.metric("hearth_gateway_placements_total") > placed_count)
-                is_routed = site.metric("hearth_gateway_placements_total", '"router"') > routed_count
-            if not is_routed and attempts > 1:
-                # On a busy machine the router may answer too late, and the session then stays where it is.
+            # On a busy machine the router may answer too late. It then misses one of the two requests.
+            if site.metric("hearth_gateway_placements_total", '"router"') < routed_count + 2 and attempts > 1:
                 return is_moved(output_tokens, attempts - 1)
             # The engine counts a request shortly after its answer.
             site.ask(user("Hi"), "second")
