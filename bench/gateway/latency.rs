@@ -96,7 +96,9 @@ fn print_percentiles(name: &str, samples: &[Sample], time_ms: impl Fn(&Sample) -
 
 impl Setup {
     async fn start(program: &str, folder: &str) -> anyhow::Result<Self> {
-        let (engine, received) = start_engine(folder).await?;
+        let mut publisher = PubSocket::new();
+        let events = publisher.bind("tcp://127.0.0.1:0").await?.to_string();
+        let (engine, received) = start_engine(folder, publisher).await?;
 
         let listen = free_address();
         let node = free_address();
@@ -113,7 +115,7 @@ impl Setup {
             .with_context(|| format!("cannot start hearthd from the folder of {program}"))?;
         let gateway_process = Command::new(program)
             .args(["--listen", &listen, "--engine", &format!("one={engine}")])
-            .args(["--addr", &control, "--register-at", &format!("http://{node}")])
+            .args(["--addr", &control])
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()
@@ -125,8 +127,10 @@ impl Setup {
             if fetch(&client, format!("{gateway}/ready")).await.is_err() {
                 return false;
             }
-            let workers = fetch(&client, format!("http://{node}/workers")).await;
-            workers.is_ok_and(|list| list.contains("\"one\""))
+            let worker =
+                json!({ "instance_id": "one", "model_name": "m", "block_size": 16, "endpoint": events });
+            let registered = client.post(format!("http://{node}/register")).json(&worker).send().await;
+            registered.is_ok_and(|response| response.status().is_success())
         })
         .await?;
         Ok(Self {
@@ -209,7 +213,10 @@ async fn fetch(client: &reqwest::Client, url: String) -> reqwest::Result<String>
 }
 
 /// Starts an engine, and returns its address and the time at which it has received its last request.
-async fn start_engine(folder: &str) -> anyhow::Result<(String, watch::Receiver<Instant>)> {
+async fn start_engine(
+    folder: &str,
+    publisher: PubSocket,
+) -> anyhow::Result<(String, watch::Receiver<Instant>)> {
     let (sender, received) = watch::channel(Instant::now());
     let sender = Arc::new(sender);
     let complete = async move |_body: Bytes| {
@@ -217,12 +224,8 @@ async fn start_engine(folder: &str) -> anyhow::Result<(String, watch::Receiver<I
         Json(json!({ "choices": [{ "message": { "content": "Done." }, "finish_reason": "stop" }] }))
     };
 
-    // The router chooses only engines whose publisher of KV events accepts connections.
-    let mut publisher = PubSocket::new();
-    let events = publisher.bind("tcp://127.0.0.1:0").await?.to_string();
     let routes = Router::new()
         .route("/v1/models", get(Json(json!({ "data": [{ "id": "m", "root": folder }] }))))
-        .route("/kv_event_sources", get(Json(json!({ "0": { "endpoint": events } }))))
         .route("/metrics", get("cache_config_info{block_size=\"16\"} 1\n"))
         .route("/v1/chat/completions", post(complete))
         .layer(DefaultBodyLimit::disable());

@@ -121,8 +121,6 @@ gateway:
   metricsKeySecret: ""
   # Name of a secret of the type kubernetes.io/tls, with which the gateway serves HTTPS. Renewals need no restart.
   tlsSecret: ""
-  # Registers the engines with Hearth's router. With TLS, the gateway then mounts hearth-operator instead of hearth-reader.
-  registerEngines: true
   # The gateway's settings file, whose keys are the flags of `hearth-gateway --help` with underscores. `engine` is required.
   # The gateway checks these keys, Helm does not. Set tlsSecret instead of listen_tls_dir. With IPv6, set listen to
   # "[::]:7500". Example:

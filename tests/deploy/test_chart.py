@@ -232,14 +232,12 @@ def test_gateway_settings_keep_their_types_and_override_those_of_the_chart() -> 
     assert json.dumps({key: written[key] for key in settings}) == json.dumps(settings)
 
 
-@pytest.mark.parametrize(("registers", "certificate"), [(True, "hearth-operator"), (False, "hearth-reader")])
-def test_gateway_settings_name_the_mounted_secrets(certificate: str, *, registers: bool) -> None:
-    manifests = render({"gateway": ALL_OPTIONS["gateway"] | {"registerEngines": registers}})
+def test_gateway_settings_name_the_mounted_secrets() -> None:
+    manifests = render({"gateway": ALL_OPTIONS["gateway"]})
     pod, settings = gateway_template(manifests)["spec"], gateway_settings(manifests)
     secrets = {volume["name"]: volume.get("secret", {}).get("secretName") for volume in pod["volumes"]}
     mounted = {mount["mountPath"]: secrets[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
-    assert ("register_at" in settings) == registers
-    assert mounted[settings["tls_dir"]] == certificate
+    assert mounted[settings["tls_dir"]] == "hearth-reader"
     assert mounted[settings["listen_tls_dir"]] == "public"
     assert mounted[settings["api_keys"].removesuffix("/keys")] == "clients"
     assert mounted[settings["metrics_keys"].removesuffix("/key")] == "prometheus"

@@ -1,9 +1,9 @@
 //! Clients send requests while engines and routers come and go at random. All of them are processes.
 //!
-//! A request may fail only if its engine was killed after it had sent a part of the answer. Afterwards the cluster lists
-//! exactly the living engines.
+//! A request may fail only if its engine was killed after it had sent a part of the answer. Each engine announces itself,
+//! and afterwards the cluster lists exactly the living ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -17,7 +17,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt;
+use hearth_client::{Client, ClientConfig};
 use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster, http_get};
+use hearth_proto::router::{EventPorts, ReportEngineRequest};
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -27,17 +29,19 @@ use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use zeromq::{PubSocket, Socket};
+use zeromq::{Endpoint, PubSocket, Socket};
+
+use crate::aged::adapter_metrics;
 
 const STEPS: usize = 30;
 const CLIENTS: usize = 6;
 /// Ports below those that the system assigns. Each engine has an address of its own.
 const ENGINE_PORT: u16 = 18_000;
-const EVENTS_PORT: u16 = 18_001;
 const GATEWAY_PORT: u16 = 18_002;
-/// An engine's address, and the word with which its answers begin.
+/// An engine's address, the word with which its answers begin, and the addresses of the nodes.
 const ADDRESS_VARIABLE: &str = "HEARTH_TEST_ENGINE_ADDRESS";
 const WORD_VARIABLE: &str = "HEARTH_TEST_ENGINE_WORD";
+const NODES_VARIABLE: &str = "HEARTH_TEST_NODES";
 /// The words of an answer, and the time for each.
 const WORDS: usize = 5;
 const WORD_TIME: Duration = Duration::from_millis(60);
@@ -49,21 +53,44 @@ async fn serves_as_engine() {
     let Ok(address) = std::env::var(ADDRESS_VARIABLE) else { return };
     let mut terminate = signal(SignalKind::terminate()).expect("the signal can be handled");
     let mut publisher = PubSocket::new();
-    publisher.bind(&format!("tcp://{address}:{EVENTS_PORT}")).await.expect("the port is free");
+    let Ok(Endpoint::Tcp(_, events_port)) = publisher.bind("tcp://127.0.0.1:0").await else {
+        panic!("no port is free")
+    };
+    let word = std::env::var(WORD_VARIABLE).expect("an engine has a word");
     let routes = Router::new()
         .route("/v1/models", get(Json(json!({ "data": [{ "id": "m", "root": "/missing" }] }))))
-        .route("/metrics", get("vllm:cache_config_info{block_size=\"16\"} 1\n"))
-        .route(
-            "/kv_event_sources",
-            get(Json(json!({ "0": { "endpoint": format!("tcp://*:{EVENTS_PORT}") } }))),
-        )
+        .route("/metrics", get(adapter_metrics(&word)))
         .route("/v1/completions", post(answer))
         .route("/v1/chat/completions", post(answer));
     let listener = TcpListener::bind((address, ENGINE_PORT)).await.expect("the port is free");
+    tokio::spawn(send_reports(word, events_port));
     let terminated = async move {
         terminate.recv().await;
     };
     axum::serve(listener, routes).with_graceful_shutdown(terminated).await.expect("the server runs");
+}
+
+/// Announces an engine as Hearth's adapter does, with its word as its name.
+async fn send_reports(word: String, events_port: u16) {
+    let nodes = std::env::var(NODES_VARIABLE).expect("an engine has nodes");
+    let report = ReportEngineRequest {
+        process: word.clone(),
+        engine_id: word.clone(),
+        instance: word,
+        models: vec!["m".into()],
+        events: Some(EventPorts { port: events_port.into(), replay_port: 0, block_tokens: 16 }),
+        ..ReportEngineRequest::default()
+    };
+    let mut client = None;
+    loop {
+        if client.is_none() {
+            client = Client::connect(ClientConfig::new(nodes.split(','))).await.ok();
+        }
+        if let Some(client) = &client {
+            let _may_fail = client.engines().report(report.clone(), None).await;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 async fn answer(Json(request): Json<Value>) -> Response {
@@ -148,6 +175,7 @@ impl Deployment {
             .args(["churn::serves_as_engine", "--exact", "--ignored"])
             .env(ADDRESS_VARIABLE, &address)
             .env(WORD_VARIABLE, &word)
+            .env(NODES_VARIABLE, self.cluster.seeds(0).join(","))
             .stdout(Stdio::null())
             .kill_on_drop(true)
             .spawn()
@@ -225,7 +253,6 @@ impl Deployment {
             .arg("--config")
             .arg(self.settings_file())
             .args(["--listen", &address.to_string(), "--addr", &self.cluster.seeds(0).join(",")])
-            .args(["--register-at", &format!("http://127.0.0.1:{}", self.cluster.nodes[0].http_port)])
             // The pauses of engines are then long enough to move their requests.
             .args(["--engine-stall-s", "2", "--log-level", "info,hearth_gateway::access=off"])
             .stderr(log)
@@ -234,17 +261,17 @@ impl Deployment {
             .expect("the program starts")
     }
 
-    /// Returns the address of the publisher of each registered engine, by its name.
-    async fn read_registrations(&self) -> Option<BTreeMap<String, String>> {
+    /// Returns the names of the engines whose events the router receives; `None` while it follows any other engine.
+    async fn read_followed(&self) -> Option<BTreeSet<String>> {
         let (_, body) = http_get(self.cluster.nodes[1].http_port, "/workers", TIMEOUT).await.ok()?;
-        let mut registrations = BTreeMap::new();
+        let mut names = BTreeSet::new();
         for worker in serde_json::from_str::<Vec<Value>>(&body).ok()? {
-            registrations.insert(
-                worker["instance_id"].as_str()?.to_owned(),
-                worker["endpoints"]["0"].as_str()?.to_owned(),
-            );
+            if worker["status"] != "active" {
+                return None;
+            }
+            names.insert(worker["instance_id"].as_str()?.to_owned());
         }
-        Some(registrations)
+        Some(names)
     }
 }
 
@@ -326,13 +353,9 @@ async fn no_request_fails_that_an_engine_could_have_served() {
             assert!(is_explained, "{response}\n{log}");
         }
     }
-    let living = deployment.engines.iter();
-    let living = living
-        .map(|(name, engine)| (name.clone(), format!("tcp://{}:{EVENTS_PORT}", engine.address)))
-        .collect();
-    let living = Some(living);
-    let is_exact = async || deployment.read_registrations().await == living;
+    let living = Some(deployment.engines.values().map(|engine| engine.word.clone()).collect());
+    let is_exact = async || deployment.read_followed().await == living;
     let converged =
         TestCluster::wait_until("the cluster lists the living engines", 2 * TIMEOUT, is_exact).await;
-    assert!(converged.is_ok(), "{:?} instead of {living:?}\n{log}", deployment.read_registrations().await);
+    assert!(converged.is_ok(), "{:?} instead of {living:?}\n{log}", deployment.read_followed().await);
 }

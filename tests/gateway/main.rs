@@ -1,5 +1,6 @@
 //! Tests with a scripted engine: what it receives for the requests of agents, and what clients receive.
 
+mod aged;
 mod churn;
 mod clients;
 mod engines;

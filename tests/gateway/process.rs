@@ -1,19 +1,24 @@
 //! The program itself: its use of a node, traces, metrics and the end.
 
 use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::Bytes;
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::routing::post;
+use hearth_client::{Client, ClientConfig};
 use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TestCluster, free_port};
+use hearth_proto::router::{
+    Chain, EventPorts, HintPromptRequest, PlacePromptRequest, ReportEngineRequest, WorkerLoad,
+};
 use hearth_tls::Tls;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::aged::{AgedEngine, EngineKind};
 use crate::scripted::{HANG, MODEL, PAUSE, ScriptedEngine, ScriptedRequest};
 use crate::until;
 
@@ -45,7 +50,6 @@ async fn hints_and_traces_are_passed_on_and_sigterm_ends_no_request() {
     let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}")])
         .args(["--listen", &format!("127.0.0.1:{port}"), "--addr", &node.control_address()])
-        .args(["--register-at", &format!("http://127.0.0.1:{}", node.http_port)])
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", collector)
         .kill_on_drop(true)
         .spawn()
@@ -126,45 +130,77 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn engines_are_registered_in_a_cluster_with_tls() {
+async fn with_tls_an_engine_announces_itself_and_the_gateway_needs_only_a_reader() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let authority = CertificateAuthority::new().expect("keys");
-    let issue = |uri| authority.issue_role("hearth", uri).expect("a certificate is issued");
-    let (of_node, operator) = (issue("hearth://node"), issue("hearth://operator"));
+    let [of_node, of_engine, reader] = ["hearth://node", "hearth://namespace/default", "hearth://reader"]
+        .map(|uri| authority.issue_role("hearth", uri).expect("a certificate is issued"));
     let options = NodeOptions::minimal(&["--tls-dir", of_node.path().to_str().expect("a valid path")]);
     let node = NodeProcess::start(folder.path().join("node"), None, options).expect("the node starts");
-    let http = format!("127.0.0.1:{}", node.http_port);
     until(async || node.read_log().contains("hearthd is serving")).await;
+    let connect = async |certificates: &Path| {
+        let tls = Some(Tls::read(certificates).expect("valid files"));
+        let config = ClientConfig {
+            tls,
+            socket_dir: None,
+            deadline: START_MAX,
+            ..ClientConfig::new([node.control_address()])
+        };
+        Client::connect(config).await.expect("the node answers")
+    };
 
-    let events = || format!("tcp://*:{}", free_port());
-    let sources = json!({ "0": { "endpoint": events(), "replay_endpoint": events() } });
-    let engine = Router::new()
-        .route("/v1/models", get(Json(json!({ "data": [{ "id": MODEL, "root": folder.path() }] }))))
-        .route("/kv_event_sources", get(Json(sources)))
-        .route("/metrics", get("vllm:cache_config_info{block_size=\"16\"} 1\n"));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let engine_address = listener.local_addr().expect("a bound socket");
-    tokio::spawn(async move { axum::serve(listener, engine).await });
-
-    let mut gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
-        .args(["--engine", &format!("one=http://{engine_address}"), "--listen", "127.0.0.1:0"])
-        .args(["--addr", &node.control_address(), "--register-at", &format!("https://{http}")])
-        .env("HEARTH_TLS_DIR", operator.path())
+    let engine_client = connect(of_engine.path()).await;
+    let engine = AgedEngine::start(folder.path(), EngineKind::WithEvents, &engine_client).await;
+    let address = format!("127.0.0.1:{}", free_port());
+    let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
+        .args([
+            "--engine",
+            &format!("one={}", engine.url),
+            "--listen",
+            &address,
+            "--addr",
+            &node.control_address(),
+        ])
+        .env("HEARTH_TLS_DIR", reader.path())
         .kill_on_drop(true)
         .spawn()
         .expect("the program starts");
-    let tls = Tls::read(operator.path()).expect("valid files");
-    TestCluster::wait_until("the router knows the engine", START_MAX, async || {
-        assert!(gateway.try_wait().expect("a child").is_none(), "the process has ended");
-        let stream = tokio::net::TcpStream::connect(&http).await.expect("the node listens");
-        let mut stream = tls.connect(stream).await.expect("the node has a valid certificate");
-        stream.write_all(b"GET /workers HTTP/1.0\r\n\r\n").await.expect("the request is sent");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("the node replies");
-        answer.contains(r#""instance_id":"one""#)
+    let http = reqwest::Client::new();
+    until(async || {
+        let body = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }] });
+        let _may_fail = http.post(format!("http://{address}/v1/chat/completions")).json(&body).send().await;
+        let Ok(metrics) = http.get(format!("http://{address}/metrics")).send().await else { return false };
+        metrics.text().await.expect("text").contains(r#"placements_total{by="router"}"#)
     })
-    .await
-    .expect("the gateway registers it");
+    .await;
+
+    // Another process asks for the engine's name, and reports an absurd load.
+    let name = engine.router_name().expect("the engine has an adapter");
+    let impostor = ReportEngineRequest {
+        process: "impostor".into(),
+        models: vec![MODEL.into()],
+        instance: name.clone(),
+        load: Some(WorkerLoad {
+            waiting_requests: 1 << 30,
+            waiting_tokens: 1 << 39,
+            ..WorkerLoad::default()
+        }),
+        events: Some(EventPorts { port: 9, replay_port: 0, block_tokens: 16 }),
+        ..ReportEngineRequest::default()
+    };
+    engine_client.engines().report(impostor, None).await.expect("the report is valid");
+    let tokens = engine.compute(&"A prompt after the report. ".repeat(9), false);
+    let chain = Chain { model: MODEL.into(), token_ids: tokens, ..Chain::default() };
+    let reader = connect(reader.path()).await;
+    until(async || {
+        let request = PlacePromptRequest { chain: Some(chain.clone()), dry_run: true, ..Default::default() };
+        let placed = reader.routing().place(request, None).await.expect("the engine is available");
+        assert!(placed.instance == name && !placed.is_overloaded, "{placed:?}");
+        placed.plan.expect("a plan").resident_blocks > 0
+    })
+    .await;
+    let hint = HintPromptRequest { chain: Some(chain), demote_from: Some(0), ..Default::default() };
+    reader.routing().hint(hint, None).await.expect("a reader may pass hints on");
 }
 
 #[tokio::test]

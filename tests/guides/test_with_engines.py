@@ -140,13 +140,13 @@ def test_agents_a_request_through_the_gateway_loads_its_prompt_after_a_restart(t
 @pytest.mark.environment("vllm")
 @pytest.mark.usefixtures("node", "model")
 def test_routers_the_plans_name_the_engine_with_the_prompt_and_what_the_other_one_loads(terminals: Terminals):
-    start_a, start_b, register, send_prompt, place = ROUTERS.read_blocks()
+    start_a, start_b, send_prompt, place = ROUTERS.read_blocks()
     stored_tokens = 1_088
     terminals.start(start_a)
     terminals.start(start_b)
     terminals.wait_for_url("http://localhost:8000/health")
     terminals.wait_for_url("http://localhost:8001/health")
-    terminals.run(register)
+    terminals.wait_until(lambda: terminals.run("curl -s localhost:7402/workers | jq -r '.[].status'").split() == 2 * ["active"])
     terminals.run(send_prompt)
 
     # The router learns of the engine's events and of the stored blocks after the engine's answer.

@@ -21,7 +21,8 @@ pub enum CertificateRole {
     Node,
     /// A person or program that operates the cluster (`hearth://operator`).
     Operator,
-    /// A request router or a dashboard (`hearth://reader`). It reads the status, and places and reports requests.
+    /// A gateway, a request router or a dashboard (`hearth://reader`). It reads the status, places and reports requests,
+    /// and passes on their hints. It has no access to blocks.
     Reader,
     /// An engine that can access only the blocks of the namespace with this name (`hearth://namespace/NAME`).
     Tenant(String),

@@ -99,7 +99,7 @@ class HearthGateway(Router):
         store = self._group.store
         if isinstance(store, HearthStore):
             first_host = store.site.hosts[0]
-            options += ["--addr", store.address_of(first_host), "--register-at", store.url_of(first_host)]
+            options += ["--addr", store.address_of(first_host)]
         self._processes.start("gateway", "hearth-gateway", *options)
 
     def _write_engines(self) -> None:

@@ -5,6 +5,10 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+/// Distance from the port of an engine's KV events to that of their replay. Each data-parallel rank adds its number to both
+/// ports, and a host has at most this many ranks.
+const REPLAY_PORT_OFFSET: u16 = 16;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum EngineCommand {
     /// Prints the flags for `vllm serve`. The Python package `hearth-kv` must be installed with vLLM.
@@ -37,7 +41,7 @@ pub(crate) struct VllmArgs {
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) run: Option<String>,
-    /// Name of the engine in the router's answers. Behind hearth-gateway, the engine has the gateway's name for it.
+    /// Name of the engine in the router's answers. Default: its address and its --kv-events-port.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Connects vLLM to an LMCache server on the same host that uses Hearth; the value is the server's port.
@@ -79,8 +83,7 @@ pub(crate) struct SglangArgs {
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
     #[arg(long, value_name = "NAME")]
     pub(crate) run: Option<String>,
-    /// Name of the engine in the router's answers. With the name that hearth-gateway has for the engine, the router
-    /// knows its node.
+    /// Name of the engine in the router's answers. Default: its address and its --kv-events-port.
     #[arg(long, value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Moves pages directly between the GPU and Hearth through SGLang's external linker, in place of HiCache. Not for
@@ -108,10 +111,17 @@ pub(crate) struct LmcacheArgs {
 /// KV events for routers.
 #[derive(Debug, Args)]
 pub(crate) struct KvEventsArgs {
-    /// Port at which the engine publishes events about its cached blocks. The next port serves a replay of
-    /// missed events.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..u16::MAX.into()), value_name = "PORT")]
-    pub(crate) kv_events_port: Option<u16>,
+    /// Lets the router follow the engine's own cache. The engine publishes the tokens of its prompts at this port, without
+    /// authentication, and repeats them at the port 16 above. Each data-parallel rank adds its number to both.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=(u16::MAX - REPLAY_PORT_OFFSET).into()), value_name = "PORT")]
+    kv_events_port: Option<u16>,
+}
+
+impl KvEventsArgs {
+    /// Returns the ports of the events and of their replay; `None` if the engine publishes none.
+    pub(crate) fn ports(&self) -> Option<(u16, u16)> {
+        self.kv_events_port.map(|port| (port, port + REPLAY_PORT_OFFSET))
+    }
 }
 
 #[derive(Debug, Args)]

@@ -111,7 +111,7 @@ impl Router for FakeRouter {
         &self,
         _: Request<router::ReportMeasurementsRequest>,
     ) -> Result<Response<router::ReportMeasurementsResponse>, Status> {
-        self.respond(router::ReportMeasurementsResponse { accepted: 1, rejected: Vec::new() }).await
+        self.respond(router::ReportMeasurementsResponse { accepted: 1, ..Default::default() }).await
     }
 
     async fn explain_miss(

@@ -2,14 +2,10 @@
 {{- if $gateway.enabled }}
 {{- $hasTls := ne .Values.tls.source "none" }}
 {{- $settings := dict "listen" "0.0.0.0:7500" "addr" (include "hearth.seeds" . | splitList ",") }}
-{{- if $gateway.registerEngines }}
-  {{- /* Nodes accept a host name without a dot, whatever the domain of the cluster is. */}}
-  {{- $_ := set $settings "register_at" (print (ternary "https" "http" $hasTls) "://hearth-voters:7402") }}
-{{- end }}
 {{- /* Each secret is mounted at /etc/hearth/VOLUME. Its setting names that folder, or a file in it. */}}
 {{- $secrets := dict }}
 {{- range list
-  (dict "volume" "tls" "setting" "tls_dir" "secret" (and $hasTls (ternary "hearth-operator" "hearth-reader" $gateway.registerEngines)))
+  (dict "volume" "tls" "setting" "tls_dir" "secret" (and $hasTls "hearth-reader"))
   (dict "volume" "listen-tls" "setting" "listen_tls_dir" "secret" $gateway.tlsSecret)
   (dict "volume" "api-keys" "setting" "api_keys" "secret" $gateway.apiKeysSecret "file" "/keys")
   (dict "volume" "metrics-key" "setting" "metrics_keys" "secret" $gateway.metricsKeySecret "file" "/key")

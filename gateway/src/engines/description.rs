@@ -1,17 +1,17 @@
-//! The data-parallel ranks, the cache size and the KV events of an engine, which vLLM and SGLang report in different ways.
+//! The data-parallel ranks, the cache size and the load of an engine, which vLLM and SGLang report in different ways.
 //!
 //! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` and `/v1/loads` of SGLang 0.5.23.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_proto::router::WorkerLoad;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::Engine;
 
 /// Limit of the ranks of an engine.
 const RANKS_MAX: usize = 1_024;
-/// Hosts in the addresses of sockets that listen on all interfaces.
-const WILDCARDS: [&str; 4] = ["*", "0.0.0.0", "::", "[::]"];
 pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool calls, so agents cannot use it; start it with \
     --tool-call-parser NAME, and vLLM also with --enable-auto-tool-choice";
 
@@ -20,6 +20,8 @@ pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool c
 pub struct EngineTraits {
     /// Whether the engine is SGLang. Other engines are treated as vLLM.
     pub is_sglang: bool,
+    /// Whether the engine has Hearth's adapter.
+    pub has_adapter: bool,
     /// The sign of a `priority` that the engine serves first: 0 if it ignores priorities; `None` if it does not report this.
     pub priority_sign: Option<i64>,
     /// Bytes that a token occupies in Hearth. Hearth's connector reports them after the engine's first request.
@@ -31,16 +33,16 @@ pub struct EngineTraits {
 /// What an engine reports about itself.
 #[derive(Debug, Default)]
 pub struct EngineDescription {
-    /// The publishers of KV events by their data-parallel rank.
-    pub publishers: BTreeMap<u32, EventPublisher>,
-    /// Tokens in a block of these events.
+    /// Tokens in a block of its KV events.
     pub block_tokens: Option<u32>,
     /// Capacity of the KV cache of each rank in tokens.
     cache_tokens: Option<u32>,
     /// The folder of the tokenizer, or its name on a model hub, if the list of models lacks it.
     pub tokenizer: Option<String>,
-    /// The id under which Hearth's connector reports this engine; empty if its metrics do not show one.
-    pub engine_id: String,
+    /// The id under which Hearth's adapter reports each rank; empty for an engine without the adapter.
+    pub engine_ids: BTreeMap<u32, String>,
+    /// The numbers of requests in each rank, if the metrics of vLLM have them.
+    pub loads: BTreeMap<u32, WorkerLoad>,
     /// The numbers of the ranks in ascending order. They start above 0 if other servers have the lower ones.
     pub ranks: Vec<u32>,
     traits: EngineTraits,
@@ -48,15 +50,6 @@ pub struct EngineDescription {
     lacks_tool_parser: bool,
     /// Whether the engine has been put to sleep. It then accepts requests, and computes none.
     is_asleep: bool,
-}
-
-/// The sockets of one rank.
-#[derive(Debug, Deserialize)]
-pub struct EventPublisher {
-    /// Address of the events, such as `tcp://10.0.0.7:5557`.
-    pub endpoint: String,
-    /// Address for requests of missed events.
-    pub replay_endpoint: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -72,28 +65,25 @@ struct SglangInfo {
     tool_call_parser: Option<String>,
     enable_priority_scheduling: Option<bool>,
     schedule_low_priority_values_first: Option<bool>,
+    #[serde(default)]
+    internal_states: Vec<SglangRankState>,
 }
 
 #[derive(Deserialize)]
 struct SglangEvents {
-    endpoint_host: String,
-    endpoint_port_base: u16,
-    replay_endpoint_port_base: Option<u16>,
     block_size: u32,
 }
 
-impl SglangEvents {
-    /// Returns the addresses at which a rank publishes its KV events. Each rank adds its number to the base ports.
-    fn publisher(&self, rank: u32) -> EventPublisher {
-        EventPublisher {
-            endpoint: self.address(self.endpoint_port_base, rank),
-            replay_endpoint: self.replay_endpoint_port_base.map(|base_port| self.address(base_port, rank)),
-        }
-    }
+#[derive(Deserialize)]
+struct SglangRankState {
+    /// Added by Hearth's adapter.
+    hearth: Option<AdapterNames>,
+}
 
-    fn address(&self, base_port: u16, rank: u32) -> String {
-        format!("tcp://{}:{}", self.endpoint_host, u32::from(base_port) + rank)
-    }
+#[derive(Deserialize)]
+struct AdapterNames {
+    engine_id: String,
+    dp_rank: u32,
 }
 
 /// The load of one rank of SGLang.
@@ -121,14 +111,8 @@ impl Engine {
     /// The engine does not answer, or its answer is invalid.
     pub async fn describe(&self) -> anyhow::Result<EngineDescription> {
         let is_sglang = self.lists_sglang_models();
-        let mut description =
+        let description =
             if is_sglang { self.describe_sglang().await? } else { self.describe_vllm().await? };
-        for publisher in description.publishers.values_mut() {
-            self.replace_wildcard_host(&mut publisher.endpoint);
-            if let Some(replay_endpoint) = &mut publisher.replay_endpoint {
-                self.replace_wildcard_host(replay_endpoint);
-            }
-        }
         if description.lacks_tool_parser {
             self.advise(TOOL_PARSER_ADVICE);
         }
@@ -136,8 +120,12 @@ impl Engine {
         let mut state = self.state();
         state.ranks.clone_from(&description.ranks);
         state.health.is_asleep = description.is_asleep;
-        state.traits =
-            EngineTraits { is_sglang, block_tokens: description.block_tokens, ..description.traits };
+        state.traits = EngineTraits {
+            is_sglang,
+            has_adapter: !description.engine_ids.is_empty(),
+            block_tokens: description.block_tokens,
+            ..description.traits
+        };
         Ok(description)
     }
 
@@ -157,16 +145,6 @@ impl Engine {
         Ok(EngineDescription::of_vllm(publishers, &metrics))
     }
 
-    /// Puts the engine's host into the address of a socket that listens on all interfaces, so that the router can connect.
-    fn replace_wildcard_host(&self, address: &mut String) {
-        if let Some(authority) = address.strip_prefix("tcp://")
-            && let Some((host, port)) = authority.rsplit_once(':')
-            && WILDCARDS.contains(&host)
-        {
-            *address = format!("tcp://{}:{port}", self.host());
-        }
-    }
-
     /// Requests the load of each rank of SGLang; `None` if the request fails. The health check reads `/v1/loads`, because
     /// SGLang always serves that path, whereas `/metrics` needs a flag.
     pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangLoad>> {
@@ -177,17 +155,6 @@ impl Engine {
         let Ok(Some(text)) = self.get_if_served("/v1/loads").await else { return None };
         let answer: Loads = serde_json::from_str(&text).ok()?;
         Some(answer.loads)
-    }
-
-    /// Returns the host part of the engine's address.
-    fn host(&self) -> &str {
-        // The address has the form `SCHEME://AUTHORITY/PATH`.
-        let authority = self.url.split('/').nth(2).unwrap_or_default();
-        match authority.rsplit_once(':') {
-            // The last colon of an IPv6 address without a port is inside its brackets.
-            Some((host, port)) if !port.ends_with(']') => host,
-            _ => authority,
-        }
     }
 }
 
@@ -206,14 +173,14 @@ impl EngineDescription {
     }
 
     /// Builds the description from vLLM's `/kv_event_sources` and the text of its `/metrics`.
-    fn of_vllm(publishers: BTreeMap<u32, EventPublisher>, metrics: &str) -> Self {
+    fn of_vllm(publishers: BTreeMap<u32, IgnoredAny>, metrics: &str) -> Self {
         // This metric has one line for each rank, even if the engine publishes no KV events.
         let cache_labels: Vec<&str> = metrics
             .lines()
             .filter_map(|line| line.split_once("cache_config_info{"))
             .map(|(_, labels)| labels)
             .collect();
-        let mut ranks: BTreeSet<u32> = publishers.keys().copied().collect();
+        let mut ranks: BTreeSet<u32> = publishers.into_keys().collect();
         ranks.extend(cache_labels.iter().filter_map(|labels| number_label(labels, "engine")));
 
         // With context parallelism, a block of the events spans those of several GPUs.
@@ -235,12 +202,13 @@ impl EngineDescription {
         let is_asleep = series_of(metrics, "vllm:engine_sleep_state{")
             .any(|series| series.contains("sleep_state=\"awake\"") && value_of(series) == Some(0.0));
 
+        let ranks: Vec<u32> = ranks.into_iter().take(RANKS_MAX).collect();
         Self {
-            publishers,
             block_tokens,
             cache_tokens,
-            engine_id: engine_id.unwrap_or_default().to_owned(),
-            ranks: ranks.into_iter().take(RANKS_MAX).collect(),
+            engine_ids: ranks.iter().filter_map(|rank| Some((*rank, engine_id?.to_owned()))).collect(),
+            loads: vllm_loads(metrics),
+            ranks,
             traits: EngineTraits { token_bytes, ..EngineTraits::default() },
             is_asleep,
             ..Self::default()
@@ -252,10 +220,7 @@ impl EngineDescription {
         let replica_count = u32::from(info.dp_size.unwrap_or(1));
         let attention_group_count = u32::from(info.attn_dp_size.unwrap_or(1));
         let ranks: Vec<u32> = (0..replica_count * attention_group_count).take(RANKS_MAX).collect();
-        let publishers = match &info.kv_events {
-            Some(events) => ranks.iter().map(|&rank| (rank, events.publisher(rank))).collect(),
-            None => BTreeMap::new(),
-        };
+        let adapters = info.internal_states.into_iter().filter_map(|state| state.hearth);
 
         let priority_sign = match info.enable_priority_scheduling {
             None => None,
@@ -269,7 +234,7 @@ impl EngineDescription {
         let lacks_tool_parser = info.tokenizer_path.is_some() && info.tool_call_parser.is_none();
 
         Self {
-            publishers,
+            engine_ids: adapters.map(|names| (names.dp_rank, names.engine_id)).collect(),
             block_tokens: info.kv_events.map(|events| events.block_size).or(info.page_size),
             cache_tokens,
             tokenizer: info.tokenizer_path,
@@ -279,6 +244,24 @@ impl EngineDescription {
             ..Self::default()
         }
     }
+}
+
+/// Returns the numbers of waiting and running requests in each rank of vLLM.
+fn vllm_loads(metrics: &str) -> BTreeMap<u32, WorkerLoad> {
+    let counts = |start| {
+        series_of(metrics, start).filter_map(|series| {
+            let (_, labels) = series.split_once('{')?;
+            Some((number_label(labels, "engine")?, value_of(series)? as u64))
+        })
+    };
+    let mut loads = BTreeMap::<u32, WorkerLoad>::new();
+    for (rank, count) in counts("vllm:num_requests_waiting{") {
+        loads.entry(rank).or_default().waiting_requests = count;
+    }
+    for (rank, count) in counts("vllm:num_requests_running{") {
+        loads.entry(rank).or_default().running_sequences = count;
+    }
+    loads
 }
 
 /// Returns the lines of a Prometheus text that begin with `start`. Each has the form `NAME{LABELS} VALUE`.
@@ -312,9 +295,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_of_an_engine_is_read_from_its_metrics() {
-        let metrics = "# TYPE vllm:hearth_engine_info gauge\nvllm:hearth_engine_info{engine=\"0\",engine_id=\"a-1\"} 1.0";
-        assert_eq!(EngineDescription::of_vllm(BTreeMap::new(), metrics).engine_id, "a-1");
+    fn the_ids_and_the_loads_are_read_for_each_rank() {
+        let metrics = r#"vllm:cache_config_info{engine="3"} 1.0
+vllm:hearth_engine_info{engine="3",engine_id="a-1"} 1.0
+vllm:num_requests_running{engine="3",model_name="m"} 40.0
+vllm:num_requests_waiting_by_reason{engine="3",model_name="m"} 9.0"#;
+        let vllm = EngineDescription::of_vllm(BTreeMap::new(), metrics);
+        assert_eq!(vllm.engine_ids[&3], "a-1");
+        assert_eq!(vllm.loads[&3], WorkerLoad { running_sequences: 40, ..WorkerLoad::default() });
+
+        let info = json!({ "internal_states": [{}, { "hearth": { "engine_id": "b", "dp_rank": 1 } }] });
+        let sglang = EngineDescription::of_sglang(serde_json::from_value(info).expect("valid"));
+        assert_eq!(sglang.engine_ids, BTreeMap::from([(1, "b".into())]));
     }
 
     #[test]
@@ -327,7 +319,7 @@ mod tests {
         assert_eq!(vllm(r#"effective_attention_block_size="32",kv_cache_size_tokens="6400""#), Some(200));
         assert_eq!(vllm(r#"kv_cache_size_tokens="None""#), None);
         let sglang = |is_sharded: bool| {
-            let events = json!({ "endpoint_host": "*", "endpoint_port_base": 2, "block_size": 64 });
+            let events = json!({ "block_size": 64 });
             let info = json!({ "max_total_num_tokens": 3_200, "enable_kv_cache_sharding": is_sharded, "kv_events": events });
             EngineDescription::of_sglang(serde_json::from_value(info).expect("valid")).cache_blocks()
         };

@@ -31,7 +31,7 @@ pub use answer::AnswerStream;
 pub use client::EngineClient;
 pub(crate) use client::crypto_provider;
 use client::{CONNECT_TIMEOUT, is_connect_error, read_start};
-pub use description::{EngineDescription, EngineTraits, EventPublisher};
+pub use description::{EngineDescription, EngineTraits};
 use health::EngineHealth;
 pub use health::{ProbeOutcome, SilenceLimits};
 pub use rank::{EngineRank, SpeculationPermit};
@@ -86,7 +86,7 @@ impl EngineBody<'_> {
 
 /// An inference engine: its address, its health, and the models and ranks that it reports.
 pub struct Engine {
-    /// The name under which Hearth's router knows the engine.
+    /// The name in logs, settings and requests.
     pub name: String,
     url: String,
     client: EngineClient,
@@ -105,6 +105,8 @@ struct EngineState {
     models: Vec<EngineModel>,
     /// The numbers of the engine's data-parallel ranks; empty if it reports none.
     ranks: Vec<u32>,
+    /// The names under which the router has last known these ranks, by their numbers.
+    router_names: HashMap<u32, String>,
     traits: EngineTraits,
     /// The advice about the engine that was logged already, and is not repeated.
     advice: Vec<String>,
@@ -193,6 +195,17 @@ impl Engine {
     /// Returns what the engine has reported about its settings.
     pub fn traits(&self) -> EngineTraits {
         self.state().traits
+    }
+
+    /// Returns the first of the names under which the engine serves a model. Hearth's adapter reports only that one.
+    pub fn first_served_name(&self, model: &str) -> Option<String> {
+        let state = self.state();
+        let root = state.models.iter().find(|served| served.id == model)?.root.as_ref()?;
+        let first = state
+            .models
+            .iter()
+            .find(|served| served.parent.is_none() && served.root.as_ref() == Some(root))?;
+        Some(first.id.clone())
     }
 
     /// Returns the context window of a model in tokens, if the engine reports one.

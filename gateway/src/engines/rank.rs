@@ -25,7 +25,58 @@ pub struct SpeculationPermit {
     pub rank: EngineRank,
 }
 
+impl Engine {
+    /// Records the name under which the router knows a rank. It is empty if the rank has lost its name to another engine.
+    pub fn set_router_name(&self, dp_rank: u32, name: String) {
+        let mut state = self.state();
+        if name.is_empty() {
+            state.router_names.remove(&dp_rank);
+        } else {
+            state.router_names.insert(dp_rank, name);
+        }
+    }
+
+    /// Returns the different names of the engine's ranks in placements. Ranks on several hosts have several names.
+    pub fn router_names(&self) -> Vec<String> {
+        let state = self.state();
+        let mut names: Vec<&String> =
+            state.ranks.iter().map(|rank| state.router_names.get(rank).unwrap_or(&self.name)).collect();
+        names.dedup();
+        if names.is_empty() {
+            names.push(&self.name);
+        }
+        names.into_iter().cloned().collect()
+    }
+
+    /// Whether the router has known any rank of the engine. Otherwise it takes the engine for a single rank.
+    pub fn is_known_to_router(&self) -> bool {
+        !self.state().router_names.is_empty()
+    }
+}
+
 impl EngineRank {
+    /// Returns the rank that the router has chosen, if it belongs to this engine.
+    pub fn by_router_name(engine: &Arc<Engine>, instance: &str, dp_rank: u32) -> Option<Self> {
+        if !engine.is_known_to_router() {
+            return (engine.name == instance).then(|| Self::by_hash(engine, 0));
+        }
+        let rank = Self::by_number(engine, dp_rank)?;
+        // Servers with one rank each can share a name.
+        let (own_instance, own_rank) = rank.router_name();
+        (own_instance == instance && own_rank == dp_rank).then_some(rank)
+    }
+
+    /// Returns the instance and the number with which placements name this rank.
+    pub fn router_name(&self) -> (String, u32) {
+        let state = self.engine.state();
+        match state.ranks.get(self.index) {
+            Some(dp_rank) if !state.router_names.is_empty() => {
+                (state.router_names.get(dp_rank).unwrap_or(&self.engine.name).clone(), *dp_rank)
+            }
+            _ => (self.engine.name.clone(), 0),
+        }
+    }
+
     /// Returns the rank of an engine that the router calls `dp_rank`; `None` if the engine has several ranks, and none
     /// with that number. For an engine with a single rank, `dp_rank` is ignored.
     pub fn by_number(engine: &Arc<Engine>, dp_rank: u32) -> Option<Self> {
@@ -84,6 +135,12 @@ impl EngineRank {
     /// Removes and returns the ids that [`record_ended_prompt`](Self::record_ended_prompt) has collected for this rank.
     pub fn take_ended_prompts(&self) -> Vec<Uuid> {
         self.engine.state().ended_prompts.remove(&self.index).unwrap_or_default()
+    }
+}
+
+impl PartialEq for EngineRank {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.engine, &other.engine) && self.index == other.index
     }
 }
 

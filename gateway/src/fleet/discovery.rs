@@ -12,7 +12,7 @@ const DNS_PREFIX: &str = "dns+";
 /// An engine, or a host name with several of them, as in the setting `engine`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct NamedEngine {
-    /// The name for Hearth's router.
+    /// The name in logs, settings and requests.
     pub name: String,
     /// The engine's URL, such as `http://10.0.0.7:8000`.
     pub url: String,

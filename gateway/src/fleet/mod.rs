@@ -3,19 +3,18 @@
 mod capacity;
 mod discovery;
 mod model_files;
-mod registration;
 mod served_model;
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderValue;
-use hearth_client::Client;
-use hearth_tls::Tls;
+use hearth_client::{Client, RouteError};
+use hearth_proto::router::ReportMeasurementsRequest;
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -33,7 +32,7 @@ pub use served_model::ServedModel;
 use served_model::{DepartedEngine, EngineServing};
 
 /// Interval between two health checks of an engine, two resolutions of host names, and two reads of the nodes' capacity. A
-/// health check also registers the engine, so a new router knows all engines after this time.
+/// health check also reports the engine to the router.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between two health checks of an engine that is not available, so that it is used soon after its recovery.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +43,8 @@ const _: () = assert!(
 /// Interval at which an engine that has left the settings is checked for remaining requests. It is also the time that a placed
 /// request has to reach that engine.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout of reporting a rank to the router. It is short, because the next health check of the engine waits for the report.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
 /// late.
 const FAILURES_MAX: u32 = 2;
@@ -53,7 +54,7 @@ const RECHECK_INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// Longest time between two checks of an engine's template. An engine can restart with another one between two health checks.
 const RECHECK_INTERVAL_MAX: Duration = RECHECK_INTERVAL_MIN.saturating_mul(10);
 
-/// Which engines the gateway uses, and how it reaches them and the router.
+/// Which engines the gateway uses, and how it reaches them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetSettings {
     /// The engines as the operator named them, before host names are resolved.
@@ -62,8 +63,6 @@ pub struct FleetSettings {
     pub authorization: Option<HeaderValue>,
     /// The authorities that sign the certificates of engines. If there are none, the public ones do.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// HTTP address of the node at which the engines are registered.
-    pub register_at: Option<String>,
     /// Folder with the tokenizer and the template, or with a subfolder for each model.
     pub model_folder: Option<PathBuf>,
     /// Requests that each rank of an engine serves at a time.
@@ -98,6 +97,17 @@ struct FollowedEngine {
     description: EngineDescription,
     /// The check of each model that is no adapter, by its name.
     checks: HashMap<String, CheckedModel>,
+    /// What the fleet has last received about the engine.
+    assigned: Option<Assignment>,
+}
+
+/// Everything of an engine on which its models depend. A change costs a pass over all engines.
+#[derive(PartialEq)]
+struct Assignment {
+    served: Vec<EngineServing>,
+    is_available: bool,
+    rank_count: usize,
+    requests_max: usize,
 }
 
 /// What [`Fleet::follow`] keeps of a [`FollowedEngine`] whose task runs.
@@ -183,12 +193,13 @@ impl Fleet {
     pub async fn follow(self: Arc<Self>, mut settings: watch::Receiver<Arc<FleetSettings>>) {
         let mut resolver = Resolver::default();
         let mut followed: HashMap<NamedEngine, EngineHandle> = HashMap::new();
-        // Dropping the set ends the checks. The engines stay registered, because other gateways may use them.
+        // Dropping the set ends the checks.
         let mut tasks = JoinSet::new();
         loop {
             let current = Arc::clone(&settings.borrow_and_update());
             let engines = resolver.resolve(&current.engines).await;
-            for (_, handle) in followed.extract_if(|named, _| !engines.contains(named)) {
+            let wanted: HashSet<&NamedEngine> = engines.iter().collect();
+            for (_, handle) in followed.extract_if(|named, _| !wanted.contains(named)) {
                 handle.removed.cancel();
             }
             for named in engines {
@@ -205,6 +216,10 @@ impl Fleet {
             // The set keeps the tasks that have ended until they are joined.
             while tasks.try_join_next().is_some() {}
             self.forget_departed_engines();
+            // An engine that fails or stalls changes the capacity of its models without a successful health check.
+            for model in self.models.read().values() {
+                model.placement.set_engines(model.placement.engines(), current.engine_requests);
+            }
             *self.engines.lock() = followed.values().map(|handle| Arc::clone(&handle.engine)).collect();
 
             tokio::select! {
@@ -231,6 +246,7 @@ impl Fleet {
             problem: None,
             description: EngineDescription::default(),
             checks: HashMap::new(),
+            assigned: None,
         }
     }
 
@@ -242,11 +258,6 @@ impl Fleet {
             self.capacity.refresh(hearth).await;
             tokio::time::sleep(INTERVAL).await;
         }
-    }
-
-    /// The certificates for Hearth's nodes.
-    fn tls(&self) -> Option<&Tls> {
-        self.hearth.as_ref()?.config().tls.as_ref()
     }
 
     /// Records that an engine now serves exactly the models in `served`, and updates the placements and queues of all
@@ -348,19 +359,6 @@ impl Fleet {
         models.retain(|_, model| model.has_engines() || !model.departed.is_empty());
         self.placements.lock().retain(|_, placement| Arc::strong_count(placement) > 1);
     }
-
-    /// Removes a former engine from the router, through the node at the HTTP address `node`. Does nothing if a current
-    /// engine has the same name, because the registration then belongs to that engine. A failure is only logged.
-    async fn unregister(&self, node: &str, engine: &Arc<Engine>) {
-        let is_replaced =
-            self.engines.lock().iter().any(|other| other.name == engine.name && !Arc::ptr_eq(other, engine));
-        if is_replaced {
-            return;
-        }
-        if let Err(error) = registration::unregister(self.tls(), node, &engine.name).await {
-            tracing::info!(engine = engine.name, %error, "the engine stays registered until its publisher has ended");
-        }
-    }
 }
 
 /// Replaces the entry of an `engine` in the list of a model's `engines`. Without a `serving`, the entry is removed.
@@ -411,8 +409,8 @@ fn share_queues(mut models: Vec<&Arc<ServedModel>>) {
 }
 
 impl FollowedEngine {
-    /// Runs the health checks and the detection of stalls for the engine. Returns when the engine has left the settings,
-    /// has been unregistered, and has no request any more. The detection of stalls continues until then, so that the last
+    /// Runs the health checks and the detection of stalls for the engine. Returns when the engine has left the settings
+    /// and has no request any more. The detection of stalls continues until then, so that the last
     /// requests can still move to other engines.
     async fn run(mut self) {
         let fleet = Arc::clone(&self.fleet);
@@ -426,9 +424,6 @@ impl FollowedEngine {
             fleet.remove_engine(&engine, current.engine_requests);
             // A request that was just placed on the engine may not have been sent yet.
             tokio::time::sleep(DRAIN_INTERVAL).await;
-            if let Some(node) = &current.register_at {
-                fleet.unregister(node, &engine).await;
-            }
             while engine.request_count() > 0 {
                 tokio::time::sleep(DRAIN_INTERVAL).await;
             }
@@ -458,6 +453,7 @@ impl FollowedEngine {
                 }
                 Err(error) => {
                     failures += 1;
+                    self.assigned = None;
                     // The engine may be restarting with another template.
                     for checked in self.checks.values_mut() {
                         checked.checked_at = None;
@@ -474,7 +470,7 @@ impl FollowedEngine {
     }
 
     /// Applies a successful health check in which the engine has listed its `models`: reads the engine's description,
-    /// checks the chat templates, makes the models available to clients, and registers the engine with the router.
+    /// reports the engine to the router, checks the chat templates, and makes the models available to clients.
     /// Problems are only logged.
     async fn serve(&mut self, models: Vec<EngineModel>) {
         let settings = Arc::clone(&self.settings.borrow());
@@ -484,23 +480,36 @@ impl FollowedEngine {
             Err(error) => problem = Some(format!("it does not report its ranks and KV events: {error:#}")),
         }
 
+        // The report shows the router that the engine works. It precedes the slow check of templates, because a load is soon old.
+        if problem.is_none()
+            && self.engine.is_available()
+            && let Some(hearth) = &self.fleet.hearth
+        {
+            // LoRA adapters are not reported, because the router tracks their blocks with those of the base model.
+            for model in models.iter().filter(|model| model.parent.is_none()) {
+                let reporting = self.report_to_router(hearth, &model.id);
+                if let Some(Err(error)) = self.removed.run_until_cancelled(reporting).await {
+                    tracing::debug!(engine = self.engine.name, %error, "the router has not received the report of the engine");
+                }
+            }
+        }
+
         let served = self.check_models(&models, settings.model_folder.as_deref()).await;
         // An engine that has left the settings meanwhile must not return to its models.
         if self.removed.is_cancelled() {
             return;
         }
-        self.fleet.assign(&self.engine, &served, settings.engine_requests);
-
-        // A registration needs the current description.
-        if problem.is_none() {
-            // LoRA adapters are not registered, because the router tracks their blocks with those of the base model.
-            for model in models.iter().filter(|model| model.parent.is_none()) {
-                let registering = self.register(settings.register_at.as_deref(), &model.id);
-                if let Some(Err(error)) = self.removed.run_until_cancelled(registering).await {
-                    problem = Some(format!("the router does not follow its blocks: {error:#}"));
-                }
-            }
+        let assignment = Assignment {
+            served,
+            is_available: self.engine.is_available(),
+            rank_count: self.engine.rank_count(),
+            requests_max: settings.engine_requests,
+        };
+        if self.assigned.as_ref() != Some(&assignment) {
+            self.fleet.assign(&self.engine, &assignment.served, assignment.requests_max);
+            self.assigned = Some(assignment);
         }
+
         self.report(problem);
     }
 
@@ -547,9 +556,11 @@ impl FollowedEngine {
         }
         tracing::debug!(engine = self.engine.name, model = model.id, rewrites = ?new_check.rewrites, "checked the template");
 
-        // An incomplete check replaces no earlier one, and is repeated at the next health check.
+        // An incomplete check replaces no earlier one, and is repeated at the next health check. An equal one changes no model.
         let check = match previous {
-            Some(previous) if !new_check.is_complete => Arc::clone(&previous.check),
+            Some(previous) if !new_check.is_complete || new_check == *previous.check => {
+                Arc::clone(&previous.check)
+            }
             _ => Arc::new(new_check),
         };
         let checked = CheckedModel { check: Arc::clone(&check), candidates, checked_at };
@@ -603,24 +614,33 @@ impl FollowedEngine {
         ));
     }
 
-    /// Makes the engine known to the router for one `model`. If there is a `node` (the setting `--register-at`), the
-    /// engine's KV events are registered at that address. The engine's ranks and cache sizes are reported in either case.
+    /// Reports the size of the cache and the load of each rank to the router, and records the router's name for the rank.
+    /// An engine with Hearth's adapter has chosen that name itself. Any other engine is registered under the gateway's name.
     ///
-    /// Only a failed registration is an error. A failed report is logged, and the next health check repeats it.
-    async fn register(&self, node: Option<&str>, model: &str) -> anyhow::Result<()> {
-        let engine = &self.engine.name;
-        let registered = match node {
-            Some(node) => {
-                registration::register(self.fleet.tls(), node, engine, model, &self.description).await
+    /// # Errors
+    /// The router does not know a rank, or does not answer. The next health check repeats the report.
+    async fn report_to_router(&self, hearth: &Client, model: &str) -> Result<(), RouteError> {
+        let description = &self.description;
+        let mut result = Ok(());
+        for &dp_rank in &description.ranks {
+            let report = ReportMeasurementsRequest {
+                model: model.to_owned(),
+                instance: self.engine.name.clone(),
+                dp_rank,
+                engine_id: description.engine_ids.get(&dp_rank).cloned().unwrap_or_default(),
+                blocks_max: description.cache_blocks().map(u64::from),
+                block_bytes: description.block_bytes(),
+                load: description.loads.get(&dp_rank).copied(),
+                ..ReportMeasurementsRequest::default()
+            };
+            match hearth.routing().report(report, Some(REPORT_TIMEOUT)).await {
+                Ok(response) => self.engine.set_router_name(dp_rank, response.instance),
+                // The router may still know the other ranks.
+                Err(error @ RouteError::Unknown { .. }) => result = Err(error),
+                Err(error) => return Err(error),
             }
-            None => Ok(()),
-        };
-        if let Some(hearth) = &self.fleet.hearth
-            && let Err(error) = registration::report_engine(hearth, engine, model, &self.description).await
-        {
-            tracing::debug!(engine, %error, "the router has not received the report of the engine");
         }
-        registered
+        result
     }
 
     /// Logs the `problem` that a health check has found, or the engine's recovery if it is `None`. Logs nothing if the

@@ -53,6 +53,15 @@ pub(super) struct EngineServing {
     pub(super) context_tokens: Option<usize>,
 }
 
+impl PartialEq for EngineServing {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.engine, &other.engine)
+            && Arc::ptr_eq(&self.check, &other.check)
+            && (&self.name, &self.base, self.context_tokens)
+                == (&other.name, &other.base, other.context_tokens)
+    }
+}
+
 impl EngineServing {
     /// Logs advice if this engine's prompts or context window differ from those of another engine of the model.
     fn advise_on_differences(&self, other: &Self) {

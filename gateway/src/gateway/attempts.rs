@@ -185,7 +185,7 @@ impl Attempts {
             std::future::pending().await
         };
         let began = tokio::select! {
-            began = prepared.begin(&placed.rank) => began,
+            began = prepared.begin(&placed) => began,
             error = leave_stalled_engine(served, filter, &placed.rank.engine, wait_max) => Err(error),
             never = report_in_time, if !is_streamed => never,
         };

@@ -10,7 +10,7 @@ use super::prediction::{Predictor, Prompt};
 use super::{Policy, PriorityOrder};
 use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
 use crate::fleet::ServedModel;
-use crate::placement::PlacementRequest;
+use crate::placement::{PlacedRequest, PlacementRequest};
 use crate::protocols::conversation::ItemContent;
 use crate::protocols::{
     Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, StopReason, Usage,
@@ -59,8 +59,26 @@ pub(super) fn omitted_media(_: &Value) -> String {
     "[An image or a file was omitted here, because the model cannot read it.]".into()
 }
 
+/// Makes vLLM publish the cached blocks of a prompt again. The router needs this only for a registered engine without Hearth's
+/// adapter, whose hashes it cannot compute.
+///
+/// *Source*: `kv_cache_report_mode` of vLLM 0.32.
+fn request_all_events(engine: &Engine, body: &mut EngineBody<'_>) {
+    let traits = engine.traits();
+    if traits.is_sglang
+        || traits.has_adapter
+        || !engine.is_known_to_router()
+        || body.protocol == Protocol::Embeddings
+    {
+        return;
+    }
+    if let Some(arguments) = body.fields.entry("vllm_xargs").or_insert(json!({})).as_object_mut() {
+        arguments.insert("kv_cache_report_mode".into(), "full".into());
+    }
+}
+
 impl EngineRequest {
-    /// Sends the request to a `rank`, and returns the stream of the answer with its first chunk.
+    /// Sends the request to the rank on which it is `placed`, and returns the stream of the answer with its first chunk.
     ///
     /// After three kinds of refusals, the request is changed and sent to the rank again. If the limit of the answer does
     /// not fit into the context window, the limit is removed, and the engine applies its own. If the model cannot turn
@@ -68,8 +86,9 @@ impl EngineRequest {
     /// client would send them again with every later request.
     pub(super) async fn begin(
         &mut self,
-        rank: &EngineRank,
+        placed: &PlacedRequest,
     ) -> Result<(AnswerStream, Option<Value>), ApiError> {
+        let rank = &placed.rank;
         let ended_prompts = rank.take_ended_prompts();
         let window = rank.engine.context_tokens(&self.served.base);
         let mut limit = self.answer_limit(window);
@@ -77,6 +96,10 @@ impl EngineRequest {
             let mut body = self.body(&rank.engine, &ended_prompts);
             if limit == AnswerLimit::Removed {
                 GenerateRequest::remove_max_tokens(&mut body.fields);
+            }
+            // The router cannot find the blocks of an inexact prompt, such as one with an image, in any events.
+            if placed.has_unknown_blocks && self.prompt.is_exact {
+                request_all_events(&rank.engine, &mut body);
             }
             let error = match begin_answer(rank, body).await {
                 Ok(began) => return Ok(began),

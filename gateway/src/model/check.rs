@@ -30,6 +30,14 @@ pub struct TemplateCheck {
     pub is_complete: bool,
 }
 
+impl PartialEq for TemplateCheck {
+    fn eq(&self, other: &Self) -> bool {
+        self.files.as_ref().map(Arc::as_ptr) == other.files.as_ref().map(Arc::as_ptr)
+            && (&self.engine_tokens, &self.rewrites) == (&other.engine_tokens, &other.rewrites)
+            && (self.always_reasons, self.is_complete) == (other.always_reasons, other.is_complete)
+    }
+}
+
 impl TemplateCheck {
     /// Examines the chat template with which an engine serves the model `name`: finds the gateway's files that predict
     /// the engine's tokens, and the rewrites of messages that the template needs.

@@ -8,8 +8,10 @@ use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint};
 use tokio::time::Instant;
 
-use super::{EngineFilter, Placement, PlacementRequest, Turn, is_on_candidate, rank_by_name};
-use crate::engines::{EngineRank, SpeculationPermit};
+use super::{
+    EngineFilter, Placement, PlacementRequest, Turn, are_available, find_rank, is_on_candidate, rank_by_name,
+};
+use crate::engines::SpeculationPermit;
 use crate::tenants::Tenant;
 
 impl Placement {
@@ -47,18 +49,23 @@ impl Placement {
         if candidates.is_empty() {
             return None;
         }
-        let instances = candidates.iter().map(|engine| engine.name.clone()).collect();
+        let prefetch = PrefetchHint {
+            session: request.session.to_owned(),
+            instances: candidates.iter().flat_map(|engine| engine.router_names()).collect(),
+            previous: self.previous_turn(request.session),
+            instances_are_healthy: are_available(&candidates),
+        };
         let hint = HintPromptRequest {
             chain: Some(self.chain(request.tokens, request.hints.cache_salt.as_deref())),
-            prefetch: Some(PrefetchHint { session: request.session.to_owned(), instances }),
+            prefetch: Some(prefetch),
             ..HintPromptRequest::default()
         };
         let response = self.call_hint(hint).await?;
 
-        if let Some(engine) = candidates.iter().find(|engine| engine.name == response.instance)
-            && let Some(rank) = EngineRank::by_number(engine, response.dp_rank)
+        if let Some(rank) = find_rank(&candidates, &response.instance, response.dp_rank)
+            && (rank.engine.is_known_to_router() || rank.engine.rank_count() == 1)
         {
-            self.last_ranks.insert(request.session.to_owned(), rank);
+            self.expect_session_on(request.session, rank);
         }
         Some(response)
     }
@@ -76,7 +83,7 @@ impl Placement {
         let engines = self.engines();
         let usable: Vec<_> =
             engines.iter().filter(|engine| engine.is_available() && filter.allows(engine)).collect();
-        let rank = match self.last_ranks.get(request.session) {
+        let rank = match self.last_rank(request.session) {
             Some(rank) if is_on_candidate(&rank, &usable) => rank,
             _ if usable.is_empty() => return None,
             _ => rank_by_name(request.session, &usable),
@@ -89,7 +96,7 @@ impl Placement {
         let permit = rank.try_speculate()?;
         // Without any time to wait, the queue grants a turn only within the tenant's limits.
         let turn = self.enter(tenant, request, Instant::now()).await.ok()?;
-        self.last_ranks.insert(request.session.to_owned(), rank);
+        self.expect_session_on(request.session, rank);
         Some((permit, turn))
     }
 

@@ -57,7 +57,7 @@ const IMBALANCE_REQUESTS: usize = 8;
 
 /// Places the requests for one model.
 pub struct Placement {
-    /// The model's name for the router.
+    /// The name of the model, or of the base model of an adapter.
     model: String,
     /// The name of the model's LoRA adapter; empty for the base model.
     adapter: String,
@@ -71,12 +71,20 @@ pub struct Placement {
     /// Whether the router is expected to place the next request. It is true after a placement, and false after the router
     /// has answered that it knows no engine of the model or that none accepts requests. Other failures do not change it.
     is_routed: AtomicBool,
-    /// The rank that has answered the last request of each session.
-    last_ranks: Cache<String, EngineRank>,
+    last_turns: Cache<String, LastTurn>,
     prefills: Prefills,
     own_queue: FairQueue,
     /// The queue for new requests: `own_queue`, or that of another model on its engines.
     queue: RwLock<FairQueue>,
+}
+
+/// The last request of a session. Placements repeat it, so that a new router keeps the session on its rank.
+#[derive(Clone)]
+struct LastTurn {
+    /// The rank that has answered the request, or that is expected to get the next one.
+    rank: EngineRank,
+    /// The router's description of a prompt that this rank has computed, if there is one.
+    prompt: Option<router::SessionTurn>,
 }
 
 /// What a placement needs to know about a request.
@@ -107,6 +115,10 @@ pub struct PlacedRequest {
     pub computed_tokens: Option<usize>,
     /// The expected time until the first token.
     pub first_token_after: Duration,
+    /// Whether the rank probably has blocks of the prompt that its KV events have not shown to the router.
+    pub has_unknown_blocks: bool,
+    /// The router's description of the prompt, or else of the session's previous one.
+    prompt: Option<router::SessionTurn>,
     reservation: Option<Reservation>,
 }
 
@@ -151,7 +163,7 @@ impl Placement {
             hearth,
             router_timeout: RwLock::new(PLACE_TIMEOUT),
             is_routed: AtomicBool::new(false),
-            last_ranks: Cache::builder()
+            last_turns: Cache::builder()
                 .max_capacity(SESSIONS_MAX)
                 .eviction_policy(EvictionPolicy::lru())
                 .build(),
@@ -306,11 +318,20 @@ impl Placement {
 
         let mut plan = None;
         let mut reservation = None;
+        let mut has_unknown_blocks = false;
+        let mut prompt = self.last_turns.get(request.session).and_then(|turn| turn.prompt);
         let (mut rank, by) = match self.ask_router(request, &candidates).await {
             Some(choice) => {
                 plan = routed_plan(&choice.response, prefix_tokens);
                 reservation = Some(choice.reservation);
-                (prefix_rank.cloned().unwrap_or(choice.rank), PlacedBy::Router)
+                has_unknown_blocks = choice.response.has_unknown_blocks;
+                prompt = choice.response.turn;
+                let mut rank = prefix_rank.cloned().unwrap_or(choice.rank);
+                if !rank.engine.is_known_to_router() {
+                    // The router has chosen only the engine.
+                    (rank, _) = self.place_without_router(request, prefill, &[&rank.engine]);
+                }
+                (rank, PlacedBy::Router)
             }
             None => self.place_without_router(request, prefill, &candidates),
         };
@@ -328,7 +349,15 @@ impl Placement {
             Some(plan) => plan.compute_time,
             None => TOKEN_TIME * prompt_tokens as u32,
         };
-        Some(PlacedRequest { rank, by, computed_tokens, first_token_after, reservation })
+        Some(PlacedRequest {
+            rank,
+            by,
+            computed_tokens,
+            first_token_after,
+            has_unknown_blocks,
+            prompt,
+            reservation,
+        })
     }
 
     /// Returns those `engines` among which a request is placed; empty only if the `filter` allows no usable engine.
@@ -380,14 +409,14 @@ impl Placement {
         prefill: &Prefill,
         candidates: &[&Arc<Engine>],
     ) -> EngineRank {
-        let last_rank = self.last_ranks.get(request.session);
+        let last_rank = self.last_rank(request.session);
         // A new subagent begins on the engine of its parent, because their prompts may share blocks.
         let session = match request.parent {
             Some(parent) if last_rank.is_none() => parent,
             _ => request.session,
         };
 
-        let preferred_ranks = [prefill.followed.clone(), last_rank, self.last_ranks.get(session)];
+        let preferred_ranks = [prefill.followed.clone(), last_rank, self.last_rank(session)];
         for rank in preferred_ranks.into_iter().flatten() {
             if is_on_candidate(&rank, candidates) {
                 return rank;
@@ -403,7 +432,7 @@ impl Placement {
         if prompts.is_empty() || !self.has_router() {
             return;
         }
-        let Some(rank) = self.last_ranks.get(session) else { return };
+        let Some(rank) = self.last_rank(session) else { return };
         for prompt in prompts {
             rank.record_ended_prompt(*prompt);
         }
@@ -421,7 +450,28 @@ impl Placement {
 
     /// Records the rank that has the blocks of a session.
     pub fn record_session_rank(&self, session: &str, placed: &PlacedRequest) {
-        self.last_ranks.insert(session.to_owned(), placed.rank.clone());
+        self.last_turns.insert(
+            session.to_owned(),
+            LastTurn { rank: placed.rank.clone(), prompt: placed.prompt.clone() },
+        );
+    }
+
+    /// Records the rank that is expected to get the next request of a session.
+    fn expect_session_on(&self, session: &str, rank: EngineRank) {
+        if self.last_rank(session).is_none_or(|last_rank| last_rank != rank) {
+            self.last_turns.insert(session.to_owned(), LastTurn { rank, prompt: None });
+        }
+    }
+
+    fn last_rank(&self, session: &str) -> Option<EngineRank> {
+        self.last_turns.get(session).map(|turn| turn.rank)
+    }
+
+    /// Returns the last turn of a session for the router.
+    fn previous_turn(&self, session: &str) -> Option<router::SessionTurn> {
+        let LastTurn { rank, prompt } = self.last_turns.get(session)?;
+        let (instance, dp_rank) = rank.router_name();
+        Some(router::SessionTurn { instance, dp_rank, ..prompt.unwrap_or_default() })
     }
 
     /// Lets the router choose a rank among the `candidates`, and returns the choice with the reservation that counts the
@@ -437,7 +487,7 @@ impl Placement {
     ) -> Option<RouterChoice> {
         let hearth = self.hearth.as_ref()?;
         // Without the blocks of a prompt, the router knows only the load of the engines, and would move running sessions.
-        if request.is_estimate && self.last_ranks.contains_key(request.session) {
+        if request.is_estimate && self.last_turns.contains_key(request.session) {
             return None;
         }
 
@@ -452,18 +502,21 @@ impl Placement {
         let mut router_request = router::PlacePromptRequest {
             chain: Some(chain),
             request_id: reservation.request_id.clone(),
-            instances: candidates.iter().map(|engine| engine.name.clone()).collect(),
+            instances: candidates.iter().flat_map(|engine| engine.router_names()).collect(),
+            instances_are_healthy: are_available(candidates),
+            previous: self.previous_turn(request.session),
             ..request.to_router_request()
         };
 
         let routing = hearth.routing();
         if let Some(parent) = request.parent
-            && !self.last_ranks.contains_key(request.session)
+            && !self.last_turns.contains_key(request.session)
         {
             // A new subagent is placed as its parent would be. The call is a dry run, so that it does not change the
             // parent's affinity.
             let trial = router::PlacePromptRequest {
                 session: parent.to_owned(),
+                previous: self.previous_turn(parent),
                 dry_run: true,
                 ..router_request.clone()
             };
@@ -475,8 +528,7 @@ impl Placement {
         match routing.place(router_request, Some(time_until(deadline))).await {
             Ok(response) => {
                 self.is_routed.store(true, Ordering::Relaxed);
-                let engine = candidates.iter().find(|engine| engine.name == response.instance)?;
-                let rank = EngineRank::by_number(engine, response.dp_rank)?;
+                let rank = find_rank(candidates, &response.instance, response.dp_rank)?;
                 Some(RouterChoice { rank, response, reservation })
             }
             Err(error) => {
@@ -493,8 +545,9 @@ impl Placement {
 
     /// Describes the prompt for the router, which computes the keys of its blocks from the tokens and the cache salt.
     fn chain(&self, tokens: &[u32], cache_salt: Option<&str>) -> router::Chain {
+        let first_name = self.engines.read().first().and_then(|engine| engine.first_served_name(&self.model));
         let mut chain = router::Chain {
-            model: self.model.clone(),
+            model: first_name.unwrap_or_else(|| self.model.clone()),
             lora: self.adapter.clone(),
             ..router::Chain::default()
         };
@@ -526,7 +579,7 @@ fn routed_plan(response: &router::PlacePromptResponse, prefix_tokens: usize) -> 
 /// Logs why the router has not placed a request.
 fn log_fallback(error: &RouteError) {
     match error {
-        // Engines need not be registered, and full ones are no fault.
+        // Engines need not use Hearth, and full ones are no fault.
         RouteError::Unknown { .. } | RouteError::Full { .. } => {
             tracing::debug!(%error, "placed by the session instead");
         }
@@ -574,6 +627,16 @@ fn client_weight(engine: &Engine, choice: &EngineChoice) -> f64 {
     }
     let matching = choice.preferred.iter().filter(|(name, _)| is_called(&engine.name, name));
     matching.map(|(_, weight)| weight).sum()
+}
+
+/// Returns the rank of the `candidates` that has this name in the router's answers.
+fn find_rank(candidates: &[&Arc<Engine>], instance: &str, dp_rank: u32) -> Option<EngineRank> {
+    candidates.iter().find_map(|engine| EngineRank::by_router_name(engine, instance, dp_rank))
+}
+
+/// Whether all `candidates` pass their health checks. Others are candidates only if no engine does.
+fn are_available(candidates: &[&Arc<Engine>]) -> bool {
+    candidates.iter().all(|engine| engine.is_available())
 }
 
 fn is_on_candidate(rank: &EngineRank, candidates: &[&Arc<Engine>]) -> bool {

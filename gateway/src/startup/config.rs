@@ -42,7 +42,7 @@ pub struct Settings {
     /// and the limits of tenants.
     #[arg(long, value_name = "FILE", env = "HEARTH_GATEWAY_CONFIG", help_heading = None)]
     pub config: Option<PathBuf>,
-    /// An engine: its name for Hearth's router (`--instance` of the engine) and its address. Can be repeated. With
+    /// An engine: a name of your choice, and its address. Can be repeated. With
     /// NAME=dns+http://HOST:PORT, each address of the host is an engine with the name NAME-ADDRESS.
     #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_delimiter = ',')]
     pub engine: Vec<NamedEngine>,
@@ -55,12 +55,9 @@ pub struct Settings {
     /// Addresses of Hearth's nodes. Without them, each session keeps its engine unless that is much busier than others.
     #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',', help_heading = FIXED)]
     pub addr: Vec<String>,
-    /// Folder with the certificates for Hearth's nodes: with the role reader, or operator for --register-at.
+    /// Folder with the certificates for Hearth's nodes: they need the role reader.
     #[arg(long, value_name = "FOLDER", env = "HEARTH_TLS_DIR", help_heading = FIXED)]
     pub tls_dir: Option<PathBuf>,
-    /// HTTP address of a node, at which the engines are registered so that the router follows their blocks.
-    #[arg(long, value_name = "URL")]
-    pub register_at: Option<String>,
     /// Folder with the tokenizer and the chat template, or with a subfolder of them for each model, named like the model.
     /// They only make placement faster. The gateway also tries the path or name that the engines report.
     #[arg(long, value_name = "FOLDER")]
@@ -168,7 +165,6 @@ impl Settings {
             authorization,
             authorities,
             engines: self.engine.clone(),
-            register_at: self.register_at.clone(),
             model_folder: self.model_folder.clone(),
             engine_requests: self.engine_requests.max(1),
             silence_limits: SilenceLimits { stall: stall_limit, requests: self.wait_limit() },

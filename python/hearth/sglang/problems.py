@@ -21,8 +21,9 @@ def identify_engine(settings: EngineSettings) -> EngineNames:
     # SGLang numbers the publishers of its KV events in the same way.
     replica = get_parallel().dp_rank if arguments["dp_size"] > 1 else 0
     dp_rank = get_parallel().attn_dp_rank or replica or 0
-    # SGLang has no id for an engine, but one process starts all its ranks on a host.
-    return EngineNames(settings, model, f"{socket.gethostname()}/{os.getppid()}", dp_rank)
+    # SGLang has no id for an engine, but one process starts all its ranks on a host. Containers on the network of
+    # their host may differ only in their port.
+    return EngineNames(settings, model, f"{socket.gethostname()}:{arguments['port']}/{os.getppid()}", dp_rank)
 
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:

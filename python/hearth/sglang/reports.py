@@ -1,10 +1,14 @@
-"""The reports of an SGLang engine to the cluster: its layout, and the sources of its prompt tokens.
+"""The reports of an SGLang engine to the cluster: its layout, its load, its KV events, and the sources of its prompt tokens.
 
 SGLang passes neither the length of a prompt nor its hits in other tiers to a storage backend. This module therefore observes
 the requests that the scheduler finishes.
 """
 
+import json
 import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import cache, wraps
 from threading import Lock
 from typing import Any
@@ -16,6 +20,7 @@ from ..client import AdapterClient
 from ..engine.interface import Guard
 from ..engine.reports.causes import CauseEnds
 from ..engine.reports.reporter import EngineReporter
+from ..engine.reports.state import EngineLoad, EventPorts, is_wildcard, port_of
 from ..engine.settings import EngineSettings
 from .problems import identify_engine
 
@@ -26,6 +31,10 @@ REQUESTS_MAX = 16_384
 HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
 """The beginning of the ids of SGLang's health checks. They are not counted, because they would lower an idle engine's hit
 rate."""
+LOAD_SECONDS_MAX = 2
+"""Age up to which a load is reported. During a longer step, it would lack the requests that have arrived meanwhile."""
+DEFAULT_ENDPOINT = "tcp://*:5557"
+"""The address of SGLang's KV events if `--kv-events-config` has none."""
 
 _reporters: "WeakKeyDictionary[EngineReporter, Guard]" = WeakKeyDictionary()
 _causes: dict[str, CauseEnds] = {}
@@ -33,18 +42,21 @@ _causes_lock = Lock()
 
 
 def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard) -> EngineReporter:
-    """Starts the thread that periodically reports this engine's layout and token counts to its node.
+    """Starts the thread that periodically reports this engine's layout, load and token counts to its node.
 
     This also makes SGLang's scheduler count the tokens of finished requests. `guard` is that of the adapter.
     """
     engine = identify_engine(settings)
     server_args = get_context().resolved_server_args_dict()
+    export_engine_id(engine.engine_id, engine.dp_rank)
     reporter = EngineReporter(
         client,
         engine.model,
         engine_id=engine.engine_id,
         instance=settings.instance,
         dp_rank=engine.dp_rank,
+        read_load=observe_load(event_block_tokens(server_args)).read,
+        read_events=lambda: event_ports(server_args, engine.dp_rank),
         ignores_priority=not server_args.get("enable_priority_scheduling"),
     )
     # With disaggregated prefill, a decode engine receives computed prompts, which the prefill engine has already counted.
@@ -123,3 +135,81 @@ def _count_prompt(request: Any) -> None:
             computed=computed_tokens,
             causes=[("not_allowed", PROMPT_END)] if guard.has_failed else causes,
         )
+
+
+@dataclass
+class LatestLoad:
+    """The load that the scheduler has last computed for `/v1/loads`. No other thread may read its queues."""
+
+    block_tokens: int
+    load: EngineLoad | None = None
+    recorded_at: float = 0
+
+    def record(self, snapshot: Any) -> None:
+        """Records a `LoadSnapshot` of SGLang."""
+        waiting_tokens = snapshot.num_waiting_uncached_tokens
+        # A prompt that is computed in several steps counts only with its tokens.
+        waiting_requests = max(snapshot.num_waiting_reqs, 1 if waiting_tokens > 0 else 0)
+        blocks = max(0, snapshot.num_used_tokens) // self.block_tokens
+        self.load = EngineLoad(waiting_requests, max(0, waiting_tokens), snapshot.num_running_reqs, blocks)
+        self.recorded_at = time.monotonic()
+
+    def read(self) -> EngineLoad | None:
+        """Returns the load, unless it is too old."""
+        return self.load if time.monotonic() - self.recorded_at <= LOAD_SECONDS_MAX else None
+
+
+def event_block_tokens(server_args: Mapping[str, Any]) -> int:
+    """Returns the tokens in a block of the KV events. With context parallelism, it spans the pages of several GPUs."""
+    return int((server_args["page_size"] or 1) * server_args["dcp_size"])
+
+
+def event_ports(server_args: Mapping[str, Any], dp_rank: int) -> EventPorts | None:
+    """Returns where a rank publishes its KV events; `None` if it publishes none that the router can receive."""
+    events = json.loads(server_args["kv_events_config"] or "{}")
+    endpoint = events.get("endpoint", DEFAULT_ENDPOINT)
+    if events.get("publisher") != "zmq" or not (events.get("bind") or is_wildcard(endpoint)):
+        return None
+    # Each rank adds its number to both ports.
+    replay_port = port_of(events.get("replay_endpoint"), dp_rank)
+    return EventPorts(port_of(endpoint, dp_rank), replay_port, event_block_tokens(server_args))
+
+
+@cache
+def observe_load(block_tokens: int) -> LatestLoad:
+    """Returns an object that has the scheduler's load from now on. An error is logged, and does not affect the engine."""
+    latest = LatestLoad(block_tokens)
+    guard = Guard("SGLang", consequence="does not report its load")
+    with guard:
+        from sglang.srt.managers.scheduler_components.load_inquirer import SchedulerLoadInquirer
+
+        get_loads = SchedulerLoadInquirer.get_loads
+
+        @wraps(get_loads)
+        def get_and_record(*args: Any, **kwargs: Any) -> Any:
+            snapshot = get_loads(*args, **kwargs)
+            with guard:
+                latest.record(snapshot)
+            return snapshot
+
+        SchedulerLoadInquirer.get_loads = get_and_record
+    return latest
+
+
+@cache
+def export_engine_id(engine_id: str, dp_rank: int) -> None:
+    """Adds the id of this rank to `/server_info`, by which a gateway finds its reports. An error is only logged."""
+    guard = Guard("SGLang", consequence="cannot be recognized by hearth-gateway")
+    with guard:
+        from sglang.srt.managers.scheduler_components.internal_state import SchedulerInternalStateController
+
+        get_state = SchedulerInternalStateController.get_internal_state
+
+        @wraps(get_state)
+        def get_state_with_id(*args: Any, **kwargs: Any) -> Any:
+            output = get_state(*args, **kwargs)
+            with guard:
+                output.internal_state["hearth"] = {"engine_id": engine_id, "dp_rank": dp_rank}
+            return output
+
+        SchedulerInternalStateController.get_internal_state = get_state_with_id

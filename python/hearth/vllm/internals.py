@@ -29,6 +29,7 @@ from vllm.v1.request import Request, RequestStatus
 from ..engine.hints import Envelope, envelope_of
 from ..engine.interface import InterfaceError, require_members
 from ..engine.reports.compatibility import report_untested
+from ..engine.reports.state import EngineLoad, EventPorts, is_wildcard, port_of
 from ..engine.segments import Window
 
 if TYPE_CHECKING:
@@ -484,6 +485,40 @@ def observable_scheduler() -> Any:
     if scheduler is None:
         raise InterfaceError("no SchedulerInterface creates the connector")
     return scheduler
+
+
+def load_of(scheduler: Any, block_tokens: int) -> EngineLoad | None:
+    """Returns the requests in a scheduler; `None` if it is not constructed yet or has ended. Any thread may call this."""
+    if not hasattr(scheduler, "requests"):
+        return None
+    # The interpreter copies a dictionary in one step, so the scheduler's thread cannot change it meanwhile.
+    requests: list[Request] = list(scheduler.requests.copy().values())
+    unfinished = [request for request in requests if not request.is_finished()]
+    prefills = [request for request in unfinished if request.num_output_tokens == 0]
+    return EngineLoad(
+        waiting_requests=len(prefills),
+        waiting_tokens=sum(max(1, request.num_prompt_tokens - request.num_computed_tokens) for request in prefills),
+        running_sequences=len(unfinished) - len(prefills),
+        blocks=sum(max(0, request.num_computed_tokens) for request in unfinished) // block_tokens,
+    )
+
+
+def event_block_tokens(config: VllmConfig) -> int:
+    """Returns the tokens in a block of the KV events. It is 0 until vLLM has constructed its scheduler."""
+    return config.cache_config.effective_attention_block_size or 0
+
+
+def event_ports(scheduler: Any, config: VllmConfig) -> EventPorts | None:
+    """Returns where a scheduler publishes its KV events; `None` if it has none that the router can receive, or has ended."""
+    events = config.kv_events_config
+    if events is None or not events.enable_kv_cache_events or events.publisher != "zmq" or not is_wildcard(events.endpoint):
+        return None
+    # The scheduler creates its publisher after its connector.
+    if not hasattr(scheduler, "kv_event_publisher"):
+        return None
+    # These addresses include the offset of the rank, and the port that the system has chosen for port 0.
+    bound = scheduler.kv_event_publisher.get_publisher_config()
+    return EventPorts(port_of(bound.endpoint), port_of(bound.replay_endpoint), event_block_tokens(config))
 
 
 def _find_caller(kind: type) -> Any:

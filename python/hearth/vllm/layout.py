@@ -8,6 +8,7 @@ adds them later. The texts here are part of the keys: changing them makes stored
 import logging
 import os
 import platform
+import weakref
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from importlib.metadata import entry_points, version
@@ -28,10 +29,22 @@ from ..engine.reports.causes import EngineProblem
 from ..engine.reports.compatibility import format_traits
 from ..engine.reports.layouts import EngineLayout, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
+from ..engine.reports.state import EngineLoad
 from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
-from .internals import attention_backends, has_draft_model, hash_lookahead_tokens, model_runner, ranks_of_worker, root_hash
+from .internals import (
+    attention_backends,
+    creating_scheduler,
+    event_block_tokens,
+    event_ports,
+    has_draft_model,
+    hash_lookahead_tokens,
+    load_of,
+    model_runner,
+    ranks_of_worker,
+    root_hash,
+)
 from .names import engine_id_of
 from .requests.adapters import list_adapters
 from .settings import Settings
@@ -281,10 +294,17 @@ def export_engine_id(
 
 
 def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings) -> EngineReporter:
-    """Starts the thread that periodically reports this engine's layout, adapters and token counts to its node.
+    """Starts the thread that periodically reports this engine's layout, adapters, load and token counts to its node.
 
     Reports a problem if the engine's block hashes are random, because other engines then cannot find its blocks.
     """
+    # A strong reference would keep the engine's memory allocated.
+    scheduler = creating_scheduler()
+    scheduler_reference = weakref.ref(scheduler) if scheduler is not None else lambda: None
+
+    def read_load() -> EngineLoad | None:
+        return load_of(scheduler_reference(), event_block_tokens(config) or config.cache_config.block_size)
+
     reporter = EngineReporter(
         client,
         config.model_config.served_model_name,
@@ -292,6 +312,8 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
         instance=settings.instance,
         dp_rank=config.parallel_config.data_parallel_index,
         list_adapters=list_adapters,
+        read_load=read_load,
+        read_events=lambda: event_ports(scheduler_reference(), config),
         ignores_priority=config.scheduler_config.policy != "priority",
     )
     if has_random_hashes(config):

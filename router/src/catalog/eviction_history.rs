@@ -5,7 +5,7 @@
 //!
 //! The table is read and written without locks. The first word of a slot is the hash combined with the second word.
 //! If two writers mix their words in a slot, the words do not match, and readers ignore them. A lost or outdated
-//! record only affects the explanation of a miss.
+//! record affects the explanation of a miss, and can keep a session on a worker that has evicted its prompt.
 //!
 //! *Source*: R. Hyatt and T. Mann, "A lockless transposition table implementation for parallel search", ICGA 2002.
 

@@ -10,8 +10,10 @@
 //!
 //! A block is identified by the hashes of its tokens ([`hashes`]) if the engine reports tokens, and by the engine's
 //! own hash otherwise. So engines with different hash functions share one index. The catalog keeps the meaning of an
-//! engine's hashes for each worker separately, so that wrong reports of one worker do not affect the others. It
-//! refuses and counts a chain whose parent block is unknown.
+//! engine's hashes for each worker separately, so that wrong reports of one worker do not affect the others.
+//!
+//! Blocks whose parent is unknown, as after a restart of the router, are *orphans*. They keep the engine's hashes until a
+//! prompt that contains them identifies them and their ancestors ([`Partition::resolve_orphans`]).
 //!
 //! The catalog has no clock, sockets or tasks. The caller passes in reports and the time.
 
@@ -46,8 +48,8 @@ use crate::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Maximum number of partitions in one router.
 const PARTITIONS_MAX: usize = 1_024;
-/// Maximum number of workers in one partition.
-const PARTITION_WORKERS_MAX: usize = 4_096;
+/// Maximum number of workers in one partition: twice those of a thousand hosts with eight engines each.
+const PARTITION_WORKERS_MAX: usize = 16_384;
 /// Maximum number of blocks that the router tracks for one worker. Beyond this limit, it forgets the least recently
 /// used blocks.
 const WORKER_BLOCKS_MAX: usize = 1 << 22;

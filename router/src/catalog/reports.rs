@@ -33,10 +33,6 @@ pub enum ChangeError {
     /// The worker is not registered with this partition. The caller registers it.
     #[error("the worker is not registered with this partition: register it")]
     UnknownWorker,
-    /// The meaning of the parent's hash is unknown: the worker did not report the block or its tokens, or has removed
-    /// it. The chain can only be added if the worker reports it again from its start.
-    #[error("the parent block is unknown: report the chain from its start")]
-    UnknownParent,
     /// The number of tokens does not match the number of blocks. The caller corrects the report, or selects another
     /// partition.
     #[error(
@@ -57,7 +53,6 @@ impl ChangeError {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::UnknownWorker => "unknown_worker",
-            Self::UnknownParent => "unknown_parent",
             Self::TokensMismatch => "tokens_mismatch",
             Self::TooManyBlocks => "too_many_blocks",
             Self::Full => "full",
@@ -69,7 +64,7 @@ impl Classified for ChangeError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::UnknownWorker => ErrorKind::Reroute,
-            Self::UnknownParent | Self::TokensMismatch | Self::TooManyBlocks => ErrorKind::FixRequest,
+            Self::TokensMismatch | Self::TooManyBlocks => ErrorKind::FixRequest,
             Self::Full => ErrorKind::Stop,
         }
     }

@@ -1,8 +1,11 @@
 //! Copies of members. A member that stands for several tiers starts as a copy of another one.
 
+use std::collections::BTreeSet;
+
 use crossbeam_epoch::Guard;
 
 use super::sweep::SweepAction;
+use super::table::BATCH;
 use super::{LocatedBlock, Member, PrefixIndex};
 
 impl PrefixIndex {
@@ -39,6 +42,23 @@ impl PrefixIndex {
         let guard = &crossbeam_epoch::pin();
         let Some(LocatedBlock { location, body, .. }) = self.locate(hash, guard) else { return false };
         body.intervals().any(|interval| interval.has_member(member) && interval.has_block(location.offset))
+    }
+
+    /// Returns the members that hold at least one of the blocks. Each block costs a lookup in the table.
+    pub(crate) fn holders_of_any(&self, blocks: &[u64]) -> BTreeSet<Member> {
+        let guard = &crossbeam_epoch::pin();
+        let mut holders = BTreeSet::new();
+        for batch in blocks.chunks(BATCH) {
+            self.prefetch_blocks(batch, guard);
+            for LocatedBlock { location, body, .. } in
+                batch.iter().filter_map(|hash| self.locate(*hash, guard))
+            {
+                for interval in body.intervals().filter(|interval| interval.has_block(location.offset)) {
+                    holders.extend(interval.members.iter());
+                }
+            }
+        }
+        holders
     }
 
     /// Adds the block with this hash to member `to` if member `from` holds it. Returns whether `to` has gained the

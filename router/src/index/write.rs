@@ -135,7 +135,7 @@ impl PrefixIndex {
 
     /// Prefetches the table slots of blocks.
     #[inline]
-    fn prefetch_blocks(&self, blocks: &[u64], guard: &Guard) {
+    pub(super) fn prefetch_blocks(&self, blocks: &[u64], guard: &Guard) {
         for hash in blocks {
             self.table.prefetch(self.table.keyed_hash(*hash), PREFETCHED_SLOTS, guard);
         }

@@ -12,8 +12,6 @@ use super::settings::{PlacementSettings, WhenFull};
 use super::tie_break::rendezvous_weight;
 use super::worker::{Worker, WorkerId};
 
-/// Maximum number of candidate workers for one request.
-const PLACEMENT_CANDIDATES_MAX: usize = 4_096;
 /// Ratio of working set to memory above which the cost of eviction stops growing. Such a worker loses most blocks
 /// before their next use.
 const PRESSURE_MAX: f64 = 2.0;
@@ -106,11 +104,6 @@ pub enum PlaceError {
     /// There are no candidates at the moment.
     #[error("there is no worker for the request")]
     NoCandidates,
-    /// There are too many candidates. The caller selects those of one partition.
-    #[error(
-        "the request has {0} candidates, and the limit is {PLACEMENT_CANDIDATES_MAX}: select the workers of one partition"
-    )]
-    TooManyCandidates(usize),
     /// All candidates are excluded.
     #[error(
         "no worker can take the request: {draining} are draining, {offline} do not respond, {too_large} are too small, \
@@ -141,7 +134,6 @@ impl Classified for PlaceError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::NoCandidates => ErrorKind::Retry,
-            Self::TooManyCandidates(_) => ErrorKind::FixRequest,
             // If all workers are too small, a retry does not help.
             Self::AllExcluded { draining: 0, offline: 0, memory: 0, queue: 0, .. } => ErrorKind::FixRequest,
             Self::AllExcluded { .. } => ErrorKind::Retry,
@@ -192,7 +184,9 @@ pub fn place(
     candidates: &[Candidate<'_>],
     settings: &PlacementSettings,
 ) -> Result<Placement, PlaceError> {
-    check_candidate_count(candidates)?;
+    if candidates.is_empty() {
+        return Err(PlaceError::NoCandidates);
+    }
     let mut excluded = ExclusionCounts::default();
     let mut best = None;
     for (index, candidate) in candidates.iter().enumerate() {
@@ -215,8 +209,8 @@ pub fn explain(
     candidates: &[Candidate<'_>],
     settings: &PlacementSettings,
 ) -> Explanation {
-    if let Err(error) = check_candidate_count(candidates) {
-        return Explanation { placement: Err(error), candidates: Vec::new() };
+    if candidates.is_empty() {
+        return Explanation { placement: Err(PlaceError::NoCandidates), candidates: Vec::new() };
     }
 
     let mut ranked = Vec::new();
@@ -244,14 +238,6 @@ pub fn explain(
     };
     let eligible_candidates = ranked.iter().map(|scored| scored.evaluation(request, candidates));
     Explanation { placement, candidates: eligible_candidates.chain(excluded_candidates).collect() }
-}
-
-fn check_candidate_count(candidates: &[Candidate<'_>]) -> Result<(), PlaceError> {
-    match candidates.len() {
-        0 => Err(PlaceError::NoCandidates),
-        len if len > PLACEMENT_CANDIDATES_MAX => Err(PlaceError::TooManyCandidates(len)),
-        _ => Ok(()),
-    }
 }
 
 /// A candidate with everything that determines its rank.
@@ -363,15 +349,28 @@ fn cost_terms(
     let output_tokens = expected_output(request, settings);
     let decode_s = f64::from(output_tokens) * worker.decode.token_s(batch_sequences, batch_blocks);
 
-    // The request displaces the blocks of other sessions, which have to be restored later. That cost is estimated from
-    // this request's own time to restore, scaled by how full the worker's memory is.
-    let eviction_factor = f64::from(settings.eviction_percent) / 100.0;
-    let eviction_s = eviction_factor * pressure(request, candidate, blocks) * restore_s;
-
     // The preferred worker, such as the one that served the session before, may have blocks that it has not reported
     // yet. Its bonus stands for these blocks, which save at most `restore_s`.
     let is_preferred = request.preferred == Some(worker.id);
-    let affinity_s = if is_preferred { settings.affinity_s.min(restore_s) } else { 0.0 };
+    let mut affinity_s = if is_preferred { settings.affinity_s.min(restore_s) } else { 0.0 };
+
+    // Blocks about which the router knows nothing count as if the worker had them. Their worth is only an estimate, so
+    // the worker gets the whole bonus too.
+    let mut resident_blocks = candidate.prefix.resident_blocks();
+    let mut likely_restore_s = restore_s;
+    let assumed_blocks = request.assumed_blocks_on(worker.id);
+    if assumed_blocks > resident_blocks {
+        resident_blocks = assumed_blocks;
+        let assumed_cut = LoadCut::new(request.prompt, &worker.prefill, assumed_blocks, 0.0);
+        likely_restore_s = restore_s.min(assumed_cut.seconds());
+        affinity_s = settings.affinity_s + restore_s - likely_restore_s;
+    }
+
+    // The request displaces the blocks of other sessions, which have to be restored later. That cost is estimated from
+    // this request's own time to restore, scaled by how full the worker's memory is.
+    let eviction_factor = f64::from(settings.eviction_percent) / 100.0;
+    let added_blocks = blocks.saturating_sub(u64::from(resident_blocks));
+    let eviction_s = eviction_factor * pressure(request, worker, added_blocks) * likely_restore_s;
 
     let total_s = restore_s + queue_s + decode_s + eviction_s - affinity_s;
     debug_assert!(total_s.is_finite());
@@ -399,12 +398,9 @@ fn expected_output(request: &PlacementRequest, settings: &PlacementSettings) -> 
     request.output_tokens.unwrap_or(settings.output_tokens).min(PLACEMENT_OUTPUT_TOKENS_MAX)
 }
 
-/// Returns how full a worker's memory would be with a request of `blocks` blocks, as a ratio of at most `PRESSURE_MAX`.
-/// The used memory is the worker's working set, which is the prompts of its active sessions, plus the request's blocks
-/// that the worker does not have yet.
-fn pressure(request: &PlacementRequest, candidate: &Candidate<'_>, blocks: u64) -> f64 {
-    let worker = candidate.worker;
-    let added_blocks = blocks.saturating_sub(u64::from(candidate.prefix.resident_blocks()));
+/// Returns how full a worker's memory would be with a request, as a ratio of at most `PRESSURE_MAX`. The used memory is the
+/// worker's working set, which is the prompts of its active sessions, plus the `added_blocks` that the worker lacks.
+fn pressure(request: &PlacementRequest, worker: &Worker, added_blocks: u64) -> f64 {
     let working_set_blocks = worker.working_set_tokens / u64::from(request.prompt.block_tokens());
     // Requests without a session are only in the load.
     let used_blocks = working_set_blocks.max(worker.load.blocks).saturating_add(added_blocks);

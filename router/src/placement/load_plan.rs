@@ -136,7 +136,7 @@ impl LoadCut {
     /// Returns the cut at which the worker computes the prompt from `block` on, with the duration of that computation.
     /// `load_s` is the time to load the missing blocks before `block`.
     #[inline]
-    fn new(prompt: Prompt, curve: &PrefillCurve, block: u32, load_s: f64) -> Self {
+    pub(super) fn new(prompt: Prompt, curve: &PrefillCurve, block: u32, load_s: f64) -> Self {
         let cached_tokens = prompt.tokens_of(block);
         let work = PrefillWork::from_tokens(prompt.tokens() - cached_tokens, cached_tokens);
         Self { block, load_s, compute_s: curve.seconds(work) }

@@ -17,7 +17,8 @@
 //! - *decoding* the expected output, at the speed of the worker's current batch.
 //! - *eviction*: the time that other sessions need to restore the blocks that the request displaces. It grows with the
 //!   worker's working set ([`PlacementSettings::eviction_percent`]), so long sessions spread over the workers.
-//! - a bonus for the worker that served the session before, which is subtracted.
+//! - a bonus for the worker that served the session before, which is subtracted. It includes the time for the blocks of
+//!   the previous prompt about which the router knows nothing ([`PlacementRequest::assumed_tokens`]).
 //!
 //! Blocks that the request shares with other sequences of a worker are counted again, both as memory and as data that
 //! decoding reads.

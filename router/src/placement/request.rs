@@ -27,6 +27,8 @@ pub struct PlacementRequest {
     pub output_tokens: Option<u32>,
     /// The worker that had the session last.
     pub preferred: Option<WorkerId>,
+    /// Tokens from the start of the prompt that the preferred worker probably has, even if its events do not show them.
+    pub assumed_tokens: u32,
     /// Hash of the session or, without one, of the chain's first block. It resolves ties: equal numbers select the
     /// same worker, and different ones spread over all.
     pub tie_break: u64,
@@ -86,6 +88,21 @@ impl Prompt {
 impl PlacementRequest {
     /// Creates an ordinary request of which only the prompt is known.
     pub const fn new(prompt: Prompt) -> Self {
-        Self { prompt, urgency: Urgency::Normal, output_tokens: None, preferred: None, tie_break: 0 }
+        Self {
+            prompt,
+            urgency: Urgency::Normal,
+            output_tokens: None,
+            preferred: None,
+            assumed_tokens: 0,
+            tie_break: 0,
+        }
+    }
+
+    /// Returns the useful blocks that a worker is assumed to have.
+    pub(super) fn assumed_blocks_on(&self, worker: WorkerId) -> u32 {
+        if self.preferred != Some(worker) {
+            return 0;
+        }
+        self.prompt.useful_blocks().min(self.assumed_tokens / self.prompt.block_tokens)
     }
 }

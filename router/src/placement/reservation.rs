@@ -93,12 +93,14 @@ impl Classified for ReserveError {
 impl Reservation {
     /// Creates the reservation for a placed request. `expires_ms` is in milliseconds since 1970.
     pub fn of(request: &PlacementRequest, placement: &Placement, id: RequestId, expires_ms: u64) -> Self {
+        let assumed_tokens = request.prompt.tokens_of(request.assumed_blocks_on(placement.worker));
+        let cached_tokens = placement.plan.cached_tokens.max(assumed_tokens);
         Self {
             request: id,
             worker: placement.worker,
             urgency: request.urgency,
-            new_tokens: placement.plan.new_tokens,
-            cached_tokens: placement.plan.cached_tokens,
+            new_tokens: request.prompt.tokens() - cached_tokens,
+            cached_tokens,
             blocks: placement.blocks,
             expires_ms,
         }

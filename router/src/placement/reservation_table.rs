@@ -28,6 +28,8 @@ pub struct ReservationTable {
     loads: BTreeMap<WorkerId, WorkerLoad>,
     /// Live reservations by time of expiry.
     live: BTreeSet<(u64, RequestId)>,
+    /// Live reservations by worker, and then by the time at which they were made.
+    by_worker: BTreeSet<(WorkerId, u64, RequestId)>,
     /// Remembered requests by the time at which they are forgotten.
     marks: BTreeSet<(u64, RequestId)>,
 }
@@ -38,6 +40,7 @@ enum ReservationState {
         reservation: Reservation,
         /// The remaining prefill.
         work: PrefillWork,
+        reserved_ms: u64,
     },
     /// The router knows that the prompt has been computed, but has no reservation for the request.
     Prefilled { forget_ms: u64 },
@@ -78,7 +81,8 @@ impl ReservationTable {
         load.sequences += 1;
         load.blocks += u64::from(reservation.blocks);
         self.live.insert((reservation.expires_ms, request));
-        self.states.insert(request, ReservationState::Live { reservation, work });
+        self.by_worker.insert((worker, now_ms, request));
+        self.states.insert(request, ReservationState::Live { reservation, work, reserved_ms: now_ms });
         Ok(ChangeOutcome::Changed)
     }
 
@@ -91,7 +95,7 @@ impl ReservationTable {
                 ReservationState::Live { work: PrefillWork::NONE, .. } | ReservationState::Prefilled { .. },
             ) => ChangeOutcome::Known,
             Some(ReservationState::Completed) => ChangeOutcome::Late,
-            Some(ReservationState::Live { reservation, work }) => {
+            Some(ReservationState::Live { reservation, work, .. }) => {
                 let done = std::mem::take(work);
                 if let Some(load) = self.loads.get_mut(&reservation.worker) {
                     load.queue.remove(reservation.urgency, done);
@@ -112,8 +116,8 @@ impl ReservationTable {
         self.expire(now_ms);
         let forget_ms = match self.states.get(&request) {
             Some(ReservationState::Completed) => return ChangeOutcome::Known,
-            Some(&ReservationState::Live { reservation, work }) => {
-                self.release(&reservation, work);
+            Some(&ReservationState::Live { reservation, work, reserved_ms }) => {
+                self.release(&reservation, work, reserved_ms);
                 // A late reservation has expired after this time.
                 reservation.expires_ms
             }
@@ -134,8 +138,10 @@ impl ReservationTable {
         while let Some(&(expires_ms, request)) = self.live.first()
             && expires_ms <= now_ms
         {
-            if let Some(ReservationState::Live { reservation, work }) = self.states.remove(&request) {
-                self.release(&reservation, work);
+            if let Some(ReservationState::Live { reservation, work, reserved_ms }) =
+                self.states.remove(&request)
+            {
+                self.release(&reservation, work, reserved_ms);
             }
             count += 1;
         }
@@ -172,24 +178,41 @@ impl ReservationTable {
 
     /// Removes a live reservation and returns it. Unlike after [`Self::complete`], the request can be reserved again.
     pub fn withdraw(&mut self, request: RequestId) -> Option<WithdrawnReservation> {
-        let Some(&ReservationState::Live { reservation, work }) = self.states.get(&request) else {
+        let Some(&ReservationState::Live { reservation, work, reserved_ms }) = self.states.get(&request)
+        else {
             return None;
         };
-        self.release(&reservation, work);
+        self.release(&reservation, work, reserved_ms);
         self.states.remove(&request);
         Some(WithdrawnReservation { reservation, is_prefilled: work == PrefillWork::NONE })
     }
 
-    /// Removes all live reservations of a worker as if they had never been made. The call visits all reservations.
+    /// Removes all live reservations of a worker as if they had never been made.
     pub fn withdraw_all(&mut self, worker: WorkerId) {
-        if !self.loads.contains_key(&worker) {
-            return;
-        }
-        let of_worker = self.iter().filter(|reservation| reservation.worker == worker);
-        let requests: Vec<RequestId> = of_worker.map(|reservation| reservation.request).collect();
-        for request in requests {
+        for request in self.reserved_until(worker, u64::MAX) {
             self.withdraw(request);
         }
+    }
+
+    /// Returns the requests whose end was probably never reported, given that their worker has only `request_count`
+    /// requests. Only reservations up to `arrived_ms` count, because later requests may still be in flight.
+    ///
+    /// The worker does not state which requests it has. Prefills are chosen first, because they delay other requests most,
+    /// and then the oldest requests.
+    pub fn find_lost(&self, worker: WorkerId, request_count: u64, arrived_ms: u64) -> Vec<RequestId> {
+        let mut requests = self.reserved_until(worker, arrived_ms);
+        requests.sort_by_key(|request| {
+            matches!(self.states[request], ReservationState::Live { work: PrefillWork::NONE, .. })
+        });
+        let lost_count = (requests.len() as u64).saturating_sub(request_count);
+        requests.truncate(lost_count as usize);
+        requests
+    }
+
+    /// Returns the live reservations of a worker that were made up to `until_ms`, the oldest first.
+    fn reserved_until(&self, worker: WorkerId, until_ms: u64) -> Vec<RequestId> {
+        let range = (worker, 0, RequestId(0))..=(worker, until_ms, RequestId(u128::MAX));
+        self.by_worker.range(range).map(|(_, _, request)| *request).collect()
     }
 
     /// Returns the live reservations, ordered by time of expiry.
@@ -208,7 +231,8 @@ impl ReservationTable {
     }
 
     /// Subtracts a live reservation from its worker's load. The caller replaces the state of the request.
-    fn release(&mut self, reservation: &Reservation, work: PrefillWork) {
+    fn release(&mut self, reservation: &Reservation, work: PrefillWork, reserved_ms: u64) {
+        self.by_worker.remove(&(reservation.worker, reserved_ms, reservation.request));
         let was_live = self.live.remove(&(reservation.expires_ms, reservation.request));
         debug_assert!(was_live, "the load of a reservation is subtracted once");
 

@@ -148,6 +148,26 @@ impl PromptKeys {
         self.in_series(&self.layout.series[0], 0..self.prompt_tokens)
     }
 
+    /// Returns the hashes with which the engine's KV events name the prompt's blocks of `block_tokens` tokens. The result
+    /// is empty if the engine has no hashes at these positions.
+    ///
+    /// *Source*: `maybe_convert_block_hash` of vLLM 0.32 and 0.36; `hash_str_to_int64` of SGLang 1.0.
+    pub fn event_hashes(&self, block_tokens: u32) -> Vec<u64> {
+        if block_tokens == 0 || !block_tokens.is_multiple_of(self.layout.hash_tokens) {
+            return Vec::new();
+        }
+        let hashes_per_block = (block_tokens / self.layout.hash_tokens) as usize;
+        let block_hashes = self.hashes.iter().skip(hashes_per_block - 1).step_by(hashes_per_block);
+        let shorten = |hash: &EngineHash| {
+            let bytes = match self.layout.function {
+                EngineHashFunction::Vllm { .. } => hash.last_chunk(),
+                EngineHashFunction::Sglang => hash.first_chunk(),
+            };
+            u64::from_be_bytes(*bytes.expect("a hash has 32 bytes"))
+        };
+        block_hashes.map(shorten).collect()
+    }
+
     /// Returns how many tokens from the start of the prompt an engine can load. `has_segment` states for each of the
     /// [`segments`](Self::segments) whether a node has it, and `look_up` returns the same for other keys.
     ///

@@ -149,6 +149,11 @@ impl StoredPrefix {
         }
     }
 
+    /// Returns the number of segments that a node has, at any position. Unlike [`Self::on_node`], it visits none of them.
+    pub fn segment_count_on(&self, node: NodeId) -> usize {
+        self.segments_of(node).len()
+    }
+
     fn tokens_in(&self, segments: &[HeldSegment]) -> u32 {
         let starts = segments.iter().map(|segment| segment.position * self.segment_tokens);
         starts.map(|start| self.segment_tokens.min(self.tokens - start)).sum()

@@ -9,8 +9,10 @@
 mod ids;
 mod load_speeds;
 mod loads_in_flight;
+mod prompt_samples;
 mod request;
 mod sessions;
+mod shortlist;
 #[cfg(test)]
 mod tests;
 mod worker_state;
@@ -26,8 +28,11 @@ pub use self::ids::{FamilyId, WorkerRef, session_id};
 use self::load_speeds::LoadSpeeds;
 pub use self::load_speeds::SourceTier;
 use self::loads_in_flight::{LinkLoad, LoadsInFlight, RequestLoads};
+pub use self::prompt_samples::PromptSamples;
 pub use self::request::{RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
+pub use self::sessions::SessionTurn;
 use self::sessions::Sessions;
+pub use self::shortlist::shortlist;
 use self::worker_state::WorkerState;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
 use self::working_sets::WorkingSets;
@@ -44,6 +49,9 @@ const ROUTER_WORKERS_MAX: usize = 65_536;
 const BLOCK_BYTES_DEFAULT: u64 = 2 << 20;
 /// Capacity in blocks that is assumed for a worker that has reported none. It is large enough for every request.
 const BLOCKS_MAX_UNKNOWN: u64 = u32::MAX as u64;
+/// Time within which a placed request reaches the scheduler of its engine, which has to tokenize it and fetch its
+/// images first. It includes the age of a reported load.
+const ARRIVAL_MS: u64 = 5_000;
 
 const _: () = assert!(BLOCK_BYTES_DEFAULT <= PLACEMENT_BLOCK_BYTES_MAX);
 
@@ -88,7 +96,16 @@ impl Fleet {
     /// Learns speeds from the measurements in a worker's report, and records the worker's load and capacity. Returns which
     /// values were accepted. A worker beyond `ROUTER_WORKERS_MAX` gets no state, but its measurements still count for
     /// its family and its links. The number of families has the same limit.
+    ///
+    /// Reservations beyond the reported load end, because their caller may have failed before it reported their end.
     pub fn apply_report(&mut self, worker: WorkerRef, report: &WorkerReport, now_ms: u64) -> ReportOutcome {
+        if let Some(load) = report.load.filter(|load| load.check().is_ok()) {
+            let arrived_ms = now_ms.saturating_sub(ARRIVAL_MS);
+            for request in self.reservations.find_lost(worker.id, load.request_count(), arrived_ms) {
+                self.complete(request, now_ms);
+            }
+        }
+
         let mut prior_model = PrefillModel::new(PrefillCurve::PRIOR);
         let is_full = self.families.len() >= ROUTER_WORKERS_MAX;
         let family_model = match self.families.entry(worker.family) {
@@ -116,15 +133,16 @@ impl Fleet {
             let link = source_tier.link(worker.id, report.node);
             report_outcome.count(self.load_speeds.report(*source_tier, link, *transfer));
         }
-        state.update(report, now_ms, &mut report_outcome);
+        state.update(report, self.reservations.load(worker.id), now_ms, &mut report_outcome);
         report_outcome
     }
 
-    /// Sets whether a worker is offline. An offline worker gets no requests.
-    pub fn set_offline(&mut self, worker: WorkerRef, is_offline: bool) {
+    /// Sets whether the port of a worker's events fails to respond. Unless the worker still reports, it is then offline,
+    /// and gets no requests.
+    pub fn set_events_lost(&mut self, worker: WorkerRef, has_lost_events: bool) {
         let family_curve = self.family_curve(worker.family);
         if let Some(state) = find_or_add(&mut self.workers, worker, family_curve) {
-            state.is_offline = is_offline;
+            state.set_events_lost(has_lost_events);
         }
     }
 
@@ -196,9 +214,14 @@ impl Fleet {
         })
     }
 
-    /// Makes the next placement of a session prefer a worker, as if that worker had served its last request.
-    pub fn prefer_worker(&mut self, session: u64, worker: WorkerId) {
-        self.sessions.record(session, worker);
+    /// Returns the last turn of a session, if the fleet remembers it.
+    pub fn last_turn(&self, session: u64) -> Option<&SessionTurn> {
+        self.sessions.last_turn(session)
+    }
+
+    /// Replaces the last turn of a session, whose worker the next placement prefers. A placement records only the worker.
+    pub fn record_turn(&mut self, session: u64, turn: SessionTurn) {
+        self.sessions.record(session, turn);
     }
 
     /// Records that the prompt of a request is computed, so that its prefill and its transfers no longer count as a
@@ -251,7 +274,7 @@ impl Fleet {
             working_set_tokens,
             blocks_max: state.blocks_max.unwrap_or(BLOCKS_MAX_UNKNOWN),
             is_draining: state.is_draining,
-            is_offline: state.is_offline,
+            is_offline: state.is_offline(now_ms),
         }
     }
 
@@ -304,8 +327,13 @@ impl Fleet {
     ) -> Result<PreparedRequest, RoutingError> {
         let block_bytes = self.block_bytes(routing_request, worker_candidates);
         let prompt = Prompt::new(routing_request.prompt_tokens, routing_request.block_tokens, block_bytes)?;
-        let workers: Vec<_> =
+        let mut workers: Vec<_> =
             worker_candidates.iter().map(|candidate| self.worker(candidate.worker, now_ms)).collect();
+        if routing_request.are_candidates_healthy {
+            for worker in &mut workers {
+                worker.is_offline = false;
+            }
+        }
 
         let mut settings = routing_request.settings(self.settings);
         // The cost of eviction is ignored if any worker's capacity is unknown. That worker would appear empty, and
@@ -314,7 +342,7 @@ impl Fleet {
             settings.eviction_percent = 0;
         }
 
-        let mut preferred = earlier_worker;
+        let mut preferred = earlier_worker.or(routing_request.previous_worker);
         if preferred.is_none()
             && let Some(session) = routing_request.session
         {
@@ -329,11 +357,13 @@ impl Fleet {
             settings.eviction_percent = 0;
         }
 
+        let is_previous = preferred == routing_request.previous_worker;
         let request = PlacementRequest {
             prompt,
             urgency: routing_request.urgency,
             output_tokens: routing_request.output_tokens,
             preferred,
+            assumed_tokens: if is_previous { routing_request.assumed_tokens } else { 0 },
             tie_break: routing_request.session.unwrap_or(routing_request.first_block),
         };
         Ok(PreparedRequest { request, settings, workers })
@@ -435,7 +465,7 @@ impl Fleet {
 
     /// Records the worker of a session, and adds the request to that worker's working set.
     fn record_session(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
-        self.sessions.record(session, reservation.worker);
+        self.sessions.record(session, SessionTurn::on(reservation.worker));
         self.working_sets.record(session, reservation, now_ms);
         // The completion of a request can arrive before its placement.
         if self.reservations.is_over(reservation.request) {

@@ -7,7 +7,7 @@ use crate::catalog::TierPrefix;
 use crate::cost::check_count;
 use crate::placement::{
     PLACEMENT_OUTPUT_TOKENS_MAX, PlaceError, Placement, PlacementSettings, RESERVATION_MS_MAX, RangeError,
-    RequestId, Reservation, WhenFull,
+    RequestId, Reservation, WhenFull, WorkerId,
 };
 use crate::stored::StoreSources;
 
@@ -28,6 +28,12 @@ pub struct RoutingRequest {
     pub urgency: Urgency,
     /// The id of the session.
     pub session: Option<u64>,
+    /// The worker that has served the session before. Default: the one that the fleet remembers.
+    pub previous_worker: Option<WorkerId>,
+    /// Tokens from the start of the prompt that `previous_worker` probably has, even if its events do not show them.
+    pub assumed_tokens: u32,
+    /// If true, the caller knows that all candidates run, so that none counts as offline.
+    pub are_candidates_healthy: bool,
     /// The hash of the chain's first block. Requests without a session that start with the same block prefer the same
     /// worker.
     pub first_block: u64,
@@ -91,6 +97,9 @@ impl RoutingRequest {
             output_tokens: None,
             urgency: Urgency::Normal,
             session: None,
+            previous_worker: None,
+            assumed_tokens: 0,
+            are_candidates_healthy: false,
             first_block: 0,
             refuse_when_full: false,
             is_dry_run: false,

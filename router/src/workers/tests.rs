@@ -241,7 +241,70 @@ fn a_worker_without_measurements_does_not_seem_faster_than_the_one_with_the_prom
 }
 
 #[test]
-fn the_higher_of_reported_and_expected_load_counts() {
+fn a_session_stays_where_the_router_knows_nothing_of_its_prompt() {
+    // Each of the worker's sessions continues at once. None of their blocks is known, and the other workers are idle.
+    let next_turn = |session: u64, assumed_tokens| RoutingRequest {
+        session: Some(session),
+        prompt_tokens: 100_500,
+        previous_worker: Some(worker(2).id),
+        assumed_tokens,
+        ..ask(session.into())
+    };
+    let count_staying = |assumed_tokens| {
+        let mut fleet = fleet();
+        let mut count = 0;
+        for session in 0..16 {
+            let placement =
+                fleet.place(&next_turn(session, assumed_tokens), &idle(4), NOW_MS).unwrap().placement;
+            assert_eq!(placement.plan.cached_tokens, 0, "the plan states only what is known");
+            count += u32::from(placement.worker == worker(2).id);
+        }
+        count
+    };
+    assert_eq!(count_staying(100_000), 16);
+    assert!(count_staying(0) < 8);
+}
+
+#[test]
+fn a_report_ends_the_reservations_of_requests_that_the_worker_does_not_have() {
+    let mut fleet = fleet();
+    for request in 1..=3 {
+        fleet.place(&ask(request), &idle(1), NOW_MS).unwrap();
+    }
+    fleet.prefill_done(RequestId(1), NOW_MS);
+    // The report is from before the end of that prefill.
+    let one = ReportedLoad { waiting_requests: 1, waiting_tokens: 6_400, ..ReportedLoad::default() };
+    let report = WorkerReport { load: Some(one), ..WorkerReport::default() };
+    fleet.apply_report(worker(0), &report, NOW_MS + 1_000);
+    assert_eq!(fleet.reservation_count(), 3, "the requests may still be in flight");
+
+    fleet.apply_report(worker(0), &report, NOW_MS + ARRIVAL_MS);
+    let load = fleet.worker(worker(0), NOW_MS + ARRIVAL_MS).load;
+    assert_eq!((load.queue.total().requests(), load.sequences), (0, 1));
+    // The remaining request ends with its completion, and not with the next report.
+    fleet.complete(RequestId(1), NOW_MS + ARRIVAL_MS);
+    assert_eq!(fleet.worker(worker(0), NOW_MS + ARRIVAL_MS).load, WorkerLoad::default());
+}
+
+#[test]
+fn a_worker_without_events_is_offline_only_if_nothing_else_shows_that_it_runs() {
+    let mut fleet = fleet();
+    fleet.apply_report(worker(0), &WorkerReport::default(), NOW_MS);
+    fleet.set_events_lost(worker(0), true);
+    assert!(fleet.place(&ask(1), &idle(1), NOW_MS).is_err());
+    assert!(
+        fleet.place(&RoutingRequest { are_candidates_healthy: true, ..ask(2) }, &idle(1), NOW_MS).is_ok()
+    );
+
+    fleet.apply_report(worker(0), &WorkerReport::default(), NOW_MS + 1_000);
+    // Each further attempt to connect fails too.
+    fleet.set_events_lost(worker(0), true);
+    assert!(!fleet.worker(worker(0), NOW_MS + 2_000).is_offline);
+    assert!(fleet.worker(worker(0), NOW_MS + 11_000).is_offline);
+}
+
+#[test]
+fn each_request_counts_once_whether_it_is_reported_or_reserved() {
     let mut fleet = fleet();
     let load =
         ReportedLoad { waiting_requests: 4, waiting_tokens: 40_000, running_sequences: 9, blocks: 500 };
@@ -251,6 +314,9 @@ fn the_higher_of_reported_and_expected_load_counts() {
     assert_eq!((seen.load.queue.total().tokens(), seen.load.queue.total().requests()), (40_000, 4));
     assert_eq!((seen.load.sequences, seen.load.blocks, seen.blocks_max), (13, 500, 900));
     fleet.place(&ask(1), &idle(1), NOW_MS).unwrap();
+    assert_eq!(fleet.worker(worker(0), NOW_MS).load.sequences, 14);
+    // The next report includes the placed request, and another one has ended.
+    fleet.apply_report(worker(0), &report, NOW_MS);
     let both = fleet.worker(worker(0), NOW_MS).load;
     assert_eq!((both.queue.total().tokens(), both.sequences, both.blocks), (40_000, 13, 500));
     let stale = fleet.worker(worker(0), NOW_MS + 11_000).load;
@@ -360,10 +426,10 @@ fn a_restarted_worker_has_no_load() {
 fn an_offline_worker_is_not_chosen() {
     let mut fleet = fleet();
     let candidates = [candidate(0, 90, 90, 90), candidate(1, 0, 0, 0)];
-    fleet.set_offline(worker(0), true);
+    fleet.set_events_lost(worker(0), true);
     let outcome = fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     assert_eq!(outcome.placement.worker, worker(1).id);
-    fleet.set_offline(worker(0), false);
+    fleet.set_events_lost(worker(0), false);
     let outcome = fleet.place(&ask(2), &candidates, NOW_MS).unwrap();
     assert_eq!(outcome.placement.worker, worker(0).id);
 }

@@ -8,9 +8,9 @@ use crate::cost::{
 };
 use crate::placement::{PLACEMENT_BLOCK_BYTES_MAX, WorkerLoad};
 
-/// Time for which a reported load is valid. After it only the reservations count, so that a worker that stops reporting
-/// does not keep its last load for ever.
-const LOAD_REPORT_VALID_MS: u64 = 10_000;
+/// Time for which a report is valid. After it only the reservations count, so that a worker that stops reporting does not
+/// keep its last load for ever.
+const REPORT_VALID_MS: u64 = 10_000;
 
 /// A report of a worker. Fields that are not set keep their previous value.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -79,14 +79,16 @@ pub(super) struct WorkerState {
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
     pub(super) is_draining: bool,
-    /// True if the worker does not respond.
-    pub(super) is_offline: bool,
+    /// True if the port of the worker's events does not respond.
+    has_lost_events: bool,
+    /// The time until which the latest report shows that the worker runs.
+    alive_until_ms: u64,
 }
 
-/// The load that a worker has reported last.
+/// The part of a worker's latest load that had no reservation.
 #[derive(Clone, Copy, Debug)]
 struct LatestLoad {
-    load: ReportedLoad,
+    load: WorkerLoad,
     reported_ms: u64,
 }
 
@@ -99,17 +101,40 @@ impl WorkerState {
             blocks_max: None,
             block_bytes: None,
             is_draining: false,
-            is_offline: false,
+            has_lost_events: false,
+            alive_until_ms: 0,
         }
     }
 
+    /// Records whether the port of the worker's events fails to respond. A new failure may be the end of the worker, so
+    /// only later reports show that it runs.
+    pub(super) fn set_events_lost(&mut self, has_lost_events: bool) {
+        if has_lost_events && !self.has_lost_events {
+            self.alive_until_ms = 0;
+        }
+        self.has_lost_events = has_lost_events;
+    }
+
+    /// Returns whether the worker neither publishes events nor reports.
+    pub(super) fn is_offline(&self, now_ms: u64) -> bool {
+        self.has_lost_events && now_ms >= self.alive_until_ms
+    }
+
     /// Records the load, the capacity, the block size and the draining state from a report, and counts each value in
-    /// `report_outcome`. If a value is out of range, the previous value stays.
-    pub(super) fn update(&mut self, report: &WorkerReport, now_ms: u64, report_outcome: &mut ReportOutcome) {
+    /// `report_outcome`. If a value is out of range, the previous value stays. `reserved` is the sum of the worker's
+    /// reservations.
+    pub(super) fn update(
+        &mut self,
+        report: &WorkerReport,
+        reserved: WorkerLoad,
+        now_ms: u64,
+        report_outcome: &mut ReportOutcome,
+    ) {
+        self.alive_until_ms = now_ms.saturating_add(REPORT_VALID_MS);
         if let Some(load) = report.load {
             let outcome = load.check();
             if outcome.is_ok() {
-                self.load = Some(LatestLoad { load, reported_ms: now_ms });
+                self.load = Some(LatestLoad { load: load.beyond(reserved), reported_ms: now_ms });
             }
             report_outcome.count(outcome);
         }
@@ -133,36 +158,44 @@ impl WorkerState {
         }
     }
 
-    /// Returns the load that placements assume for the worker. `expected` is the sum of the worker's reservations.
-    /// While the worker's latest report is valid, each figure is raised to the reported one.
-    pub(super) fn load(&self, expected: WorkerLoad, now_ms: u64) -> WorkerLoad {
-        let Some(LatestLoad { load, reported_ms }) = self.load else { return expected };
+    /// Returns the load that placements assume for the worker: `reserved`, which is the sum of its reservations, and the
+    /// other requests in its latest report.
+    pub(super) fn load(&self, reserved: WorkerLoad, now_ms: u64) -> WorkerLoad {
+        let Some(LatestLoad { load, reported_ms }) = self.load else { return reserved };
         let age_ms = now_ms.saturating_sub(reported_ms);
-        if age_ms <= LOAD_REPORT_VALID_MS { load.max_with(expected) } else { expected }
+        if age_ms <= REPORT_VALID_MS { reserved.plus(load) } else { reserved }
     }
 }
 
 impl ReportedLoad {
-    fn check(self) -> Result<(), RangeError> {
+    pub(super) fn check(self) -> Result<(), RangeError> {
         for figure in [self.waiting_requests, self.waiting_tokens, self.running_sequences, self.blocks] {
             check_count("a figure of a worker's load", figure, 0, PLACEMENT_COUNT_MAX)?;
         }
         Ok(())
     }
 
-    /// Returns the maximum of this reported load and the load that the router expects from its placements. A sum would
-    /// count placed requests twice, because they appear in later reports too. Requests that bypass the router appear
-    /// only in reports.
-    fn max_with(self, expected: WorkerLoad) -> WorkerLoad {
-        let mut load = expected;
-        let queue = expected.queue.total();
-        let more_tokens = self.waiting_tokens.saturating_sub(queue.tokens());
-        let more_requests = self.waiting_requests.saturating_sub(queue.requests());
-        load.queue.add(Urgency::Normal, PrefillWork::from_totals(more_requests, more_tokens));
+    /// Returns the number of requests in any phase.
+    pub(super) fn request_count(self) -> u64 {
+        self.running_sequences.saturating_add(self.waiting_requests)
+    }
 
-        let sequences = self.running_sequences.saturating_add(self.waiting_requests);
-        load.sequences = load.sequences.max(sequences);
-        load.blocks = load.blocks.max(self.blocks);
+    /// Returns the load of the requests that have bypassed the router. The others count through their reservations, which
+    /// end with the request and not with the next report.
+    fn beyond(self, reserved: WorkerLoad) -> WorkerLoad {
+        let mut load = WorkerLoad {
+            sequences: self.request_count().saturating_sub(reserved.sequences),
+            blocks: self.blocks.saturating_sub(reserved.blocks),
+            ..WorkerLoad::default()
+        };
+        let queue = reserved.queue.total();
+        // A reserved request may have ended its prefill since the worker has measured its load.
+        let prefill_count = self.waiting_requests.saturating_sub(queue.requests()).min(load.sequences);
+        // An engine counts the whole prompt of a waiting request, also the cached part. The reservations know better.
+        if prefill_count > 0 {
+            let tokens = self.waiting_tokens.saturating_sub(queue.tokens());
+            load.queue.add(Urgency::Normal, PrefillWork::from_totals(prefill_count, tokens));
+        }
         load
     }
 }

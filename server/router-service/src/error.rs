@@ -14,8 +14,8 @@ use tonic::{Code, Status};
 
 use crate::json::{ErrorResponse, JsonError};
 
-/// Largest number of event sources that the router follows.
-pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
+/// Largest number of event sources that the router follows: twice the engines of a thousand hosts with eight each.
+pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 16_384;
 
 /// Reason why the router refuses a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
@@ -58,9 +58,9 @@ pub(crate) enum ApiError {
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
     #[error(
-        "no running engine of this model has a name; start it with `--instance`, or behind hearth-gateway"
+        "no engine of this model is running; start one with the flags of `hearth engine-config`, or use /register"
     )]
-    NoNamedEngine,
+    NoRunningEngine,
     #[error(
         "{}; engines have stored blocks under these served names: {served_names:?}. A new model is listed after its \
          first request",
@@ -109,9 +109,10 @@ pub(crate) enum FollowError {
 impl ApiError {
     fn grpc_code(&self) -> Code {
         match self {
-            Self::UnknownWorker | Self::NoNamedEngine | Self::UnknownModel { .. } | Self::UnknownKeys(_) => {
-                Code::NotFound
-            }
+            Self::UnknownWorker
+            | Self::NoRunningEngine
+            | Self::UnknownModel { .. }
+            | Self::UnknownKeys(_) => Code::NotFound,
             Self::TooManyExplanations | Self::TooManyHints | Self::TooManyEngines => Code::ResourceExhausted,
             // No worker can take the request now. The code is the same if the workers do not respond, because
             // `UNAVAILABLE` would mean that the router itself does not respond.

@@ -178,7 +178,7 @@ pub fn describe_metrics() {
     );
     describe_gauge!(
         "hearth_router_publishers",
-        "Registered publishers of KV events, by state: connected or disconnected"
+        "Followed publishers of KV events, by state: connected or disconnected"
     );
 }
 

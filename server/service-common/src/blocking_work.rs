@@ -1,12 +1,17 @@
 //! Limit for the long computations that requests cause (INV-BOUND).
 
+use std::sync::LazyLock;
+
 use tokio::sync::Semaphore;
 
-/// Maximum number of blocking computations that run concurrently, so that the other cores remain free for block
-/// transfers and Raft.
-const COMPUTATIONS_MAX: usize = 4;
+/// Permits of a small host, on which a few long computations would otherwise hold back all short ones.
+const COMPUTATIONS_MIN: usize = 4;
 
-static COMPUTATIONS: Semaphore = Semaphore::const_new(COMPUTATIONS_MAX);
+/// The permits for computations. A quarter of the cores remains free for KV events, block transfers and Raft.
+static COMPUTATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let core_count = std::thread::available_parallelism().map_or(1, usize::from);
+    Semaphore::new(COMPUTATIONS_MIN.max(core_count - core_count / 4))
+});
 
 /// Runs `work` on a thread for blocking work, so that it does not delay other requests.
 ///

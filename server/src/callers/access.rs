@@ -19,10 +19,8 @@ pub(crate) enum CallGroup {
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
-    /// Placement of requests, and the router's view of the engines.
+    /// Placement of requests, hints for their prompts, and the router's view of the engines.
     Routing,
-    /// Hints for the blocks of the default namespace, which the router carries out.
-    Hints,
     /// Status and settings of the cluster.
     Status,
     /// Changes of the cluster. Each of these calls is logged with its caller.
@@ -31,7 +29,7 @@ pub(crate) enum CallGroup {
     Membership,
 }
 
-use CallGroup::{Blocks, Hints, Membership, Nodes, Operation, Public, Routing as Router, Status};
+use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
 pub(crate) const CALLS: [(&str, CallGroup); 93] = [
@@ -90,7 +88,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 93] = [
     ("/hearth.router.v1.Engines/ListModels", Status),
     ("/hearth.router.v1.Engines/ReportEngine", Blocks),
     ("/hearth.router.v1.Router/ExplainMiss", Router),
-    ("/hearth.router.v1.Router/HintPrompt", Hints),
+    ("/hearth.router.v1.Router/HintPrompt", Router),
     ("/hearth.router.v1.Router/LookupPrefix", Router),
     ("/hearth.router.v1.Router/PlacePrompt", Router),
     ("/hearth.router.v1.Router/ReportCompletion", Router),
@@ -123,7 +121,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 93] = [
     ("/unregister", Operation),
     ("/v1/complete", Router),
     ("/v1/explain", Router),
-    ("/v1/hint", Hints),
+    ("/v1/hint", Router),
     ("/v1/lookup", Router),
     ("/v1/place", Router),
     ("/v1/report", Router),
@@ -133,8 +131,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 93] = [
 /// Returns the entry of [`CALLS`] that equals `path`, if it is a client's call about blocks or placements. Only these
 /// calls are traced, and the name of their span has to be a static string.
 pub(crate) fn client_call(path: &str) -> Option<&'static str> {
-    let (call, _) =
-        CALLS.iter().find(|(call, group)| matches!(group, Blocks | Router | Hints) && *call == path)?;
+    let (call, _) = CALLS.iter().find(|(call, group)| matches!(group, Blocks | Router) && *call == path)?;
     Some(call)
 }
 
@@ -164,7 +161,7 @@ pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bo
         Some(CertificateRole::Reader) => matches!(group, Public | Nodes | Router | Status),
         // The router knows only the engines of the default namespace, so only their certificates may call it.
         Some(role @ CertificateRole::Tenant(_)) => match role.tenant() {
-            None => matches!(group, Public | Nodes | Blocks | Router | Hints),
+            None => matches!(group, Public | Nodes | Blocks | Router),
             Some(_) => matches!(group, Public | Nodes | Blocks),
         },
     }
@@ -295,14 +292,14 @@ mod tests {
 
     #[test]
     fn roles_have_no_more_access_than_they_need() {
-        let groups = [Public, Nodes, Blocks, Router, Hints, Status, Operation, Membership];
+        let groups = [Public, Nodes, Blocks, Router, Status, Operation, Membership];
         let tenant = |name: &str| CertificateRole::Tenant(name.into());
         for (role, expected) in [
             (None, &groups[..1]),
             (Some(CertificateRole::Node), &groups[..]),
-            (Some(CertificateRole::Operator), &groups[..7]),
+            (Some(CertificateRole::Operator), &groups[..6]),
             (Some(CertificateRole::Reader), &[Public, Nodes, Router, Status]),
-            (Some(tenant("default")), &[Public, Nodes, Blocks, Router, Hints]),
+            (Some(tenant("default")), &[Public, Nodes, Blocks, Router]),
             (Some(tenant("a")), &[Public, Nodes, Blocks]),
         ] {
             let allowed: Vec<CallGroup> =

@@ -304,7 +304,7 @@ pub(super) const ENGINE_EVENTS_DISCONNECTED: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "The router receives no KV events from engines",
-    fix: "start the engine with KV events at the registered address (`hearth engine-config`), or remove it \
+    fix: "let the directory nodes reach the engine's --kv-events-port; remove a registered engine that no longer exists \
           with `POST /unregister`",
 };
 

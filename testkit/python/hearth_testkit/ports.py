@@ -18,6 +18,11 @@ def free_port() -> int:
     return free_ports(1)[0]
 
 
+def free_events_port() -> int:
+    """Returns a port for `--kv-events-port`. The port of the replay, which is 16 higher, is free too."""
+    return free_ports(17)[0]
+
+
 def free_ports(count: int) -> list[int]:
     """Returns `count` consecutive free ports that no recent call has returned."""
     ports: list[int] = []

@@ -7,6 +7,7 @@ mod hints;
 mod indexer;
 mod placement;
 mod revocation;
+mod scale;
 pub(crate) mod stored;
 mod takeover;
 

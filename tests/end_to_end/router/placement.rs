@@ -6,7 +6,7 @@ use hearth_harness::{TIMEOUT, TestCluster, http_get, http_post};
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{
     Chain, LookupPrefixRequest, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest,
-    ReportMeasurementsRequest, StoredChain, Tier, Urgency, WorkerMatch,
+    ReportEngineRequest, ReportMeasurementsRequest, SessionTurn, StoredChain, Tier, Urgency, WorkerMatch,
 };
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use serde_json::{Value, json};
@@ -14,6 +14,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::engine::{Engine, batch, stored};
+use super::stored::report_of;
 use super::{BLOCK, post, register, tokens};
 use crate::support::{start_nodes, wait_until};
 
@@ -313,4 +314,51 @@ async fn the_openapi_description_matches_every_path_and_response() {
         let names = |fields: &serde_json::Map<String, Value>| fields.keys().cloned().collect::<BTreeSet<_>>();
         assert_eq!(names(answer), names(properties), "{schema}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_is_assumed_to_have_its_session_until_it_evicts_it_or_restarts() {
+    let cluster = start_nodes(1).await;
+    let client = cluster.client(0).await.expect("it answers");
+    let mut events = Engine::start().await;
+    register(cluster.nodes[0].http_port, &events, "e").await;
+    // An engine with other blocks does not keep prompts from being placed.
+    let other =
+        json!({ "instance_id": "f", "model_name": "m", "block_size": 8, "endpoint": "tcp://127.0.0.1:9" });
+    assert_eq!(post(cluster.nodes[0].http_port, "/register", &other).await.0, 201);
+    let request = |previous| PlacePromptRequest {
+        chain: Some(Chain { model: "m".into(), token_ids: tokens(0..1_000), ..Chain::default() }),
+        session: "s".into(),
+        previous,
+        dry_run: true,
+        ..PlacePromptRequest::default()
+    };
+    let place =
+        async |previous| client.routing().place(request(previous), Some(TIMEOUT)).await.expect("it runs");
+    let is_assumed = async |previous| {
+        let terms = place(previous).await.terms.expect("an estimate");
+        terms.affinity_s > terms.compute_s
+    };
+
+    // The events show only the start of the prompt, as they do up to an image.
+    events.stored(&[1, 2], None, &tokens(0..2), "GPU").await;
+    wait_until("the event has arrived", async || {
+        place(None).await.plan.expect("a plan").resident_blocks == 2
+    })
+    .await;
+    let turn = place(None).await.turn;
+    assert!(is_assumed(turn.clone()).await);
+    // Times are compared in milliseconds.
+    let earlier_turn = turn.map(|turn| SessionTurn { placed_at_ms: turn.placed_at_ms - 10, ..turn });
+    events.removed(&[2], "GPU").await;
+    wait_until("the eviction counts", async || !is_assumed(earlier_turn.clone()).await).await;
+
+    wait_until("a later turn counts", async || is_assumed(place(None).await.turn).await).await;
+    let turn = place(None).await.turn;
+    let restarted = ReportEngineRequest { uptime_ms: Some(0), ..report_of("e", None) };
+    wait_until("the restart counts", async || {
+        client.engines().report(restarted.clone(), Some(TIMEOUT)).await.expect("the report is valid");
+        !is_assumed(turn.clone()).await
+    })
+    .await;
 }

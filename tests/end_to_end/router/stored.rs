@@ -135,6 +135,7 @@ async fn a_session_is_placed_on_the_host_that_stores_it_without_any_events() {
         answer["instances"]["a"],
         json!({ "longest_matched": 2_560, "gpu": 0, "dp": {}, "cpu": 128, "disk": 2_560 })
     );
+    assert_eq!(answer["instances"]["b"]["cpu"], 2_432, "an outside router chooses the same host");
 
     // The layouts outlive all processes.
     for node in &mut cluster.nodes {
@@ -150,23 +151,27 @@ async fn a_prompt_in_the_store_is_no_miss_of_a_restarted_or_stopped_engine() {
     let cluster = start_nodes(1).await;
     let client = cluster.client(0).await.expect("it answers");
     let mut events = Engine::start().await;
-    register(cluster.nodes[0].http_port, &events, "gateway's name").await;
+    register(cluster.nodes[0].http_port, &events, "registered").await;
     events.stored(&[1, 2], None, &tokens(0..2), "GPU").await;
-    register(cluster.nodes[0].http_port, &events, "gateway's name").await;
+    register(cluster.nodes[0].http_port, &events, "registered").await;
     store(&cluster, 0, 1, 0..2).await;
-    let report = ReportEngineRequest { instance: String::new(), ..report_of("id", Some(engine_layout(1))) };
+    let report =
+        ReportEngineRequest { instance: "registered".into(), ..report_of("id", Some(engine_layout(1))) };
     let engines = [(&client, report.clone())];
-    let found = wait_for_lookup(&engines, 10, |found| stored_blocks(found) == [8]).await;
-    assert_eq!((found.miss, found.workers[0].node_id), (None, 0), "two blocks are no segment");
+    let found =
+        wait_for_lookup(&engines, 10, |found| stored_blocks(found) == [8] && found.workers[0].node_id != 0)
+            .await;
+    assert_eq!(found.miss, None, "two blocks are no segment");
 
-    let name = ReportMeasurementsRequest {
+    // A gateway finds the name by the engine's id, and cannot change it.
+    let measurements = ReportMeasurementsRequest {
         model: "m".into(),
         instance: "gateway's name".into(),
         engine_id: "id".into(),
         ..Default::default()
     };
-    client.routing().report(name, Some(TIMEOUT)).await.expect("the engine is known");
-    wait_for_lookup(&engines, 10, |found| found.workers.len() == 1 && found.workers[0].node_id != 0).await;
+    let answer = client.routing().report(measurements, Some(TIMEOUT)).await.expect("the engine is known");
+    assert_eq!(answer.instance, "registered");
 
     client
         .engines()

@@ -11,12 +11,15 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use hearth_client::{Client, ClientConfig};
 use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT};
+use hearth_proto::router::{EventPorts, ReportEngineRequest, WorkerLoad};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use zeromq::{PubSocket, Socket};
 
+use super::aged::adapter_metrics;
 use super::*;
 
 /// A request that an engine has received.
@@ -388,9 +391,15 @@ async fn start_node(folder: &TempDir) -> (NodeProcess, String) {
     let mut node = NodeProcess::start(folder.path().join("node"), None, NodeOptions::minimal(&[]))
         .expect("the node starts");
     node.wait_ready(TIMEOUT).await.expect("the node becomes ready");
-    let settings =
-        format!("addr = ['{}']\nregister_at = 'http://127.0.0.1:{}'", node.control_address(), node.http_port);
+    let settings = format!("addr = ['{}']", node.control_address());
     (node, settings)
+}
+
+/// Registers a rank of an engine without Hearth's adapter.
+async fn register(node: &NodeProcess, instance: &str, dp_rank: u32, block_size: u32, endpoint: &str) {
+    let worker = json!({ "instance_id": instance, "model_name": MODEL, "dp_rank": dp_rank, "block_size": block_size, "endpoint": endpoint });
+    let request = reqwest::Client::new().post(format!("http://127.0.0.1:{}/register", node.http_port));
+    assert_eq!(request.json(&worker).send().await.expect("the node answers").status(), 201);
 }
 
 async fn workers(node: &NodeProcess) -> Vec<Value> {
@@ -412,10 +421,13 @@ async fn a_router_keeps_subagents_near_their_parents() {
     let (node, settings) = &start_node(&folder).await;
     let mut publisher = PubSocket::new();
     let endpoint = publisher.bind("tcp://127.0.0.1:0").await.expect("a free port").to_string();
+    for engine in 0..4 {
+        register(node, &format!("engine-{engine}"), 0, 16, &endpoint).await;
+    }
     let describe = |folder: &Path| {
-        plain(folder).route("/kv_event_sources", get(Json(json!({ "0": { "endpoint": endpoint } })))).route(
+        plain(folder).route(
             "/metrics",
-            get("vllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"512000\"} 1\n"),
+            get("vllm:cache_config_info{block_size=\"16\",engine=\"0\",kv_cache_size_tokens=\"512000\"} 1\n"),
         )
     };
     let (release, released) = watch::channel(true);
@@ -508,23 +520,67 @@ async fn are_loads_equal(node: &NodeProcess) -> bool {
 }
 
 #[tokio::test]
-async fn a_router_knows_all_ranks() {
+async fn a_router_places_requests_on_all_ranks_even_without_their_events() {
+    for (describe, block_size, ranks) in [(sglang as fn(&Path) -> Router, 64, [0, 1]), (vllm, 32, [2, 3])] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (node, settings) = &start_node(&folder).await;
+        for rank in ranks {
+            register(node, "engine-0", rank, block_size, "tcp://127.0.0.1:2").await;
+        }
+        let engines = RawEngines::start(1, settings, describe, async |_| yes()).await;
+        let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
+        placement.set_router_timeout(Duration::from_secs(60));
+        until(async || placement.engines()[0].is_known_to_router()).await;
+        let mut used = BTreeSet::new();
+        for session in 0..16 {
+            engines.ask(json!({ "session_id": session.to_string() })).await;
+            used.extend(engines.last().rank);
+        }
+        assert_eq!(Vec::from_iter(used), ["0", "1"], "the header counts from 0");
+    }
+}
+
+#[tokio::test]
+async fn servers_with_one_rank_each_share_a_name_and_the_requests_for_their_second_served_name() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (node, settings) = &start_node(&folder).await;
-    // Both have the same name, so the second one replaces the registrations of the first.
-    for (describe, block_size, endpoints) in [
-        (sglang as fn(&Path) -> Router, 64, json!({ "0": "tcp://127.0.0.1:2", "1": "tcp://127.0.0.1:3" })),
-        (vllm, 32, json!({ "2": "tcp://127.0.0.1:2", "3": "tcp://127.0.0.3:3" })),
-    ] {
-        let engines = RawEngines::start(1, settings, describe, async |_| yes()).await;
-        until(async || {
-            matches!(&workers(node).await[..], [only] if only["block_size"] == block_size && only["endpoints"] == endpoints)
-        })
-        .await;
-        for session in 0..8 {
-            engines.ask(json!({ "session_id": session.to_string() })).await;
-            assert!(matches!(engines.last().rank.as_deref(), Some("0" | "1")), "the header counts from 0");
-        }
+    let client =
+        Client::connect(ClientConfig::new([node.control_address()])).await.expect("the node answers");
+    let server_count = AtomicUsize::new(0);
+    let describe = |folder: &Path| {
+        let rank = server_count.fetch_add(1, Ordering::Relaxed);
+        let metrics = adapter_metrics("id").replace("engine=\"0\"", &format!("engine=\"{rank}\""));
+        let models = [MODEL, "second"].map(|id| json!({ "id": id, "root": folder }));
+        Router::new()
+            .route("/v1/models", get(Json(json!({ "data": models }))))
+            .route("/metrics", get(metrics))
+    };
+    let report = async |dp_rank: u32, running_sequences| {
+        let report = ReportEngineRequest {
+            process: dp_rank.to_string(),
+            engine_id: "id".into(),
+            models: vec![MODEL.into()],
+            dp_rank,
+            load: Some(WorkerLoad { running_sequences, ..WorkerLoad::default() }),
+            events: Some(EventPorts { port: 2 + dp_rank, replay_port: 0, block_tokens: 16 }),
+            ..ReportEngineRequest::default()
+        };
+        client.engines().report(report, Some(TIMEOUT)).await.expect("the report is valid");
+    };
+    until(async || {
+        tokio::join!(report(0, 0), report(1, 0));
+        workers(node).await.first().is_some_and(|worker| worker["endpoints"]["1"].is_string())
+    })
+    .await;
+
+    let engines = RawEngines::start(2, settings, describe, async |_| yes()).await;
+    let placement = &engines.gateway.gateway().fleet.model("second").expect("the model is served").placement;
+    placement.set_router_timeout(Duration::from_secs(60));
+    until(async || placement.engines().iter().all(|engine| engine.is_known_to_router())).await;
+    for (session, idle_rank) in [0, 1, 1, 0, 0, 1, 0, 1].into_iter().enumerate() {
+        tokio::join!(report(idle_rank, 0), report(1 - idle_rank, 40));
+        engines.ask(json!({ "model": "second", "session_id": session.to_string() })).await;
+        assert_eq!(engines.last().engine, idle_rank as usize);
     }
 }
 

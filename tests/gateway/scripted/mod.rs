@@ -62,6 +62,8 @@ pub(crate) struct ScriptedEngine {
     prompts: Arc<Mutex<Vec<ScriptedRequest>>>,
     /// The number of events so far, of all answers.
     pub(crate) sent: Arc<AtomicUsize>,
+    /// Further lines of its metrics.
+    pub(crate) metrics: Arc<Mutex<String>>,
     /// Ends each [`PAUSE`].
     pub(crate) resumed: CancellationToken,
 }
@@ -96,6 +98,7 @@ impl ScriptedEngine {
             answer: Arc::new(answer),
             prompts: Arc::default(),
             sent: Arc::default(),
+            metrics: Arc::default(),
             resumed: CancellationToken::new(),
         };
         let routes = Router::new()
@@ -162,7 +165,7 @@ async fn models(State(engine): State<ScriptedEngine>) -> Json<Value> {
 
 /// Counts the work of the engine, which stands still when it hangs.
 async fn metrics(State(engine): State<ScriptedEngine>) -> String {
-    format!("vllm:generation_tokens_total {}\n", engine.sent.load(Ordering::Relaxed))
+    format!("vllm:generation_tokens_total {}\n{}", engine.sent.load(Ordering::Relaxed), engine.metrics.lock())
 }
 
 /// Lists the requests for tests in other processes.
@@ -335,7 +338,8 @@ fn byte_character(byte: u8) -> char {
     char::from_u32(256 + position).expect("a valid character")
 }
 
-fn encode(mut text: &str) -> Vec<u64> {
+/// Returns the tokens of a prompt.
+pub(crate) fn encode(mut text: &str) -> Vec<u64> {
     let mut tokens = Vec::new();
     while let Some(character) = text.chars().next() {
         let marker =

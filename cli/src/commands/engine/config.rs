@@ -304,8 +304,7 @@ fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<EngineFlag> {
 
 /// The flag with which an engine publishes KV events; `None` without `--kv-events-port`.
 fn kv_events_flag(args: &KvEventsArgs) -> Option<EngineFlag> {
-    let port = args.kv_events_port?;
-    let replay_port = port + 1;
+    let (port, replay_port) = args.ports()?;
     let events = json!({
         "publisher": "zmq",
         "endpoint": format!("tcp://*:{port}"),

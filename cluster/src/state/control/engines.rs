@@ -9,8 +9,9 @@ use v1::RefusalReason;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey, encode_if_present};
 
-/// Largest number of registered engines in a cluster. The router can follow that number of engines.
-pub(in crate::state) const ENGINES_MAX: usize = 4_096;
+/// Largest number of registered engines in a cluster: eight on each of a thousand hosts. Engines with Hearth's adapter
+/// need no registration.
+pub(in crate::state) const ENGINES_MAX: usize = 8_192;
 /// Largest size of the names and addresses in one registration.
 const ENGINE_BYTES_MAX: usize = 4_096;
 
@@ -82,11 +83,12 @@ impl Engines {
 
 /// Whether two registrations are for one worker. Its addresses may differ between them.
 fn is_same_worker(first: &v1::Engine, second: &v1::Engine) -> bool {
-    first.model == second.model
+    // The names come first, because most registrations differ in nothing else.
+    first.instance == second.instance
+        && first.model == second.model
         && first.tenant == second.tenant
         && first.lora == second.lora
         && first.block_size == second.block_size
-        && first.instance == second.instance
         && first.dp_rank == second.dp_rank
 }
 

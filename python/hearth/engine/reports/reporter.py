@@ -19,6 +19,7 @@ from ...errors import ClosedError, RequestError
 from .causes import CauseEnds, EngineProblem, split_by_cause
 from .compatibility import log_differences
 from .layouts import EngineAdapter, EngineLayout
+from .state import EngineLoad, EventPorts
 
 log = logging.getLogger("hearth")
 
@@ -52,6 +53,8 @@ class EngineReporter:
         instance: str | None = None,
         dp_rank: int = 0,
         list_adapters: Callable[[], Sequence[EngineAdapter]] = tuple,
+        read_load: Callable[[], EngineLoad | None] = lambda: None,
+        read_events: Callable[[], EventPorts | None] = lambda: None,
         has_only_problems: bool = False,
         ignores_priority: bool = False,
     ) -> None:
@@ -60,10 +63,12 @@ class EngineReporter:
         Args:
             client: Any client of the engine.
             model: The served name.
-            engine_id: The id in the engine's metrics, by which a gateway recognizes it.
+            engine_id: The id that the engine shows on its HTTP port, by which a gateway recognizes it.
             instance: The name of the engine in placements, if its settings have one.
             dp_rank: Its data-parallel rank.
             list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
+            read_load: Returns its load, or `None` if that is unknown now. It is called on the reporting thread.
+            read_events: Returns the ports of its KV events, if it has any. It is called on the reporting thread.
             has_only_problems: Whether this is the reporter of a `ProblemReporter`.
             ignores_priority: Whether it serves requests in the order of their arrival, whatever their priority.
         """
@@ -82,6 +87,8 @@ class EngineReporter:
         self._has_only_problems = has_only_problems
         self._ignores_priority = ignores_priority
         self._list_adapters = list_adapters
+        self._state_readers: dict[str, Callable[[], EngineLoad | EventPorts | None]] = {"load": read_load, "events": read_events}
+        self._started_at = time.monotonic()
         self._lock = Lock()
         self._problems: dict[str, EngineProblem] = {}
         self._tokens: Counter[str] = Counter()
@@ -155,11 +162,12 @@ class EngineReporter:
 
         A report has one layout. If several wait for their registration, the oldest is sent, and the next report follows at once.
         """
+        state = self._read_state()
         with self._lock:
             layout = self._layouts[0] if self._layouts else None
             has_later_layout = len(self._layouts) > 1
             traits = self._traits
-            report = self._take_report(layout, traits)
+            report = self._take_report(layout, traits) | state
         # This takes a lock whose holder may be calling `set_layout`.
         report["cache_epoch"] = self.read_cache_epoch()
         report["ignores_priority"] = self._ignores_priority
@@ -189,6 +197,21 @@ class EngineReporter:
                 return 0
         return None if is_last else interval_ms / 1_000
 
+    def _read_state(self) -> dict[str, Any]:
+        """Returns the fields `load` and `events` of a report. A field that cannot be read becomes a problem of the engine."""
+        state = {}
+        for field, read in list(self._state_readers.items()):
+            try:
+                value = read()
+            except Exception as error:
+                log.warning("the router does not receive the %s of this engine", field, exc_info=True)
+                cause = f"the router does not receive its {field}: {error}"
+                self.set_problem(field, EngineProblem("sharing", cause, "upgrade Hearth"))
+                del self._state_readers[field]
+            else:
+                state[field] = None if value is None else asdict(value)
+        return state
+
     def _take_report(self, layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:
         """Returns the fields of a `ReportEngineRequest`, and empties the list of measured steps. The caller holds the lock."""
         prefills = list(self._prefills)
@@ -206,6 +229,7 @@ class EngineReporter:
             ],
             "has_only_problems": self._has_only_problems,
             "prefills": prefills,
+            "uptime_ms": round(1_000 * (time.monotonic() - self._started_at)),
         }
 
     def _warn_once(self, error: RequestError) -> None:

@@ -98,7 +98,7 @@ impl Partition {
     }
 
     /// Applies a report to a worker, and then evicts blocks if the memory budget is exceeded.
-    fn apply(
+    pub(super) fn apply(
         &self,
         worker: &WorkerKey,
         now_ms: u64,
@@ -134,7 +134,7 @@ impl Partition {
 
     /// Checks a report of stored blocks, and adds the blocks to a tier of the worker. If the worker would exceed its
     /// limit of blocks, its least recently used blocks are forgotten first.
-    fn apply_stored(
+    pub(super) fn apply_stored(
         &self,
         worker: &PartitionWorker,
         state: &mut PartitionWorkerState,
@@ -148,11 +148,12 @@ impl Partition {
         }
 
         // A block's hash in the index is computed from its tokens and its parent's hash. That is impossible if the
-        // parent's tokens were never reported, so the tokens are then ignored, and the engine's hashes identify the
+        // parent or its tokens are unknown, so the tokens are then ignored, and the engine's hashes identify the
         // blocks.
         let mut stored = *stored;
-        let parent_name = stored.parent.and_then(|parent| state.names.get(parent));
-        if parent_name.is_some_and(|name| !name.is_token_hash) {
+        if let Some(parent) = stored.parent
+            && !state.names.get(parent).is_some_and(|name| name.is_token_hash)
+        {
             stored.tokens = &[];
         }
         self.trim_blocks(state, stored.hashes.len(), now_ms);
@@ -176,7 +177,7 @@ impl Partition {
         blocks: &mut Vec<u64>,
     ) -> Result<AppliedBlocks, ChangeError> {
         let salted_seed = self.salted_seed(state, stored);
-        let parent = self.compute_index_hashes(state, stored, salted_seed, blocks)?;
+        let parent = self.compute_index_hashes(state, stored, salted_seed, blocks);
         self.ensure_level_member(worker, state, tier)?;
         let applied = self.update_names_and_index(state, tier, stored, parent, blocks);
 
@@ -221,25 +222,19 @@ impl Partition {
         stored: &StoredBlocks<'_>,
         salted_seed: Option<u64>,
         blocks: &mut Vec<u64>,
-    ) -> Result<Option<u64>, ChangeError> {
+    ) -> Option<u64> {
+        let parent = stored.parent.map(|hash| state.names.block_or_hash(hash));
         blocks.clear();
         if stored.tokens.is_empty() {
             blocks.extend(stored.hashes.iter().map(|hash| state.names.block_or_hash(*hash)));
-            return Ok(stored.parent.map(|hash| state.names.block_or_hash(hash)));
+            return parent;
         }
 
-        let parent = match stored.parent {
-            None => None,
-            Some(hash) => match state.names.get(hash) {
-                Some(name) if name.is_token_hash => Some(name.block),
-                _ => return Err(ChangeError::UnknownParent),
-            },
-        };
         let seed = salted_seed.unwrap_or(self.block_seed(None));
         let locals =
             hashes::hash_blocks(stored.tokens, self.key().block_size(), seed, &mut state.scratch_bytes);
         hashes::push_sequence_hashes(parent, locals, blocks);
-        Ok(parent)
+        parent
     }
 
     /// Ensures that the worker has a member in the index to which the blocks of `tier` can be added.

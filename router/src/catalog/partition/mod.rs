@@ -2,6 +2,7 @@
 
 mod apply;
 mod memory;
+mod orphans;
 pub(in crate::catalog) mod removed_workers;
 mod worker_registry;
 
@@ -106,6 +107,11 @@ impl Partition {
         let workers = self.registry.current();
         // A worker has one entry for each publisher that reports its blocks. The key of the first one stands for it.
         by_worker(workers.entries()).map(|entries| entries[0].worker.key().clone()).collect()
+    }
+
+    /// Returns the number of workers, counting each once for every publisher that reports it.
+    pub fn worker_count(&self) -> usize {
+        self.registry.current().entries().len()
     }
 
     /// Records that a worker is alive at `now_ms`. Reports of blocks record this too. After the worker is unregistered,

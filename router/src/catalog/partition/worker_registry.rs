@@ -52,10 +52,10 @@ struct MemberNumbers {
 }
 
 impl WorkerList {
-    /// Creates a list with a new version from entries that are ordered by key, and marks the first entry of each
-    /// worker.
-    fn new(mut entries: Vec<WorkerEntry>) -> Self {
-        for at in 0..entries.len() {
+    /// Creates a list with a new version from entries that are ordered by key. They differ from those of the previous list
+    /// at position `changed_at`, so only the marks of first entries around it are renewed.
+    fn new(mut entries: Vec<WorkerEntry>, changed_at: usize) -> Self {
+        for at in changed_at..entries.len().min(changed_at + 2) {
             entries[at].is_first =
                 at == 0 || entries[at - 1].worker.key().name() != entries[at].worker.key().name();
         }
@@ -99,7 +99,7 @@ pub(in crate::catalog) fn by_worker(entries: &[WorkerEntry]) -> impl Iterator<It
 
 impl WorkerRegistry {
     pub(in crate::catalog) fn new() -> Self {
-        let list = WorkerList::new(Vec::new());
+        let list = WorkerList::new(Vec::new(), 0);
         Self {
             version: AtomicU64::new(list.version),
             current: RwLock::new(Arc::new(list)),
@@ -136,7 +136,7 @@ impl WorkerRegistry {
             WorkerEntry { worker: Arc::clone(&worker), levels: LevelMembers::default(), is_first: true };
         let mut entries = current.entries.clone();
         entries.insert(at, entry);
-        self.publish(&mut current, entries);
+        self.publish(&mut current, entries, at);
         Some(worker)
     }
 
@@ -147,7 +147,7 @@ impl WorkerRegistry {
         let at = current.position(key).ok()?;
         let mut entries = current.entries.clone();
         let entry = entries.remove(at);
-        self.publish(&mut current, entries);
+        self.publish(&mut current, entries, at);
         Some(entry.worker)
     }
 
@@ -160,7 +160,7 @@ impl WorkerRegistry {
         if std::ptr::eq(&*current.entries[at].worker, worker) {
             let mut entries = current.entries.clone();
             entries[at].levels = levels;
-            self.publish(&mut current, entries);
+            self.publish(&mut current, entries, at);
         }
     }
 
@@ -182,8 +182,8 @@ impl WorkerRegistry {
     }
 
     /// Replaces the current worker list by one with these entries and a new version.
-    fn publish(&self, current: &mut Arc<WorkerList>, entries: Vec<WorkerEntry>) {
-        *current = Arc::new(WorkerList::new(entries));
+    fn publish(&self, current: &mut Arc<WorkerList>, entries: Vec<WorkerEntry>, changed_at: usize) {
+        *current = Arc::new(WorkerList::new(entries, changed_at));
         self.version.store(current.version, Ordering::Release);
     }
 }

@@ -137,6 +137,29 @@ impl Partition {
         Some(WorkerEviction { worker: self.worker_key(worker), tier, at_ms })
     }
 
+    /// Returns the time at which a worker has last evicted a block or emptied its cache; `None` if the partition has no
+    /// record of either. `block` is a position in the chain of `query`, and `result` is the result of that query.
+    ///
+    /// *Units*: milliseconds of the clock of the reports.
+    pub fn evicted_at_ms(
+        &self,
+        query: Query<'_>,
+        result: &QueryResult,
+        worker: &WorkerKey,
+        block: usize,
+    ) -> Option<u64> {
+        let hash = *chain(query, result).get(block)?;
+        let entries = result.worker_list.as_ref()?.entries_of(worker);
+        let times_ms = entries.iter().filter_map(|entry| match self.miss_cause(&entry.worker, hash) {
+            MissCause::Evicted { at_ms, .. } | MissCause::StateLost { loss: StateLoss::Cleared, at_ms } => {
+                Some(at_ms)
+            }
+            // The router only presumes a restart, which may also be a closed port.
+            MissCause::StateLost { .. } | MissCause::NeverStored | MissCause::ParentMissing => None,
+        });
+        times_ms.max()
+    }
+
     /// Explains why the match of each worker ends before the end of the chain. `result` is the result of the same query.
     ///
     /// A worker has one entry for its first missing block. If it holds blocks after that gap, it has a second entry for

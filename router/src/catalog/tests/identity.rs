@@ -57,21 +57,47 @@ fn the_last_report_of_a_hash_replaces_earlier_ones() {
 }
 
 #[test]
-fn blocks_with_unknown_parents_are_refused() {
+fn a_prompt_identifies_its_orphans_and_their_ancestors() {
+    let (_catalog, partition) = partition(3);
+    let chain = tokens(&[1, 2, 3, 4, 5]);
+    let hashes = engine_hashes(7, &chain);
+    // Worker 0 has continued the prompt twice, worker 1 once, and worker 2 has continued another one.
+    store(&partition, 0, Some(hashes[1]), &hashes[2..3], &tokens(&[3])).unwrap();
+    store(&partition, 0, Some(hashes[2]), &hashes[3..4], &tokens(&[4])).unwrap();
+    store(&partition, 1, Some(hashes[1]), &hashes[2..3], &tokens(&[3])).unwrap();
+    store(&partition, 2, Some(hashes[1]), &[99], &tokens(&[9])).unwrap();
+    let held = || token_prefixes(&partition, &chain).into_values().map(|[gpu, ..]| gpu).collect::<Vec<_>>();
+    assert_eq!(held(), [0, 0, 0]);
+
+    let prompt = StoredBlocks { hashes: &hashes, tokens: &chain, ..StoredBlocks::default() };
+    partition.resolve_orphans(&prompt, 0);
+    assert_eq!(held(), [4, 3, 0]);
+
+    // Later events apply to the recovered blocks, and the same prompt does not bring evicted ones back.
+    store(&partition, 0, Some(hashes[3]), &hashes[4..], &tokens(&[5])).unwrap();
+    partition.remove_blocks(&worker(1), Tier::Gpu, &hashes[1..3], 0).unwrap();
+    partition.resolve_orphans(&prompt, 0);
+    assert_eq!(held(), [5, 1, 0]);
+}
+
+#[test]
+fn blocks_with_unknown_parents_keep_the_hashes_of_their_engine() {
     let (_catalog, partition) = partition(1);
     let chain = tokens(&[1, 2, 3]);
     store(&partition, 0, None, &[10, 20, 30], &chain).unwrap();
-    assert_eq!(store(&partition, 0, Some(99), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
+    store(&partition, 0, Some(99), &[40], &tokens(&[4])).unwrap();
+    assert_eq!(token_prefixes(&partition, &tokens(&[4]))[&worker(0)], [0; 3], "it starts no chain");
     assert_eq!(store(&partition, 0, None, &[40], &tokens(&[4, 5])), Err(ChangeError::TokensMismatch));
     // The sequence hash of a block without tokens is unknown, so its successors use the engine's hashes too.
     store(&partition, 0, Some(30), &[50], &[]).unwrap();
     store(&partition, 0, Some(50), &[60], &tokens(&[6])).unwrap();
     let named = [&sequence(&chain)[..], &[50, 60]].concat();
     assert_eq!(prefixes(&partition, Query::SequenceHashes(&named))[&worker(0)], [5; 3]);
-    // A removed block cannot be a parent either.
+    // A removed block is an unknown parent too.
     let removed = partition.remove_blocks(&worker(0), Tier::Gpu, &[30, 31], 0).unwrap();
     assert_eq!((removed.changed, removed.unchanged), (1, 1));
-    assert_eq!(store(&partition, 0, Some(30), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
+    store(&partition, 0, Some(30), &[41], &tokens(&[4])).unwrap();
+    assert!(partition.held_blocks(&worker(0), Tier::Gpu).contains(&41));
     let unknown = WorkerKey::new("engine-0", 9).unwrap();
     let stored = StoredBlocks { hashes: &[1], ..StoredBlocks::default() };
     assert_eq!(partition.add_blocks(&unknown, Tier::Gpu, &stored, 0), Err(ChangeError::UnknownWorker));

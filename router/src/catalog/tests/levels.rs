@@ -26,15 +26,12 @@ impl Oracle {
         self.0.entry(worker).or_default()
     }
 
-    fn store(&mut self, worker: u32, tier: Tier, stored: &StoredBlocks<'_>, blocks: &[u64]) -> bool {
+    fn store(&mut self, worker: u32, tier: Tier, stored: &StoredBlocks<'_>, blocks: &[u64]) {
         let held = self.of(worker);
         let has_tokens = !stored.tokens.is_empty();
         let parent = stored.parent.map(|parent| held.get(&parent).map(|held| held.is_token_hash));
-        if has_tokens && parent == Some(None) {
-            return false;
-        }
-        // Successors of a block that is identified by the engine's hash are too.
-        let is_token_hash = has_tokens && parent != Some(Some(false));
+        // Successors of a block that is unknown, or identified by the engine's hash, keep the engine's hashes.
+        let is_token_hash = has_tokens && matches!(parent, None | Some(Some(true)));
         for (hash, block) in stored.hashes.iter().zip(blocks) {
             let block = if is_token_hash { *block } else { *hash };
             let held = held.entry(*hash).or_insert(HeldBlock {
@@ -47,7 +44,6 @@ impl Oracle {
             }
             held.tiers.insert(tier);
         }
-        true
     }
 
     fn remove(&mut self, worker: u32, tier: Tier, hashes: &[u64]) -> usize {
@@ -165,13 +161,8 @@ fn apply_step(
                 tokens: if has_tokens { &tokens[range.start * size..range.end * size] } else { &[] },
                 salt: None,
             };
-            let known = oracle.store(number, tier, &stored, &blocks[range]);
-            let applied = partition.add_blocks(&worker(number), tier, &stored, 0);
-            if known || stored.hashes.is_empty() {
-                prop_assert!(applied.is_ok());
-            } else {
-                prop_assert_eq!(applied, Err(ChangeError::UnknownParent));
-            }
+            oracle.store(number, tier, &stored, &blocks[range]);
+            prop_assert!(partition.add_blocks(&worker(number), tier, &stored, 0).is_ok());
         }
         Step::Remove { worker: number, tier, chain, from, len, stride, is_reversed } => {
             let (hashes, ..) = named(number, &chains[chain]);

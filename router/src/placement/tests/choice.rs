@@ -57,7 +57,14 @@ fn request() -> impl Strategy<Value = PlacementRequest> {
     let urgency = prop::sample::select(Urgency::ALL.to_vec());
     let rest = (prop::option::of(0..50_000_u32), prop::option::of(0..80_u64), any::<u64>());
     (prompt(), urgency, rest).prop_map(|(prompt, urgency, (output_tokens, preferred, tie_break))| {
-        PlacementRequest { prompt, urgency, output_tokens, preferred: preferred.map(WorkerId), tie_break }
+        PlacementRequest {
+            prompt,
+            urgency,
+            output_tokens,
+            preferred: preferred.map(WorkerId),
+            assumed_tokens: 0,
+            tie_break,
+        }
     })
 }
 
@@ -292,8 +299,6 @@ fn excluded_workers_have_a_reason() {
     let never = place(&simple(), &candidates(&workers[1..2]), &strict()).unwrap_err();
     assert_eq!(never.kind(), ErrorKind::FixRequest);
     assert_eq!(place(&simple(), &[], &strict()), Err(PlaceError::NoCandidates));
-    let many = vec![candidates(&workers)[0].clone(); 4_097];
-    assert_eq!(place(&simple(), &many, &strict()), Err(PlaceError::TooManyCandidates(4_097)));
 }
 
 #[test]

@@ -96,6 +96,13 @@ impl<'a> ChainQuery<'a> {
         if tokens.is_empty() { None } else { Some(tokens.len()) }
     }
 
+    /// Returns the tokens of the prompt, which are empty if the request states only their number. Returns `None` if the
+    /// request has hashes instead.
+    pub(super) fn tokens(&self) -> Option<&'a [u32]> {
+        let Chain { token_ids, seq_hashes, block_hashes, .. } = self.chain;
+        if seq_hashes.is_empty() && block_hashes.is_empty() { Some(token_ids) } else { None }
+    }
+
     /// Returns a hash of the first block, or 0 if there is none. Placement breaks ties with it,
     /// so that requests with the same beginning go to the same worker.
     pub(super) fn first_block_hash(&self, block_size: u32) -> u64 {

@@ -16,7 +16,7 @@ use hearth_proto::router::{
     ListModelsRequest, ListModelsResponse, ReportEngineRequest, ReportEngineResponse, TagEpoch,
 };
 use hearth_proto::{NamespaceId, v1};
-use hearth_service_common::grpc::request::{deadline_of, namespace_of};
+use hearth_service_common::grpc::request::{CallerAddress, deadline_of, namespace_of};
 use hearth_service_common::grpc::status::status_of;
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status};
 use crate::forwarding::{Destination, Forwarder, RouterUnavailable};
 use crate::ingest::{
     EngineReports, REPORT_INTERVAL_MS_MIN, check_report, decode_layout, model_tag_of, registration_id,
+    sender_host,
 };
 use crate::node::OwnNode;
 use crate::unix_ms;
@@ -54,6 +55,7 @@ impl Engines for EnginesApi {
     ) -> Result<Response<ReportEngineResponse>, Status> {
         let namespace = namespace_of(&request);
         let deadline = deadline_of(request.metadata());
+        let sender = request.extensions().get::<CallerAddress>().copied();
         let mut report = request.into_inner();
         check_report(&report)?;
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
@@ -73,7 +75,9 @@ impl Engines for EnginesApi {
 
         // The router also works while the cluster cannot commit, so it gets the report even if the registration has
         // failed.
-        let interval_ms = self.deliver_report(namespace, report, deadline).await?;
+        let own_node = cluster.node(cluster.node_id()).ok_or(RouterUnavailable::Starting)?;
+        let host = sender.map(|sender| sender_host(sender.0, &own_node.control_address)).unwrap_or_default();
+        let interval_ms = self.deliver_report(namespace, report, host, deadline).await?;
         registration_result.map_err(|error| status_of(&error))?;
         Ok(Response::new(ReportEngineResponse { interval_ms, other_traits }))
     }
@@ -138,12 +142,17 @@ impl EnginesApi {
         &self,
         namespace: NamespaceId,
         report: ReportEngineRequest,
+        sender_host: String,
         deadline: Instant,
     ) -> Result<u32, Status> {
         let timeout = deadline.saturating_duration_since(Instant::now()).min(REPORT_FORWARD_TIMEOUT);
         let response = match self.forwarder.destination().await {
-            Ok(Destination::ThisNode) => Some(self.reports.record_report(namespace, &report)?),
-            Ok(Destination::Router(router)) => router.forward_report(namespace, report, timeout).await?,
+            Ok(Destination::ThisNode) => {
+                Some(self.reports.record_report(namespace, &report, &sender_host)?)
+            }
+            Ok(Destination::Router(router)) => {
+                router.forward_report(namespace, report, sender_host, timeout).await?
+            }
             Err(_) => None,
         };
         Ok(response.map_or(REPORT_INTERVAL_MS_MIN, |response| response.interval_ms))

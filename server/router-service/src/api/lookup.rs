@@ -1,12 +1,15 @@
 //! The `LookupPrefix` call: the prefix of a chain that each worker and each node holds.
 
 use std::cell::RefCell;
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use hearth_proto::router::{
     ClusterMatch, LayoutMatch, LookupPrefixRequest, LookupPrefixResponse, NodeMatch, WorkerMatch,
 };
-use hearth_router::catalog::{Catalog, PartitionKey, QueryResult, SelectError, TierPrefix};
+use hearth_router::catalog::{
+    Catalog, PartitionKey, PartitionSelector, QueryResult, SelectError, TierPrefix, WorkerKey,
+};
 use hearth_router::stored::StoredPrefix;
 
 use super::causes::MissCauses;
@@ -46,6 +49,13 @@ impl PrefixLookup {
         let partition = match self.catalog.select(&selector) {
             Ok(partition) => Some(partition),
             Err(SelectError::UnknownPartition) => None,
+            // Tokens fit blocks of any size. While engines differ, as during an upgrade, the events of most of them count.
+            Err(SelectError::Ambiguous { block_sizes }) if chain_query.tokens().is_some() => {
+                let of_size = |size| {
+                    self.catalog.select(&PartitionSelector { block_size: Some(size), ..selector }).ok()
+                };
+                block_sizes.into_iter().filter_map(of_size).max_by_key(|partition| partition.worker_count())
+            }
             Err(error) => return Err(error.into()),
         };
         let block_size = partition.as_ref().map(|partition| partition.key().block_size());
@@ -63,6 +73,7 @@ impl PrefixLookup {
 
         RESULT.with_borrow_mut(|result| {
             if let Some(partition) = &partition {
+                store.resolve_orphans(partition, &chain_query.store_query(), self.node.clock.now_ms());
                 partition.query(chain_query.partition_query(), result)?;
             }
             let events = partition.as_deref().map(|partition| (partition, &*result));
@@ -140,27 +151,37 @@ impl PrefixLookup {
     }
 }
 
-/// Returns the workers of a lookup, ordered by name: those that publish KV events, and the engines that publish none
-/// but have reported an instance name, by which requests can be placed on them.
+/// Returns the workers of a lookup, ordered by name: those that publish KV events, and the running engines that publish
+/// none. Both lists are ordered, so one pass merges them.
 fn list_workers<'a>(events: Option<&'a QueryResult>, store: &'a StoreMatches) -> Vec<WorkerHoldings<'a>> {
-    let mut without_events = store.workers();
-    let mut workers = Vec::new();
-    if let Some(events) = events {
-        for publisher in events.workers() {
-            without_events.remove(&(publisher.worker.instance(), publisher.worker.dp_rank()));
-            workers.push(WorkerHoldings::new(publisher.worker, publisher.prefix, store));
-        }
+    let name_of = |worker: &'a WorkerKey| (worker.instance(), worker.dp_rank());
+    let needs_events = !store.can_place_without_events();
+    let mut publishers = events.into_iter().flat_map(QueryResult::workers).peekable();
+    let mut engines = store.running_workers().peekable();
+    let mut workers = Vec::with_capacity(engines.size_hint().0);
+    loop {
+        let order = match (publishers.peek(), engines.peek()) {
+            (None, None) => return workers,
+            (Some(publisher), Some((engine, _))) => name_of(publisher.worker).cmp(&name_of(engine)),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+        };
+        let holdings = match (publishers.next_if(|_| order.is_le()), engines.next_if(|_| order.is_ge())) {
+            (Some(publisher), Some((_, store))) => {
+                WorkerHoldings { worker: publisher.worker, prefix: publisher.prefix, store }
+            }
+            (Some(publisher), None) => WorkerHoldings {
+                worker: publisher.worker,
+                prefix: publisher.prefix,
+                store: store.of_unknown_worker(),
+            },
+            (None, Some((worker, store))) if !needs_events => {
+                WorkerHoldings { worker, prefix: TierPrefix::default(), store }
+            }
+            (None, _) => continue,
+        };
+        workers.push(holdings);
     }
-
-    // The workers with events are ordered by name already, so only added workers make a sort necessary.
-    if without_events.is_empty() {
-        return workers;
-    }
-    for worker in without_events.into_values() {
-        workers.push(WorkerHoldings::new(worker, TierPrefix::default(), store));
-    }
-    workers.sort_by_key(|holdings| holdings.worker);
-    workers
 }
 
 fn worker_match(holdings: &WorkerHoldings<'_>, block_size: u32) -> WorkerMatch {

@@ -19,15 +19,19 @@ pub(super) struct LookupResult<'a> {
 }
 
 /// The blocks that a worker has, and those that it can load.
+#[derive(Clone, Copy)]
 pub(super) struct WorkerHoldings<'a> {
     pub(super) worker: &'a WorkerKey,
     pub(super) prefix: TierPrefix,
     pub(super) store: WorkerStore<'a>,
 }
 
-impl<'a> WorkerHoldings<'a> {
-    pub(super) fn new(worker: &'a WorkerKey, prefix: TierPrefix, store: &'a StoreMatches) -> Self {
-        Self { worker, prefix, store: store.of_worker(worker.instance(), worker.dp_rank()) }
+impl WorkerHoldings<'_> {
+    /// Returns about how many tokens of the prompt are in the worker or on the node of its host.
+    pub(super) fn tokens_on_host(&self, block_tokens: u32) -> u64 {
+        let in_worker = u64::from(self.prefix.disk_blocks) * u64::from(block_tokens);
+        let (Some(node), Some(stored)) = (self.store.node, self.store.prefix) else { return in_worker };
+        in_worker + stored.segment_count_on(node) as u64 * u64::from(stored.segment_tokens())
     }
 }
 

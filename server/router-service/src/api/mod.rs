@@ -21,4 +21,4 @@ pub(crate) use self::hints::Hinter;
 pub(crate) use self::json::routes;
 pub(crate) use self::lookup::PrefixLookup;
 pub(crate) use self::place::Placer;
-pub(crate) use self::stored::{StoreLookup, StoreMatches, StoreQuery};
+pub(crate) use self::stored::{StoreLookup, StoreMatches, StoreQuery, WorkerStore};

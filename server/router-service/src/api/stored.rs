@@ -4,7 +4,6 @@
 //! because the engines of that namespace may call it (INV-TENANT).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +11,11 @@ use bytes::Bytes;
 use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
 use hearth_proto::router::{EngineAdapter, EngineLayout};
 use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
-use hearth_router::catalog::WorkerKey;
+use hearth_router::catalog::{Partition, StoredBlocks, WorkerKey};
 use hearth_router::stored::{HashedPrompt, PromptKeys, StoredLayout, StoredPrefix};
 
 use super::engines::layouts_of_model;
-use crate::ingest::{EngineReports, ReportingEngine, decode_layout};
+use crate::ingest::{EngineReports, ModelEngines, ReportingEngine, decode_layout};
 use crate::node::OwnNode;
 use crate::partition_names::DEFAULT_TENANT;
 
@@ -42,7 +41,8 @@ pub(crate) struct StoreQuery<'a> {
 #[derive(Default)]
 pub(crate) struct StoreMatches {
     pub(super) layouts: Vec<LayoutLookup>,
-    /// The running engines that have reported an instance name, ordered by that name and their rank.
+    engines: ModelEngines,
+    /// The running engines that have a name, ordered by that name and their rank.
     named: Vec<NamedEngine>,
     /// Position of the layout of an engine without a name. Any worker that is not in `named` may be that engine.
     unnamed_layout: Option<usize>,
@@ -52,9 +52,9 @@ pub(crate) struct StoreMatches {
 }
 
 /// A running engine that has a name.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct NamedEngine {
-    worker: WorkerKey,
+    /// Its position in [`StoreMatches::engines`].
+    position: usize,
     /// The node on its host.
     node: Option<NodeId>,
     /// Position of its layout in [`StoreMatches::layouts`]; `None` if that layout was not searched.
@@ -128,22 +128,24 @@ impl StoreLookup {
         // An engine reports an adapter only after loading it. Until then, it probably has the same one as the other
         // engines.
         let common_adapter = engines.iter().find_map(|engine| adapter_of(engine, query));
-        let now_ms = self.node.clock.now_ms();
-        let mut matches = StoreMatches { needs_events: query.has_additional_salt, ..StoreMatches::default() };
+        let mut matches = StoreMatches {
+            engines: Arc::clone(&engines),
+            needs_events: query.has_additional_salt,
+            ..StoreMatches::default()
+        };
         let mut spaces = Vec::new();
-        for engine in engines.iter().filter(|engine| engine.is_running(now_ms)) {
+        for (position, engine) in engines.iter().enumerate().filter(|(_, engine)| engine.is_listed) {
             let adapter = adapter_of(engine, query).or(common_adapter);
             let layout = match record_of(engine, &records) {
                 Some(record) => find_or_add(&mut spaces, KeySpace { record, adapter }),
                 None => None,
             };
-            if let Some(worker) = &engine.worker {
-                matches.named.push(NamedEngine { worker: worker.clone(), node: engine.node, layout });
+            if engine.worker.is_some() {
+                matches.named.push(NamedEngine { position, node: engine.node, layout });
             } else if matches.unnamed_layout.is_none() {
                 matches.unnamed_layout = layout;
             }
         }
-        matches.named.sort_unstable();
 
         // The layouts that no running engine uses follow those in use.
         let in_use_count = spaces.len();
@@ -221,12 +223,32 @@ impl StoreMatches {
         results.min_by_key(|stored| Reverse(stored.prefix.tokens()))
     }
 
+    /// Lets a partition identify the blocks of the `query` that workers have stored before the router followed their events.
+    /// That needs the engines' own hashes, which the lookup in the store has computed already.
+    pub(crate) fn resolve_orphans(&self, partition: &Partition, query: &StoreQuery<'_>, now_ms: u64) {
+        let block_tokens = partition.key().block_size();
+        for layout in self.layouts.iter().filter(|layout| layout.is_in_use) {
+            let Ok(StoredSegments { prompt_keys: Some(keys), .. }) = &layout.segments else { continue };
+            let hashes = keys.event_hashes(block_tokens);
+            let tokens = &query.tokens[..hashes.len() * block_tokens as usize];
+            partition.resolve_orphans(
+                &StoredBlocks { parent: None, hashes: &hashes, tokens, salt: query.salt },
+                now_ms,
+            );
+        }
+    }
+
     /// Returns the stored prefix that a worker can load, and the node on the worker's host. If no engine has reported
-    /// this instance and rank, the worker is assumed to be one of the engines without a name.
+    /// this instance and rank, the worker is assumed to be [another engine](Self::of_unknown_worker).
     pub(crate) fn of_worker(&self, instance: &str, dp_rank: u32) -> WorkerStore<'_> {
         let (node, layout) = self.layout_of_worker(instance, dp_rank);
-        let stored = layout.and_then(|layout| layout.segments.as_ref().ok());
-        WorkerStore { node, prefix: stored.map(|stored| &stored.prefix) }
+        WorkerStore::new(node, layout)
+    }
+
+    /// Returns what a worker can load that is known only by its KV events or to the caller. It may be an engine whose
+    /// reports have no name or another one, or it may not use Hearth.
+    pub(super) fn of_unknown_worker(&self) -> WorkerStore<'_> {
+        WorkerStore::new(None, self.layout_at(self.unnamed_layout))
     }
 
     /// Returns the node on a worker's host and the result for its layout, as far as they are known.
@@ -235,32 +257,45 @@ impl StoreMatches {
         instance: &str,
         dp_rank: u32,
     ) -> (Option<NodeId>, Option<&LayoutLookup>) {
-        let found = self.named.binary_search_by_key(&(instance, dp_rank), NamedEngine::instance_and_rank);
-        let (node, position) = match found {
-            Ok(index) => (self.named[index].node, self.named[index].layout),
-            Err(_) => (None, self.unnamed_layout),
+        let name_of = |engine: &NamedEngine| {
+            let worker = self.name_of(engine);
+            (worker.instance(), worker.dp_rank())
         };
-        (node, position.map(|position| &self.layouts[position]))
+        match self.named.binary_search_by_key(&(instance, dp_rank), name_of) {
+            Ok(index) => (self.named[index].node, self.layout_at(self.named[index].layout)),
+            Err(_) => (None, self.layout_at(self.unnamed_layout)),
+        }
     }
 
-    /// Returns the engines on which a request can be placed without KV events, by instance and rank.
+    /// Returns the running engines with what each can load, ordered by name.
+    pub(crate) fn running_workers(&self) -> impl Iterator<Item = (&WorkerKey, WorkerStore<'_>)> {
+        self.named.iter().map(|engine| {
+            (self.name_of(engine), WorkerStore::new(engine.node, self.layout_at(engine.layout)))
+        })
+    }
+
+    /// Returns whether a request can be placed on the [running engines](Self::running_workers) without KV events.
     ///
-    /// These are all engines with an instance name, provided that the router can compute the block keys of at least
-    /// one. If only the engines with computable keys counted, the first one that an upgrade has given such keys would
-    /// get all requests.
-    pub(crate) fn workers(&self) -> BTreeMap<(&str, u32), &WorkerKey> {
+    /// That is the case if the router can compute the block keys of at least one. If only the engines with computable
+    /// keys counted, the first one that an upgrade has given such keys would get all requests.
+    pub(crate) fn can_place_without_events(&self) -> bool {
         let mut layouts = self.named.iter().filter_map(|engine| engine.layout);
-        let can_find_blocks = layouts.any(|position| self.layouts[position].has_known_hashes);
-        if self.needs_events || !can_find_blocks {
-            return BTreeMap::new();
-        }
-        self.named.iter().map(|engine| (engine.instance_and_rank(), &engine.worker)).collect()
+        !self.needs_events && layouts.any(|position| self.layouts[position].has_known_hashes)
+    }
+
+    fn name_of(&self, engine: &NamedEngine) -> &WorkerKey {
+        self.engines[engine.position].worker.as_ref().expect("only engines with a name are listed")
+    }
+
+    fn layout_at(&self, position: Option<usize>) -> Option<&LayoutLookup> {
+        position.map(|position| &self.layouts[position])
     }
 }
 
-impl NamedEngine {
-    fn instance_and_rank(&self) -> (&str, u32) {
-        (self.worker.instance(), self.worker.dp_rank())
+impl<'a> WorkerStore<'a> {
+    fn new(node: Option<NodeId>, layout: Option<&'a LayoutLookup>) -> Self {
+        let stored = layout.and_then(|layout| layout.segments.as_ref().ok());
+        Self { node, prefix: stored.map(|stored| &stored.prefix) }
     }
 }
 

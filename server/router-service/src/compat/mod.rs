@@ -173,7 +173,8 @@ async fn answer_query(
 /// Returns how many tokens of a chain each instance holds or can load from the nodes, in the format of the query.
 fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
     let _timer = lookup.metrics.time_lookup();
-    let store = lookup.store.find(&prefix_query.store_query());
+    let store_query = prefix_query.store_query();
+    let store = lookup.store.find(&store_query);
     let partitions = match partitions(&lookup.catalog, prefix_query) {
         Ok(partitions) => partitions,
         // No engine of the model publishes events, but the store may have blocks.
@@ -198,6 +199,10 @@ fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<Ins
 
     let mut results = Vec::new();
     for partition in &partitions {
+        // The engines' hashes are those for the adapter of the query.
+        if partition.key().lora() == store_query.lora {
+            store.resolve_orphans(partition, &store_query, lookup.node.clock.now_ms());
+        }
         let mut result = QueryResult::new();
         partition.query(partition_query, &mut result)?;
         results.push(result);

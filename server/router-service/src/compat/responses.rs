@@ -8,7 +8,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
-use crate::api::StoreMatches;
+use crate::api::{StoreMatches, WorkerStore};
 use crate::ingest::{EngineKey, Registration, WorkerView};
 use crate::partition_names::model_and_salt;
 
@@ -87,13 +87,15 @@ impl InstanceSummary {
         }
     }
 
-    /// Adds what one rank can load from the nodes. The memory of the node on the rank's host counts as its host memory,
-    /// and everything else as its disk.
-    fn add_stored(&mut self, store: &StoreMatches, instance: &str, dp_rank: u32) {
-        let worker = store.of_worker(instance, dp_rank);
+    /// Adds what one rank can load from the nodes after the `engine_tokens` in its own memory. The memory of the node on
+    /// the rank's host counts as its host memory, and everything else as its disk.
+    ///
+    /// As in a placement, that memory also counts after a gap. The system prompt of a session is often on another node.
+    fn add_stored(&mut self, worker: WorkerStore<'_>, engine_tokens: u64) {
         let Some(prefix) = worker.prefix else { return };
-        let in_own_memory = worker.node.map_or(0, |node| prefix.on_node(node).memory_prefix);
-        self.host = self.host.max(in_own_memory.into());
+        let first_token = u32::try_from(engine_tokens).unwrap_or(u32::MAX);
+        let in_own_memory = prefix.sources(worker.node, first_token, 1).own_memory_blocks;
+        self.host = self.host.max(engine_tokens + u64::from(in_own_memory));
         self.disk = self.disk.max(prefix.tokens().into());
     }
 
@@ -124,12 +126,14 @@ pub(super) fn matches(query: &PrefixQuery, results: &[QueryResult], store: &Stor
         let summary = instances.entry(matched.instance).or_default();
         summary.add(&matched, query);
         for rank in matched.ranks() {
-            summary.add_stored(store, matched.instance, rank.dp_rank);
+            summary.add_stored(store.of_worker(matched.instance, rank.dp_rank), matched.host_tokens);
         }
     }
     // Engines that publish no events can load from the store too.
-    for (instance, dp_rank) in store.workers().into_keys() {
-        instances.entry(instance).or_default().add_stored(store, instance, dp_rank);
+    if store.can_place_without_events() {
+        for (worker, worker_store) in store.running_workers() {
+            instances.entry(worker.instance()).or_default().add_stored(worker_store, 0);
+        }
     }
 
     instances.retain(|_, summary| is_listed(summary.longest(), query));

@@ -214,12 +214,14 @@ impl RouterConnection {
         &self,
         namespace: NamespaceId,
         report: ReportEngineRequest,
+        sender_host: String,
         timeout: Duration,
     ) -> Result<Option<ReportEngineResponse>, Status> {
         let request = ForwardEngineReportRequest {
             cluster_id: self.cluster_id(),
             namespace_id: namespace.0,
             report: Some(report),
+            sender_host,
         };
         let mut client = RouterNodesClient::new(self.channel.clone());
         match tokio::time::timeout(timeout, client.forward_engine_report(request)).await {

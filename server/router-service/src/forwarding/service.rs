@@ -69,9 +69,14 @@ impl RouterNodes for RouterNodesService {
         &self,
         request: Request<ForwardEngineReportRequest>,
     ) -> Result<Response<ReportEngineResponse>, Status> {
-        let ForwardEngineReportRequest { cluster_id, namespace_id, report } = request.into_inner();
+        let ForwardEngineReportRequest { cluster_id, namespace_id, report, sender_host } =
+            request.into_inner();
         self.forwarder.accept_forwarded(&cluster_id).await?;
-        let response = self.reports.record_report(NamespaceId(namespace_id), &report.unwrap_or_default())?;
+        let response = self.reports.record_report(
+            NamespaceId(namespace_id),
+            &report.unwrap_or_default(),
+            &sender_host,
+        )?;
         Ok(Response::new(response))
     }
 

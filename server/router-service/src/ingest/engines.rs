@@ -2,7 +2,7 @@
 //!
 //! Each report has the whole state of its engine, so a new router knows all running engines after one interval.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hearth_cluster::PurgeEpochs;
@@ -10,13 +10,15 @@ use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEng
 use hearth_proto::{ModelTag, NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
+use super::registration::{self, Registration};
 use super::report_format::{RegistrationId, SharedLayout, adapters_bytes, model_tag_of};
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
 /// Interval of the reports while a namespace has few engines. A new router knows all engines after this time.
 pub(crate) const REPORT_INTERVAL_MS_MIN: u32 = 1_000;
-/// Part of the interval for each engine, so that the router receives at most 500 reports per second from a namespace.
-const REPORT_INTERVAL_MS_PER_ENGINE: u32 = 2;
+/// Engines that lengthen the interval by a millisecond. The router receives at most 2,000 reports per second from a
+/// namespace.
+const ENGINES_PER_INTERVAL_MS: u32 = 2;
 /// Time after its last report for which an engine counts as running. One lost report does not end it.
 const RUNNING_MS: u64 = 20_000;
 /// Time after its last report for which an engine is remembered. If it returns later, its tokens are counted again.
@@ -31,7 +33,7 @@ const MODELS_MAX: usize = 1_024;
 const PERIOD_MS: u64 = 300_000;
 
 const _: () = {
-    let interval_ms_max = ENGINES_MAX as u64 * REPORT_INTERVAL_MS_PER_ENGINE as u64;
+    let interval_ms_max = ENGINES_MAX as u64 / ENGINES_PER_INTERVAL_MS as u64;
     assert!(REPORT_INTERVAL_MS_MIN as u64 <= interval_ms_max);
     assert!(2 * interval_ms_max < RUNNING_MS, "an engine must still count as running after one lost report");
     assert!(RUNNING_MS < REMEMBERED_MS, "a running engine must not be forgotten");
@@ -42,8 +44,18 @@ const _: () = {
 pub(crate) struct ReportingEngine {
     /// The served names; at least one.
     pub(crate) models: Vec<String>,
-    /// Its name in placements, from its settings or from a gateway.
+    /// Its name in placements; `None` if it serves no requests, or if another engine has the name.
     pub(crate) worker: Option<WorkerKey>,
+    /// Whether it has asked for the name of another running engine.
+    pub(super) is_name_taken: bool,
+    /// Whether it was running at its last report, or at the last call of [`EngineTable::expire`].
+    pub(crate) is_listed: bool,
+    /// Whether its reports have its load.
+    pub(super) reports_load: bool,
+    publisher: Option<AnnouncedPublisher>,
+    /// The host from which its first report has come.
+    sender_host: String,
+    reported_uptime_ms: Option<u64>,
     pub(crate) node: Option<NodeId>,
     /// `None` until the engine knows its layout.
     pub(crate) layout: Option<RegistrationId>,
@@ -63,7 +75,6 @@ pub(crate) struct ReportingEngine {
     host: String,
     pid: u32,
     tokens: PromptTokens,
-    first_report_ms: u64,
     last_report_ms: u64,
     has_stopped: bool,
     ignores_priority: bool,
@@ -79,14 +90,35 @@ pub(super) struct RecentTokens {
     previous: PromptTokens,
 }
 
-/// The engines of all namespaces.
+/// The publisher of an engine's KV events.
+#[derive(Clone, Debug)]
+pub(super) struct AnnouncedPublisher {
+    pub(super) registration: Registration,
+    /// The revision of the table in which this process has announced it.
+    pub(super) revision: u64,
+}
+
+/// The remembered engines of a model, ordered by their names in placements.
+pub(crate) type ModelEngines = Arc<[Arc<ReportingEngine>]>;
+
+/// The engines of all namespaces. Only the first report of a process may visit other engines.
 #[derive(Default)]
 pub(crate) struct EngineTable(BTreeMap<NamespaceId, NamespaceEngines>);
 
 #[derive(Default)]
 struct NamespaceEngines {
-    /// The engines by the names of their processes. Lookups use them without the lock of the table.
+    /// The engines by the names of their processes.
     engines: BTreeMap<String, Arc<ReportingEngine>>,
+    /// The process that has each name, by a served name and the name in placements.
+    processes_by_name: BTreeMap<(String, WorkerKey), String>,
+    /// The id, the rank and the process of each engine that serves requests.
+    ids: BTreeSet<(String, u32, String)>,
+    /// The memory that the adapters of all engines take.
+    adapters_bytes: usize,
+    /// Number of the changes so far that matter to lookups or to the choice of the followed publishers.
+    revision: u64,
+    /// The engines of each model in this revision. Lookups use them without the lock of the table.
+    by_model: BTreeMap<String, ModelEngines>,
     /// The tokens of all engines so far, by their first served name.
     totals: BTreeMap<String, PromptTokens>,
 }
@@ -104,6 +136,11 @@ impl ReportingEngine {
     /// Whether the engine has reported within `RUNNING_MS`, and has not announced that it is stopping.
     pub(crate) fn is_running(&self, now_ms: u64) -> bool {
         !self.has_stopped && now_ms < self.last_report_ms + RUNNING_MS
+    }
+
+    /// Returns the time since the start of the engine, if it reports that.
+    pub(super) fn uptime_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(self.reported_uptime_ms?.saturating_add(now_ms.saturating_sub(self.last_report_ms)))
     }
 
     /// Whether the engine's own caches may still have blocks from before a purge of its model.
@@ -126,9 +163,19 @@ impl ReportingEngine {
         self.models.iter().any(|name| name == model)
     }
 
-    /// Returns the name by which an operator finds the engine: its instance name, or else its process.
+    /// Whether lookups and the registry can use the engine's `earlier` report in place of this one.
+    fn is_placed_like(&self, earlier: &Self) -> bool {
+        let revision = |engine: &Self| engine.publisher.as_ref().map(|publisher| publisher.revision);
+        (&self.models, &self.worker, self.node, self.layout)
+            == (&earlier.models, &earlier.worker, earlier.node, earlier.layout)
+            && (self.is_listed, self.has_only_problems) == (earlier.is_listed, earlier.has_only_problems)
+            && self.adapters == earlier.adapters
+            && revision(self) == revision(earlier)
+    }
+
+    /// Returns the name by which an operator finds the engine: the instance name in its settings, or else its process.
     pub(super) fn name(&self) -> String {
-        let instance = self.worker.as_ref().map_or(self.instance.as_str(), WorkerKey::instance);
+        let instance = self.instance.as_str();
         match (instance, self.dp_rank) {
             ("", _) => format!("process {} on {}", self.pid, self.host),
             (_, 0) => instance.to_owned(),
@@ -158,13 +205,14 @@ impl RecentTokens {
 
 impl EngineTable {
     /// Stores the state that an engine has reported, and adds its new prompt tokens to the total of its model. The
-    /// caller has checked the report. `layout` is the id under which the engine's layout is registered. Fails for a new
-    /// engine if the namespace already has the maximum number of running engines.
+    /// caller has checked the report. `layout` is the id under which the engine's layout is registered, and `sender_host` the
+    /// host from which the report has come. Fails for a new engine if the namespace already has the maximum number of running engines.
     pub(crate) fn record(
         &mut self,
         namespace: NamespaceId,
         report: &ReportEngineRequest,
         layout: Option<RegistrationId>,
+        sender_host: &str,
         now_ms: u64,
     ) -> Result<RecordedReport, ApiError> {
         let table = self.0.entry(namespace).or_default();
@@ -191,9 +239,22 @@ impl EngineTable {
         // The router looks up only blocks of the default namespace.
         let adapters =
             if namespace == NamespaceId::DEFAULT { table.adapters_to_keep(report) } else { Vec::new() };
+        // An engine keeps its host and its name, even if a later report comes from another of its addresses.
+        let sender_host = previous.as_ref().map_or(sender_host, |engine| &engine.sender_host);
+        let own_name = previous.as_ref().and_then(|engine| engine.worker.clone());
+        let requested_name = own_name.or_else(|| table.requested_name(report, sender_host));
+        let is_name_taken =
+            requested_name.as_ref().is_some_and(|name| !table.free_name(report, name, now_ms));
+        let worker = if is_name_taken { None } else { requested_name };
         let engine = ReportingEngine {
             models: report.models.clone(),
-            worker: previous.as_ref().and_then(|engine| engine.worker.clone()),
+            publisher: worker.as_ref().and_then(|worker| table.publisher_of(report, sender_host, worker)),
+            worker,
+            is_name_taken,
+            sender_host: sender_host.to_owned(),
+            reported_uptime_ms: report.uptime_ms,
+            is_listed: !report.is_stopping,
+            reports_load: report.load.is_some(),
             node: if report.node_id == 0 { None } else { Some(NodeId(report.node_id)) },
             layout,
             adapters_bytes: adapters_bytes(&adapters),
@@ -210,54 +271,33 @@ impl EngineTable {
             host: report.host.clone(),
             pid: report.pid,
             tokens,
-            first_report_ms: previous.as_ref().map_or(now_ms, |engine| engine.first_report_ms),
             last_report_ms: now_ms,
             has_stopped: report.is_stopping,
             ignores_priority: report.ignores_priority,
             last_priority_ms: previous.as_ref().and_then(|engine| engine.last_priority_ms),
         };
-        table.engines.insert(report.process.clone(), Arc::new(engine));
-        // Only the first report of a process sets its name, so that a late report of a replaced process does not take
-        // the name back.
-        if previous.is_none()
-            && !report.has_only_problems
-            && let Ok(worker) = WorkerKey::new(&report.instance, report.dp_rank)
-        {
-            table.give_name(&report.process, worker);
-        }
+        table.insert(&report.process, engine);
 
         let engine_count = table.engines.len() as u32;
         Ok(RecordedReport {
             engine: Arc::clone(&table.engines[&report.process]),
             new_tokens,
-            interval_ms: REPORT_INTERVAL_MS_MIN.max(REPORT_INTERVAL_MS_PER_ENGINE * engine_count),
+            interval_ms: REPORT_INTERVAL_MS_MIN.max(engine_count / ENGINES_PER_INTERVAL_MS),
         })
-    }
-
-    /// Records that the running engine with this id is known to placements as `worker`. The engine must be in the
-    /// default namespace and have the rank of `worker`. Does nothing if there is no such engine.
-    pub(crate) fn name_engine(&mut self, engine_id: &str, worker: &WorkerKey, now_ms: u64) {
-        let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
-        let Some((process, engine)) = table.find_by_id(engine_id, worker.dp_rank(), now_ms) else { return };
-        if engine.worker.as_ref() != Some(worker) {
-            let process = process.clone();
-            table.give_name(&process, worker.clone());
-        }
     }
 
     /// Records that a request with a priority was placed on an engine of the default namespace.
     pub(crate) fn record_priority(&mut self, model: &str, worker: &WorkerKey, now_ms: u64) {
         let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
-        let is_placed =
-            |engine: &ReportingEngine| engine.worker.as_ref() == Some(worker) && engine.serves(model);
-        if let Some(engine) =
-            table.engines.values_mut().find(|engine| engine.ignores_priority && is_placed(engine))
+        if let Some(process) = table.processes_by_name.get(&(model.to_owned(), worker.clone()))
+            && let Some(engine) = table.engines.get_mut(process).filter(|engine| engine.ignores_priority)
         {
             Arc::make_mut(engine).last_priority_ms = Some(now_ms);
         }
     }
 
-    /// Returns the running engine of the default namespace with this id and rank.
+    /// Returns the running engine of the default namespace with this id and rank. If several claim the id, the result is
+    /// `None`, so that no engine receives the requests of another one.
     pub(crate) fn find_by_id(
         &self,
         engine_id: &str,
@@ -265,8 +305,50 @@ impl EngineTable {
         now_ms: u64,
     ) -> Option<Arc<ReportingEngine>> {
         let table = self.0.get(&NamespaceId::DEFAULT)?;
-        let (_, engine) = table.find_by_id(engine_id, dp_rank, now_ms)?;
-        Some(Arc::clone(engine))
+        let later_ids = table.ids.range((engine_id.to_owned(), dp_rank, String::new())..);
+        let with_id = later_ids.take_while(|(id, rank, _)| id == engine_id && *rank == dp_rank);
+        let engines = with_id.map(|(_, _, process)| &table.engines[process]);
+        let mut running = engines.filter(|engine| engine.is_running(now_ms));
+        match (running.next(), running.next()) {
+            (Some(only), None) => Some(Arc::clone(only)),
+            _ => None,
+        }
+    }
+
+    /// Returns the engine of the default namespace that has this name in placements.
+    pub(crate) fn find_by_name(&self, model: &str, worker: &WorkerKey) -> Option<Arc<ReportingEngine>> {
+        let table = self.0.get(&NamespaceId::DEFAULT)?;
+        let process = table.processes_by_name.get(&(model.to_owned(), worker.clone()))?;
+        Some(Arc::clone(&table.engines[process]))
+    }
+
+    /// Returns the remembered engines of the default namespace that serve a model. Their names, nodes, layouts and adapters
+    /// are current, and their other fields may be old.
+    pub(crate) fn engines_serving(&mut self, model: &str) -> ModelEngines {
+        let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return ModelEngines::default() };
+        if let Some(engines) = table.by_model.get(model) {
+            return Arc::clone(engines);
+        }
+        let serving =
+            table.engines.values().filter(|engine| engine.serves(model) && !engine.has_only_problems);
+        let mut engines: Vec<_> = serving.cloned().collect();
+        engines.sort_by(|engine, other| engine.worker.cmp(&other.worker));
+        let engines = ModelEngines::from(engines);
+        if !engines.is_empty() {
+            table.by_model.insert(model.to_owned(), Arc::clone(&engines));
+        }
+        engines
+    }
+
+    /// Returns a number that changes whenever the result of [`Self::publishers`] does.
+    pub(super) fn revision(&self) -> u64 {
+        self.0.get(&NamespaceId::DEFAULT).map_or(0, |table| table.revision)
+    }
+
+    /// Returns the publishers of the running engines of the default namespace.
+    pub(super) fn publishers(&self) -> Vec<AnnouncedPublisher> {
+        let running = self.engines(NamespaceId::DEFAULT).filter(|engine| engine.is_listed);
+        running.filter_map(|engine| engine.publisher.clone()).collect()
     }
 
     /// Returns the remembered engines of a namespace.
@@ -279,19 +361,126 @@ impl EngineTable {
         self.0.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
     }
 
-    /// Removes the engines of all namespaces that have not reported for `REMEMBERED_MS`. Returns those of the default
-    /// namespace, because only they can be workers of the fleet.
+    /// Takes the engines that have fallen silent out of placements, and removes those that have not reported for
+    /// `REMEMBERED_MS`. Returns the removed ones of the default namespace, because only they can be workers of the fleet.
     pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<Arc<ReportingEngine>> {
-        let expired =
-            self.engines(NamespaceId::DEFAULT).filter(|engine| engine.is_expired(now_ms)).cloned().collect();
-        for table in self.0.values_mut() {
-            table.engines.retain(|_, engine| !engine.is_expired(now_ms));
+        let mut expired = Vec::new();
+        for (namespace, table) in &mut self.0 {
+            let is_due = |engine: &ReportingEngine| {
+                engine.is_expired(now_ms) || (engine.is_listed && !engine.is_running(now_ms))
+            };
+            let due = table.engines.iter().filter(|(_, engine)| is_due(engine));
+            let due: Vec<_> = due.map(|(process, engine)| (process.clone(), Arc::clone(engine))).collect();
+            for (process, engine) in due {
+                if !engine.is_expired(now_ms) {
+                    table.insert(
+                        &process,
+                        ReportingEngine { is_listed: false, ..Arc::unwrap_or_clone(engine) },
+                    );
+                    continue;
+                }
+                table.remove(&process);
+                table.begin_revision();
+                if *namespace == NamespaceId::DEFAULT {
+                    expired.push(engine);
+                }
+            }
         }
         expired
     }
 }
 
 impl NamespaceEngines {
+    /// Adds or replaces the engine of a process. No other engine may have its name.
+    fn insert(&mut self, process: &str, engine: ReportingEngine) {
+        let earlier = self.remove(process);
+        if !earlier.is_some_and(|earlier| engine.is_placed_like(&earlier)) {
+            self.begin_revision();
+        }
+        if let Some(worker) = &engine.worker {
+            for model in &engine.models {
+                let holder =
+                    self.processes_by_name.insert((model.clone(), worker.clone()), process.to_owned());
+                assert!(holder.is_none_or(|holder| holder == process), "a name belongs to one engine");
+            }
+        }
+        if !engine.engine_id.is_empty() && !engine.has_only_problems {
+            self.ids.insert((engine.engine_id.clone(), engine.dp_rank, process.to_owned()));
+        }
+        self.adapters_bytes += engine.adapters_bytes;
+        self.engines.insert(process.to_owned(), Arc::new(engine));
+    }
+
+    /// Removes and returns the engine of a process. The caller begins a revision.
+    fn remove(&mut self, process: &str) -> Option<Arc<ReportingEngine>> {
+        let engine = self.engines.remove(process)?;
+        if let Some(worker) = &engine.worker {
+            for model in &engine.models {
+                self.processes_by_name.remove(&(model.clone(), worker.clone()));
+            }
+        }
+        self.ids.remove(&(engine.engine_id.clone(), engine.dp_rank, process.to_owned()));
+        self.adapters_bytes -= engine.adapters_bytes;
+        Some(engine)
+    }
+
+    fn begin_revision(&mut self) {
+        self.revision += 1;
+        self.by_model.clear();
+    }
+
+    /// Returns the name that the engine of a report should get; `None` if no requests can be placed on it.
+    fn requested_name(&self, report: &ReportEngineRequest, sender_host: &str) -> Option<WorkerKey> {
+        let name = registration::requested_name(report, sender_host)?;
+        // Containers on different hosts can have the same private address.
+        let mut holders = self.other_holders(report, &name).into_iter();
+        let is_on_other_node =
+            holders.any(|process| self.engines[&process].node.map_or(0, |node| node.0) != report.node_id);
+        if is_on_other_node && report.instance.is_empty() {
+            return WorkerKey::new(&registration::process_name(report, sender_host), report.dp_rank).ok();
+        }
+        Some(name)
+    }
+
+    /// Returns the other processes that have a name under one of the served names in a report.
+    fn other_holders(&self, report: &ReportEngineRequest, name: &WorkerKey) -> BTreeSet<String> {
+        let holders = report
+            .models
+            .iter()
+            .filter_map(|model| self.processes_by_name.get(&(model.clone(), name.clone())));
+        holders.filter(|process| **process != report.process).cloned().collect()
+    }
+
+    /// Makes a name available to the process of a report, and returns true. Returns false if another running engine has
+    /// the name. An engine that has stopped or fallen silent loses it, so that its successor gets the name.
+    fn free_name(&mut self, report: &ReportEngineRequest, name: &WorkerKey, now_ms: u64) -> bool {
+        let holders = self.other_holders(report, name);
+        if holders.iter().any(|process| self.engines[process].is_running(now_ms)) {
+            return false;
+        }
+        for process in &holders {
+            let holder = ReportingEngine::clone(&self.engines[process]);
+            self.insert(process, ReportingEngine { worker: None, publisher: None, ..holder });
+        }
+        true
+    }
+
+    /// Returns the publisher in a report. It keeps its revision if the process has announced it before.
+    fn publisher_of(
+        &self,
+        report: &ReportEngineRequest,
+        sender_host: &str,
+        worker: &WorkerKey,
+    ) -> Option<AnnouncedPublisher> {
+        let registration = registration::publisher(report, sender_host, worker)?;
+        let earlier = self.engines.get(&report.process).and_then(|engine| engine.publisher.as_ref());
+        let revision = match earlier {
+            Some(earlier) if earlier.registration == registration => earlier.revision,
+            _ => self.revision + 1,
+        };
+        Some(AnnouncedPublisher { registration, revision })
+    }
+
     /// Makes space for the process of a first report. In a full table, it removes the stopped process with the oldest
     /// report. An engine may also replace a process with only problems, because one fault can make all workers report.
     fn make_space(&mut self, report: &ReportEngineRequest, now_ms: u64) -> Result<(), ApiError> {
@@ -305,7 +494,7 @@ impl NamespaceEngines {
             return Err(ApiError::TooManyEngines);
         };
         let oldest_process = oldest_process.clone();
-        self.engines.remove(&oldest_process);
+        self.remove(&oldest_process);
         Ok(())
     }
 
@@ -315,8 +504,8 @@ impl NamespaceEngines {
         if report.adapters.is_empty() {
             return Vec::new();
         }
-        let others = self.engines.iter().filter(|(process, _)| **process != report.process);
-        let used_bytes: usize = others.map(|(_, engine)| engine.adapters_bytes).sum();
+        let own_bytes = self.engines.get(&report.process).map_or(0, |engine| engine.adapters_bytes);
+        let used_bytes = self.adapters_bytes - own_bytes;
         if used_bytes + adapters_bytes(&report.adapters) > ALL_ADAPTERS_BYTES_MAX {
             return Vec::new();
         }
@@ -333,37 +522,6 @@ impl NamespaceEngines {
     fn add_to_total(&mut self, model: &str, tokens: &PromptTokens) {
         if self.totals.len() < MODELS_MAX || self.totals.contains_key(model) {
             self.totals.entry(model.to_owned()).or_default().add(tokens);
-        }
-    }
-
-    /// Returns the running engine with this id and rank, and the name of its process.
-    fn find_by_id(
-        &self,
-        engine_id: &str,
-        dp_rank: u32,
-        now_ms: u64,
-    ) -> Option<(&String, &Arc<ReportingEngine>)> {
-        if engine_id.is_empty() {
-            return None;
-        }
-        let matching = self.engines.iter().filter(|(_, engine)| {
-            let has_id = engine.engine_id == engine_id && engine.dp_rank == dp_rank;
-            has_id && !engine.has_only_problems && engine.is_running(now_ms)
-        });
-        // An id that the operator has set is the same after a restart, so the newest process has it.
-        matching.max_by_key(|(_, engine)| engine.first_report_ms)
-    }
-
-    /// Makes `worker` the name of the engine of this process. Any other engine of the same model loses that name,
-    /// because the name passes to the new process after a restart.
-    fn give_name(&mut self, process: &str, worker: WorkerKey) {
-        let model = self.engines[process].models[0].clone();
-        for (name, engine) in &mut self.engines {
-            if name == process {
-                Arc::make_mut(engine).worker = Some(worker.clone());
-            } else if engine.worker.as_ref() == Some(&worker) && engine.serves(&model) {
-                Arc::make_mut(engine).worker = None;
-            }
         }
     }
 }
@@ -385,6 +543,8 @@ fn tokens_since(earlier: &PromptTokens, later: &PromptTokens) -> PromptTokens {
 
 #[cfg(test)]
 mod tests {
+    use hearth_proto::router::EventPorts;
+
     use super::*;
 
     const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
@@ -408,7 +568,9 @@ mod tests {
         let mut table = EngineTable::default();
         let mut recent = Vec::new();
         for (process, hearth) in [("a", 10), ("a", 30), ("a", 30), ("a", 20), ("a", 35), ("b", 7)] {
-            recent.push(table.record(DEFAULT, &report(process, hearth), None, 0).unwrap().new_tokens.hearth);
+            recent.push(
+                table.record(DEFAULT, &report(process, hearth), None, "h", 0).unwrap().new_tokens.hearth,
+            );
         }
         assert_eq!(recent, [0, 20, 0, 0, 5, 0]);
         assert_eq!(table.expire(REMEMBERED_MS).len(), 2);
@@ -416,34 +578,73 @@ mod tests {
         assert!(table.totals(NamespaceId(1)).is_empty());
     }
 
+    fn named(process: &str) -> ReportEngineRequest {
+        let events = EventPorts { port: 5_557, replay_port: 0, block_tokens: 16 };
+        ReportEngineRequest { instance: "e".into(), events: Some(events), ..report(process, 0) }
+    }
+
     #[test]
-    fn a_name_passes_to_the_restarted_engine_and_never_to_a_tenant() {
+    fn a_name_passes_only_from_an_engine_that_has_ended_and_never_to_a_tenant() {
         let mut table = EngineTable::default();
-        let worker = WorkerKey::new("e", 0).unwrap();
-        table.record(DEFAULT, &report("a", 0), None, 0).unwrap();
-        table.name_engine("id", &worker, 0);
-        table.record(DEFAULT, &report("b", 0), None, 1).unwrap();
-        table
-            .record(NamespaceId(1), &ReportEngineRequest { instance: "e".into(), ..report("t", 0) }, None, 2)
-            .unwrap();
+        table.record(DEFAULT, &named("a"), None, "h", 0).unwrap();
+        assert!(table.record(DEFAULT, &named("b"), None, "other", 1).unwrap().engine.is_name_taken);
+        table.record(NamespaceId(1), &named("t"), None, "other", 2).unwrap();
         assert_eq!(names(&table), [Some("e"), None]);
-        table.name_engine("id", &worker, 2);
+        assert!(table.find_by_id("id", 0, 2).is_none(), "two engines claim the id");
+        let endpoints = |table: &EngineTable| -> Vec<String> {
+            table.publishers().iter().map(|publisher| publisher.registration.endpoint.to_string()).collect()
+        };
+        assert_eq!(endpoints(&table), ["tcp://h:5557"]);
+
+        table.record(DEFAULT, &named("b"), None, "other", RUNNING_MS).unwrap();
+        assert_eq!(endpoints(&table), ["tcp://other:5557"]);
+        assert!(table.find_by_id("id", 0, RUNNING_MS).is_some());
+        // A late report of the replaced process does not take the name back.
+        table.record(DEFAULT, &named("a"), None, "h", RUNNING_MS).unwrap();
         assert_eq!(names(&table), [None, Some("e")]);
-        table
-            .record(DEFAULT, &ReportEngineRequest { instance: "e".into(), ..report("c", 0) }, None, 3)
-            .unwrap();
-        assert_eq!(names(&table), [None, None, Some("e")]);
+        table.expire(2 * RUNNING_MS);
+        assert!(table.publishers().is_empty());
+    }
+
+    #[test]
+    fn a_further_served_name_gives_no_access_to_the_name_of_another_engine() {
+        let mut table = EngineTable::default();
+        table.record(DEFAULT, &named("a"), None, "h", 0).unwrap();
+        let impostor = ReportEngineRequest { models: vec!["x".into(), "m".into(), "x".into()], ..named("b") };
+        assert!(table.record(DEFAULT, &impostor, None, "h", 0).unwrap().engine.is_name_taken);
+        assert!(!table.record(DEFAULT, &impostor, None, "h", RUNNING_MS).unwrap().engine.is_name_taken);
+    }
+
+    #[test]
+    fn engines_on_different_nodes_with_the_same_address_get_different_names() {
+        let mut table = EngineTable::default();
+        for (process, node_id) in [("a", 1), ("b", 2)] {
+            let report = ReportEngineRequest { instance: String::new(), node_id, ..named(process) };
+            table.record(DEFAULT, &report, None, "172.17.0.2", 0).unwrap();
+        }
+        assert_eq!(names(&table), [Some("172.17.0.2:5557"), Some("172.17.0.2/b")]);
     }
 
     #[test]
     fn a_worker_with_a_problem_does_not_take_the_name_of_its_engine() {
         let mut table = EngineTable::default();
-        table.record(DEFAULT, &report("a", 0), None, 0).unwrap();
-        let worker = ReportEngineRequest { instance: "e".into(), has_only_problems: true, ..report("b", 0) };
-        table.record(DEFAULT, &worker, None, 1).unwrap();
-        assert_eq!(names(&table), [None, None]);
-        table.name_engine("id", &WorkerKey::new("e", 0).unwrap(), 1);
+        let worker = ReportEngineRequest { has_only_problems: true, ..named("b") };
+        table.record(DEFAULT, &worker, None, "h", 0).unwrap();
+        table.record(DEFAULT, &named("a"), None, "h", 1).unwrap();
         assert_eq!(names(&table), [Some("e"), None]);
+    }
+
+    #[test]
+    fn a_repeated_report_causes_no_work_for_other_engines() {
+        let mut table = EngineTable::default();
+        table.record(DEFAULT, &named("a"), None, "h", 0).unwrap();
+        let (revision, engines) = (table.revision(), table.engines_serving("m"));
+        table.record(DEFAULT, &named("a"), None, "another address", 1_000).unwrap();
+        table.expire(1_000);
+        assert!(table.revision() == revision && Arc::ptr_eq(&engines, &table.engines_serving("m")));
+
+        table.record(DEFAULT, &ReportEngineRequest { node_id: 7, ..named("a") }, None, "h", 2_000).unwrap();
+        assert_eq!(table.engines_serving("m")[0].node, Some(NodeId(7)));
     }
 
     #[test]
@@ -452,7 +653,7 @@ mod tests {
         let mut sums = Vec::new();
         for (period, hearth) in [(0, 1_000), (0, 1_001), (1, 1_011), (2, 1_111), (4, 1_111)] {
             let now_ms = period * PERIOD_MS;
-            let recorded = table.record(DEFAULT, &report("a", hearth), None, now_ms).unwrap();
+            let recorded = table.record(DEFAULT, &report("a", hearth), None, "h", now_ms).unwrap();
             sums.push(recorded.engine.recent_tokens.sum(now_ms).hearth);
         }
         assert_eq!(sums, [0, 1, 11, 110, 0]);
@@ -464,9 +665,9 @@ mod tests {
         let off = EngineProblem { state: SharingState::Off.into(), ..EngineProblem::default() };
         let while_off = ReportEngineRequest { problems: vec![off], ..report("a", 100) };
         for earlier in [report("a", 0), while_off, report("a", 110)] {
-            table.record(DEFAULT, &earlier, None, 0).unwrap();
+            table.record(DEFAULT, &earlier, None, "h", 0).unwrap();
         }
-        let recorded = table.record(DEFAULT, &report("a", 111), None, 0).unwrap();
+        let recorded = table.record(DEFAULT, &report("a", 111), None, "h", 0).unwrap();
         assert_eq!(recorded.engine.recent_tokens.sum(0).hearth, 1);
     }
 
@@ -475,19 +676,22 @@ mod tests {
         let mut table = EngineTable::default();
         for process in 0..=ENGINES_MAX {
             let worker = ReportEngineRequest { has_only_problems: true, ..report(&process.to_string(), 0) };
-            assert_eq!(table.record(DEFAULT, &worker, None, 0).is_ok(), process < ENGINES_MAX);
+            assert_eq!(table.record(DEFAULT, &worker, None, "h", 0).is_ok(), process < ENGINES_MAX);
         }
-        table.record(DEFAULT, &report("engine", 0), None, 0).unwrap();
+        table.record(DEFAULT, &report("engine", 0), None, "h", 0).unwrap();
     }
 
     #[test]
     fn a_full_table_replaces_only_stopped_engines() {
         let mut table = EngineTable::default();
         for process in 0..ENGINES_MAX {
-            table.record(DEFAULT, &report(&process.to_string(), 0), None, 0).unwrap();
+            table.record(DEFAULT, &report(&process.to_string(), 0), None, "h", 0).unwrap();
         }
-        assert!(matches!(table.record(DEFAULT, &report("new", 0), None, 1), Err(ApiError::TooManyEngines)));
-        let recorded = table.record(DEFAULT, &report("new", 0), None, RUNNING_MS).unwrap();
+        assert!(matches!(
+            table.record(DEFAULT, &report("new", 0), None, "h", 1),
+            Err(ApiError::TooManyEngines)
+        ));
+        let recorded = table.record(DEFAULT, &report("new", 0), None, "h", RUNNING_MS).unwrap();
         assert!(recorded.interval_ms > REPORT_INTERVAL_MS_MIN);
         assert_eq!(table.engines(DEFAULT).count(), ENGINES_MAX);
     }
@@ -502,7 +706,7 @@ mod tests {
                 adapters: vec![EngineAdapter::default(); 3_000],
                 ..Default::default()
             };
-            table.record(NamespaceId::DEFAULT, &report, None, 0).expect("the engine is recorded");
+            table.record(NamespaceId::DEFAULT, &report, None, "h", 0).expect("the engine is recorded");
         }
         let engines = table.engines(NamespaceId::DEFAULT);
         let used_bytes: usize = engines.map(|engine| adapters_bytes(&engine.adapters)).sum();

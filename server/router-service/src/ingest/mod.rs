@@ -2,6 +2,7 @@
 
 mod address;
 mod engines;
+mod registration;
 mod registry;
 mod report_format;
 mod reports;
@@ -23,8 +24,9 @@ use hearth_router::workers::{FamilyId, WorkerRef};
 use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
-pub(super) use self::engines::{REPORT_INTERVAL_MS_MIN, ReportingEngine};
-pub(super) use self::registry::{EngineKey, REGISTER_TIMEOUT, Registration, Registry, WorkerView};
+pub(super) use self::engines::{ModelEngines, REPORT_INTERVAL_MS_MIN, ReportingEngine};
+pub(super) use self::registration::{EngineKey, Registration, sender_host};
+pub(super) use self::registry::{REGISTER_TIMEOUT, Registry, WorkerView};
 pub(super) use self::report_format::{check_report, decode_layout, model_tag_of, registration_id};
 pub(super) use self::reports::EngineReports;
 pub use self::sharing::RunningEngine;

@@ -1,7 +1,7 @@
 //! Registry of the engines whose events the router follows.
 //!
-//! Publishers are registered in the metadata of the cluster, so that each new router follows them, also after a
-//! restart of all nodes. A node follows them only while it is the router.
+//! Engines with Hearth's adapter announce their publishers in each report. Other publishers are registered in the metadata
+//! of the cluster, so that each new router follows them too. A node follows publishers only while it is the router.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::engines::AnnouncedPublisher;
+use super::registration::{EngineKey, Registration};
 use super::reports::EngineReports;
 use super::status::{SourceStatus, StatusView};
 use super::zmq_subscriber::ZmqSubscriber;
@@ -46,13 +48,6 @@ const _: () = assert!(
     "the blocks of an unreachable publisher are discarded before its registration expires"
 );
 
-/// Identifies a worker of a partition.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct EngineKey {
-    pub(crate) partition: PartitionKey,
-    pub(crate) worker: WorkerKey,
-}
-
 /// Owns the tasks that follow the registered engines. It discards the routing state when another node becomes the router.
 pub(crate) struct Registry {
     /// Locked during every change, so that the old source of a worker has ended before a new one starts.
@@ -72,10 +67,14 @@ pub(crate) struct Registry {
 #[derive(Default)]
 struct RegistryEntries {
     followed: BTreeMap<EngineKey, FollowedEngine>,
-    /// The registrations in the cluster that this router knows.
+    /// The registrations and announcements that this router knows.
     registered: BTreeMap<EngineKey, AppliedRegistration>,
     /// Number of the last change of the registrations that this router has applied.
     revision: u64,
+    /// The registrations in the cluster after that change, each with its number.
+    in_cluster: Vec<(Registration, u64)>,
+    /// Number of the last change of the announcements that this router has applied.
+    announced_revision: u64,
     /// Number of sources started so far. It gives each one a unique id.
     started_count: u64,
 }
@@ -83,10 +82,16 @@ struct RegistryEntries {
 /// The outcome of this router's latest attempt to follow a registered engine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct AppliedRegistration {
-    /// Number of the registration in the cluster.
-    revision: u64,
+    origin: RegistrationOrigin,
     /// False if this router could not follow the engine, for example because it follows too many.
     is_followed: bool,
+}
+
+/// The source of a registration, with a number that changes when the engine registers again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RegistrationOrigin {
+    Cluster { revision: u64 },
+    Report { revision: u64 },
 }
 
 /// An engine whose events are followed.
@@ -99,21 +104,6 @@ struct FollowedEngine {
     status: Arc<SourceStatus>,
     stop: CancellationToken,
     task: JoinHandle<()>,
-}
-
-/// Registration of a publisher.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Registration {
-    pub(crate) partition: PartitionKey,
-    pub(crate) worker: WorkerKey,
-    /// Whether the instance has a number as its name.
-    pub(crate) has_numeric_name: bool,
-    /// Whether the request had Dynamo's format. The response then has it too.
-    pub(crate) uses_dynamo_format: bool,
-    pub(crate) endpoint: PublisherAddress,
-    pub(crate) replay: Option<PublisherAddress>,
-    /// Whether the registration ends when the publisher has long been unreachable.
-    pub(crate) expires: bool,
 }
 
 /// A registered worker with its status, for display.
@@ -131,12 +121,6 @@ pub(crate) struct WorkerView {
 struct PublisherCounts {
     connected: usize,
     disconnected: usize,
-}
-
-impl Registration {
-    fn key(&self) -> EngineKey {
-        EngineKey { partition: self.partition.clone(), worker: self.worker.clone() }
-    }
 }
 
 impl Registry {
@@ -339,12 +323,14 @@ impl Registry {
         }
         entries.registered.clear();
         entries.revision = 0;
+        entries.in_cluster.clear();
+        entries.announced_revision = 0;
         *self.fleet.lock() = Fleet::new(PlacementSettings::default());
         self.reports.clear();
         self.usage.clear();
     }
 
-    /// Starts following the publishers that were registered since the last call, and stops following those that were
+    /// Starts following the publishers that were registered or announced since the last call, and stops following those that were
     /// unregistered. If anything has changed, it also retries the earlier failures. Returns the new publishers that cannot
     /// be followed.
     async fn follow_changes(
@@ -352,17 +338,12 @@ impl Registry {
         cluster: &Cluster,
         entries: &mut RegistryEntries,
     ) -> Vec<(EngineKey, FollowError)> {
-        let Some((revision, engines)) = cluster.engines(entries.revision) else { return Vec::new() };
-        entries.revision = revision;
-
+        let Some(wanted) = self.read_changed_registrations(cluster, entries) else { return Vec::new() };
         let mut previous = std::mem::take(&mut entries.registered);
         let mut failures = Vec::new();
-        for engine in &engines {
-            // A newer router may accept registrations that this one cannot read.
-            let Some(registration) = decode_engine(engine) else { continue };
-            let key = registration.key();
-            // Another revision means that the engine has registered again, so the earlier attempt does not count.
-            let earlier_attempt = previous.remove(&key).filter(|applied| applied.revision == engine.revision);
+        for (key, (registration, origin)) in wanted {
+            // After the engine has registered again, the earlier attempt does not count.
+            let earlier_attempt = previous.remove(&key).filter(|applied| applied.origin == origin);
             if let Some(applied) = earlier_attempt
                 && applied.is_followed
             {
@@ -371,7 +352,7 @@ impl Registry {
             }
 
             let result = self.follow_publisher(entries, registration).await;
-            let applied = AppliedRegistration { revision: engine.revision, is_followed: result.is_ok() };
+            let applied = AppliedRegistration { origin, is_followed: result.is_ok() };
             entries.registered.insert(key.clone(), applied);
             // Later failures of the same registration have the same cause.
             if let Err(error) = result
@@ -386,6 +367,35 @@ impl Registry {
             self.stop_following(entries, &key).await;
         }
         failures
+    }
+
+    /// Returns all publishers that the router should follow; `None` if nothing has changed since the last call. A
+    /// registration takes precedence over an announcement, because the operator may know a better address.
+    fn read_changed_registrations(
+        &self,
+        cluster: &Cluster,
+        entries: &mut RegistryEntries,
+    ) -> Option<BTreeMap<EngineKey, (Registration, RegistrationOrigin)>> {
+        let announced_revision = self.reports.publishers_revision();
+        if let Some((revision, engines)) = cluster.engines(entries.revision) {
+            entries.revision = revision;
+            // A newer router may accept registrations that this one cannot read.
+            let readable =
+                engines.iter().filter_map(|engine| Some((decode_engine(engine)?, engine.revision)));
+            entries.in_cluster = readable.collect();
+        } else if announced_revision == entries.announced_revision {
+            return None;
+        }
+        entries.announced_revision = announced_revision;
+
+        let mut wanted = BTreeMap::new();
+        for AnnouncedPublisher { registration, revision } in self.reports.publishers() {
+            wanted.insert(registration.key(), (registration, RegistrationOrigin::Report { revision }));
+        }
+        for (registration, revision) in entries.in_cluster.iter().cloned() {
+            wanted.insert(registration.key(), (registration, RegistrationOrigin::Cluster { revision }));
+        }
+        Some(wanted)
     }
 
     /// Updates the gauges of the publishers, and the gauge that shows whether this node is the router.

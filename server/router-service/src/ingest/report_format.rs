@@ -79,6 +79,10 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
     if report.prefills.len() > ROUTER_MEASURES_MAX {
         return Err(ApiError::TooManyMeasurements);
     }
+    if let Some(events) = report.events {
+        check_range("a port in `events`", events.port.max(events.replay_port).into(), u16::MAX.into())?;
+        check_range("`block_tokens`", events.block_tokens.into(), BLOCK_TOKENS_MAX.into())?;
+    }
     if let Some(layout) = &report.layout {
         check_layout(layout)?;
     }

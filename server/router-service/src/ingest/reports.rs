@@ -16,7 +16,7 @@ use hearth_router::workers::{FamilyId, Fleet, ReportedLoad, SourceTier, WorkerRe
 use metrics::counter;
 use parking_lot::Mutex;
 
-use super::engines::{EngineTable, ReportingEngine};
+use super::engines::{AnnouncedPublisher, EngineTable, ModelEngines, ReportingEngine};
 use super::report_format::{RegistrationId, check_report, decode_layout, registration_id};
 use super::sharing::{self, RunningEngine};
 use crate::error::ApiError;
@@ -25,9 +25,6 @@ use crate::node::OwnNode;
 use crate::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default};
 use crate::unix_ms;
 
-/// The worker to which the prefills of engines without a name are attributed. It gets no requests, but the workers that a
-/// new gateway names begin with the speed of their model.
-const UNNAMED_INSTANCE: &str = "(unnamed)";
 /// The label of all models of tenants in metrics. With their own names, one tenant could use up the values of the label.
 const TENANTS_LABEL: &str = "(tenants)";
 
@@ -56,33 +53,36 @@ impl EngineReports {
     }
 
     /// Records the report of an engine in this router's table of engines, counts its prompt tokens in the metrics, and
-    /// learns from its measured prefills.
+    /// passes its load and its measured prefills to the fleet. `sender_host` is the host from which it has come.
     pub(crate) fn record_report(
         &self,
         namespace: NamespaceId,
         report: &ReportEngineRequest,
+        sender_host: &str,
     ) -> Result<ReportEngineResponse, ApiError> {
         check_report(report)?;
         let layout = report.layout.as_ref().map(registration_id);
-        let recorded = self.table.lock().record(namespace, report, layout, self.node.clock.now_ms())?;
+        let recorded =
+            self.table.lock().record(namespace, report, layout, sender_host, self.node.clock.now_ms())?;
 
         let label = if namespace == NamespaceId::DEFAULT { &report.models[0] } else { TENANTS_LABEL };
         self.metrics.count_prompt_tokens(label, &recorded.new_tokens);
-        if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
-            let worker = match &recorded.engine.worker {
-                Some(worker) => worker.clone(),
-                None => WorkerKey::new(UNNAMED_INSTANCE, 0)?,
-            };
-            self.record_prefills(&worker, report);
+        if namespace == NamespaceId::DEFAULT
+            && let Some(worker) = &recorded.engine.worker
+        {
+            self.pass_to_fleet(worker, report);
         }
         Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })
     }
 
-    /// Lets the fleet learn the speed of a worker from the prefills in its report. An engine is a separate worker for
-    /// each model name that it serves, so each of these workers receives the prefills.
-    fn record_prefills(&self, worker: &WorkerKey, report: &ReportEngineRequest) {
-        let prefills = report.prefills.iter().map(prefill_report).collect();
-        let measurements = WorkerReport { prefills, ..WorkerReport::default() };
+    /// Passes the load and the prefills in a report to the fleet. An engine is a separate worker for each model name that
+    /// it serves, so each of these workers receives them.
+    fn pass_to_fleet(&self, worker: &WorkerKey, report: &ReportEngineRequest) {
+        let measurements = WorkerReport {
+            prefills: report.prefills.iter().map(prefill_report).collect(),
+            load: report.load.as_ref().map(reported_load),
+            ..WorkerReport::default()
+        };
         for family in report.models.iter().filter_map(|model| default_family(model)) {
             self.fleet.lock().apply_report(family.worker(worker), &measurements, unix_ms());
         }
@@ -233,10 +233,23 @@ impl EngineReports {
     }
 
     /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
-    pub(crate) fn engines_serving(&self, model: &str) -> Vec<Arc<ReportingEngine>> {
-        let table = self.table.lock();
-        let engines = table.engines(NamespaceId::DEFAULT);
-        engines.filter(|engine| engine.serves(model) && !engine.has_only_problems).cloned().collect()
+    pub(crate) fn engines_serving(&self, model: &str) -> ModelEngines {
+        self.table.lock().engines_serving(model)
+    }
+
+    /// Returns the milliseconds since the start of the engine with this name, if it reports them.
+    pub(crate) fn uptime_ms(&self, model: &str, worker: &WorkerKey) -> Option<u64> {
+        self.table.lock().find_by_name(model, worker)?.uptime_ms(self.node.clock.now_ms())
+    }
+
+    /// Returns a number that changes whenever an engine announces a publisher of KV events, or ends.
+    pub(super) fn publishers_revision(&self) -> u64 {
+        self.table.lock().revision()
+    }
+
+    /// Returns the publishers of KV events that the running engines have announced.
+    pub(super) fn publishers(&self) -> Vec<AnnouncedPublisher> {
+        self.table.lock().publishers()
     }
 
     /// Answers `ReportMeasurements`: passes the measured prefills and transfers of a worker, its load and its capacity
@@ -270,32 +283,32 @@ impl EngineReports {
         }
         let family = family.ok_or(ApiError::UnknownWorker)?;
 
-        let report = parse_report(request, engine.and_then(|engine| engine.node))?;
+        let mut report = parse_report(request, engine.as_ref().and_then(|engine| engine.node))?;
+        if engine.is_some_and(|engine| engine.reports_load) {
+            report.load = None;
+        }
         let outcome = self.fleet.lock().apply_report(family.worker(&worker), &report, unix_ms());
         count_loads(&request.transfers);
         Ok(ReportMeasurementsResponse {
             accepted: outcome.accepted,
             rejected: outcome.rejected.iter().map(ToString::to_string).collect(),
+            instance: worker.instance().to_owned(),
         })
     }
 
-    /// Returns the engine that has sent a report, if that engine uses Hearth. If the report has both an engine id and
-    /// an instance, the call also records the instance as that engine's name.
+    /// Returns the engine that measurements belong to, if that engine uses Hearth: the one with their id, or else the one
+    /// with their name.
     fn find_reporting_engine(&self, request: &ReportMeasurementsRequest) -> Option<Arc<ReportingEngine>> {
         if tenant_or_default(&request.tenant) != DEFAULT_TENANT {
             return None;
         }
         let now_ms = self.node.clock.now_ms();
-        let mut table = self.table.lock();
-        let Ok(worker) = WorkerKey::new(&request.instance, request.dp_rank) else {
-            // Without a valid instance, only the id identifies the engine.
-            return table.find_by_id(&request.engine_id, request.dp_rank, now_ms);
-        };
-        table.name_engine(&request.engine_id, &worker, now_ms);
-        let mut engines = table.engines(NamespaceId::DEFAULT);
-        engines
-            .find(|engine| engine.worker.as_ref() == Some(&worker) && engine.serves(&request.model))
-            .cloned()
+        let table = self.table.lock();
+        if let Some(engine) = table.find_by_id(&request.engine_id, request.dp_rank, now_ms) {
+            return Some(engine);
+        }
+        let worker = WorkerKey::new(&request.instance, request.dp_rank).ok()?;
+        table.find_by_name(&request.model, &worker)
     }
 
     /// Returns the family of a worker, which stands for its model and tenant, and records that the worker was active.

@@ -78,6 +78,16 @@ pub(super) fn running_engines(
                 fix: "empty the engine's caches or restart it; see \"Answers are wrong\" in Troubleshooting".into(),
             });
         }
+        if process.is_name_taken {
+            problems.push(EngineProblem {
+                state: SharingState::Sharing.into(),
+                cause:
+                    "another running engine has its name, so the router does not know its cache and its load"
+                        .into(),
+                fix: "give each engine its own --instance; the name of a killed engine is free after 20 s"
+                    .into(),
+            });
+        }
         if process.has_ignored_priority(now_ms) {
             problems.push(EngineProblem {
                 state: SharingState::Sharing.into(),

@@ -24,8 +24,7 @@ use super::status::SourceStatus;
 use super::{EngineFeed, PublisherAddress};
 use crate::Clock;
 
-/// Pause between two attempts to connect to a publisher that was reachable recently. Its workers get no requests until an
-/// attempt succeeds.
+/// Pause between two attempts to connect to a publisher that was reachable recently.
 const PUBLISHER_RETRY: Duration = Duration::from_millis(500);
 /// Pause between two attempts to connect to a publisher that has not answered for a long time. A restarted engine needs
 /// a minute or more.
@@ -114,8 +113,8 @@ impl ZmqSubscriber {
             let started_at = Instant::now();
             let cause = self.follow_connection(&mut stream, &mut last_seen).await;
             let lost_at = Instant::now();
-            // The engine may still have its blocks, but it must not receive new requests.
-            self.set_workers_offline();
+            // The engine may still have its blocks, but it receives new requests only if it still reports.
+            self.record_events_lost();
 
             if last_seen.is_some() {
                 // A publisher has answered at this address, so callers may read the actual cause in the status.
@@ -155,27 +154,27 @@ impl ZmqSubscriber {
         }
     }
 
-    /// Marks the workers of this publisher as offline in the fleet, except those that other publishers report too.
-    fn set_workers_offline(&self) {
+    /// Records in the fleet that the workers of this publisher have no events, except those that other publishers report too.
+    fn record_events_lost(&self) {
         let workers: Vec<_> = self.feed.workers().collect();
         let mut fleet = self.fleet.lock();
         for (worker, publisher_count) in workers {
             if publisher_count == 1 {
-                fleet.set_offline(worker, true);
+                fleet.set_events_lost(worker, true);
             }
         }
     }
 
-    /// Marks all workers of this publisher as online in the fleet.
-    fn set_workers_online(&self) {
+    /// Records in the fleet that all workers of this publisher have events.
+    fn record_events_received(&self) {
         let workers: Vec<_> = self.feed.workers().collect();
         let mut fleet = self.fleet.lock();
         for (worker, _) in workers {
-            fleet.set_offline(worker, false);
+            fleet.set_events_lost(worker, false);
         }
     }
 
-    /// Connects to the publisher, marks its workers as online, and applies its events until the connection fails.
+    /// Connects to the publisher, and applies its events until the connection fails.
     /// Returns the cause of the failure. `last_seen` is updated whenever the publisher is known to be alive, and the
     /// caller uses it to decide when to discard the publisher's blocks.
     async fn follow_connection(
@@ -188,7 +187,7 @@ impl ZmqSubscriber {
             Err(error) => return error.into(),
         };
         self.status.set_connected();
-        self.set_workers_online();
+        self.record_events_received();
 
         let mut sockets = PublisherSockets { live, replay: None };
         let mut actions = Vec::new();

@@ -1,6 +1,7 @@
 //! Parsing of fields that several services share: the deadline, the namespace, the keys of blocks and the ids of
 //! pins.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
@@ -18,6 +19,10 @@ const TIMEOUT_DIGITS_MAX: usize = 8;
 /// The namespace of a caller. The authorization of a call adds it to the extensions of the request.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerNamespace(pub NamespaceId);
+
+/// The address from which a caller has connected. The authorization of a call adds it to the extensions of the request.
+#[derive(Debug, Clone, Copy)]
+pub struct CallerAddress(pub IpAddr);
 
 /// Returns the namespace of a call: the tenant's namespace if the caller is a tenant, and otherwise the default
 /// namespace.

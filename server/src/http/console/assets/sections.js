@@ -439,7 +439,7 @@ function throughputAxisEnd(largestRate) {
 /** The hint that replaces the sections of the router while it knows no engine. */
 function withoutRouting() {
   const hint =
-    "These appear when an engine uses Hearth (`hearth engine-config`), or when the router follows its events (the gateway's `--register-at`).";
+    "These appear when an engine uses Hearth (`hearth engine-config`), or when the router follows its events (`POST /register`).";
   return card(
     { id: "routing", title: "Models, prefixes and sessions", scope: ROUTER },
     element("p.empty", {}, prose(hint)),

@@ -1,6 +1,7 @@
 //! The `PlacePrompt` and `ReportCompletion` calls: selection of a worker, and the end of its reservation.
 
-use std::collections::BTreeSet;
+mod candidates;
+
 use std::sync::Arc;
 
 use hearth_proto::limits::RESERVATION_MS_DEFAULT;
@@ -12,12 +13,13 @@ use hearth_router::catalog::WorkerKey;
 use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
 };
-use hearth_router::stored::StoreSources;
 use hearth_router::workers::{
-    FamilyId, Fleet, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
+    FamilyId, Fleet, PromptSamples, RoutingDecision, RoutingRequest, SessionTurn, parse_request_id,
+    session_id,
 };
 use parking_lot::Mutex;
 
+use self::candidates::{CandidateFilter, PlacementCandidates};
 use super::causes::MissCauses;
 use super::chain::ChainQuery;
 use super::lookup::PrefixLookup;
@@ -26,13 +28,6 @@ use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
 use crate::usage::RecentUsage;
 use crate::{non_empty, unix_ms};
-
-/// The workers among which a request is placed.
-struct PlacementCandidates<'a> {
-    workers: Vec<WorkerCandidate>,
-    /// The name of each worker, in the order of `workers`.
-    names: Vec<&'a WorkerKey>,
-}
 
 /// Returns the worker that a placement has selected. The caller attaches the result to the gRPC or HTTP response as an
 /// extension, for logs and traces.
@@ -57,9 +52,24 @@ impl Placer {
         let _timer = self.metrics.time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
         self.lookup.with_result(&chain_query, |lookup| {
-            let routing_request = build_request(request, &chain_query, &lookup)?;
-            let candidates = PlacementCandidates::of(&lookup, &request.instances)?;
+            let (routing_request, candidates) = self.prepare(request, &chain_query, &lookup)?;
             let mut response = self.select_worker(request, &routing_request, &candidates)?;
+            if let Some(session) = routing_request.session {
+                let prompt = sample_prompt(&chain_query, routing_request.prompt_tokens);
+                let placed_at_ms = unix_ms();
+                response.turn = Some(router::SessionTurn {
+                    instance: response.instance.clone(),
+                    dp_rank: response.dp_rank,
+                    prompt_tokens: prompt.prompt_tokens,
+                    samples: prompt.hashes.clone(),
+                    placed_at_ms,
+                });
+                if !request.dry_run {
+                    let worker = WorkerKey::new(&response.instance, response.dp_rank)?;
+                    let worker = FamilyId::of(lookup.key).worker(&worker).id;
+                    self.fleet.lock().record_turn(session, SessionTurn { worker, prompt, placed_at_ms });
+                }
+            }
 
             response.miss = self.causes.explain_miss(&chain_query, &lookup);
             if !request.dry_run {
@@ -76,23 +86,105 @@ impl Placer {
 
     /// Selects the worker that will get the next request for a prompt, and makes the session of the `hint` prefer it.
     /// The worker is not reserved.
-    pub(super) fn expect_request<'a>(
+    pub(super) fn expect_request(
         &self,
         hint: &router::PrefetchHint,
         chain_query: &ChainQuery<'_>,
-        lookup: &LookupResult<'a>,
-    ) -> Result<&'a WorkerKey, ApiError> {
-        let request =
-            PlacePromptRequest { session: hint.session.clone(), dry_run: true, ..Default::default() };
-        let routing_request = build_request(&request, chain_query, lookup)?;
-        let candidates = PlacementCandidates::of(lookup, &hint.instances)?;
+        lookup: &LookupResult<'_>,
+    ) -> Result<WorkerKey, ApiError> {
+        let router::PrefetchHint { session, instances, previous, instances_are_healthy } = hint.clone();
+        let request = PlacePromptRequest {
+            session,
+            instances,
+            previous,
+            instances_are_healthy,
+            dry_run: true,
+            ..Default::default()
+        };
+        let (routing_request, candidates) = self.prepare(&request, chain_query, lookup)?;
 
         let mut fleet = self.fleet.lock();
         let placement = fleet.place(&routing_request, &candidates.workers, unix_ms())?.placement;
-        if let Some(session) = routing_request.session {
-            fleet.prefer_worker(session, placement.worker);
+        if let Some(session) = routing_request.session
+            && fleet.last_turn(session).is_none_or(|turn| turn.worker != placement.worker)
+        {
+            fleet.record_turn(session, SessionTurn::on(placement.worker));
         }
-        Ok(candidates.names[placement.candidate_index])
+        Ok(candidates.names[placement.candidate_index].clone())
+    }
+
+    /// Returns the request for the fleet, with what follows from the session's previous turn, and the workers to compare.
+    fn prepare(
+        &self,
+        request: &PlacePromptRequest,
+        chain_query: &ChainQuery<'_>,
+        lookup: &LookupResult<'_>,
+    ) -> Result<(RoutingRequest, PlacementCandidates), ApiError> {
+        let mut routing_request = build_request(request, chain_query, lookup)?;
+        let stated_worker = match &request.previous {
+            Some(turn) => Some(WorkerKey::new(&turn.instance, turn.dp_rank)?),
+            None => None,
+        };
+        let previous = match (&request.previous, &stated_worker) {
+            (Some(turn), Some(worker)) => Some(SessionTurn {
+                worker: FamilyId::of(lookup.key).worker(worker).id,
+                prompt: PromptSamples { prompt_tokens: turn.prompt_tokens, hashes: turn.samples.clone() },
+                placed_at_ms: turn.placed_at_ms,
+            }),
+            _ => routing_request.session.and_then(|session| self.fleet.lock().last_turn(session).cloned()),
+        };
+        routing_request.previous_worker = previous.as_ref().map(|turn| turn.worker);
+
+        let filter = CandidateFilter {
+            instances: &request.instances,
+            are_healthy: routing_request.are_candidates_healthy,
+            previous_worker: routing_request.previous_worker,
+            stated_worker,
+        };
+        let candidates = PlacementCandidates::of(lookup, &filter)?;
+        if let Some(turn) = previous
+            && let Some(tokens) = chain_query.tokens()
+            && self.may_have_prompt(&turn, &candidates, chain_query, lookup)
+        {
+            routing_request.assumed_tokens =
+                turn.prompt.repeated_tokens(tokens, routing_request.prompt_tokens);
+        }
+        Ok((routing_request, candidates))
+    }
+
+    /// Returns whether the worker of a session's previous `turn` may have more of that prompt than its events show. Its
+    /// events may be off, late or lost, or the prompt may have an image. An eviction or a restart since the turn rules that out.
+    fn may_have_prompt(
+        &self,
+        turn: &SessionTurn,
+        candidates: &PlacementCandidates,
+        chain_query: &ChainQuery<'_>,
+        lookup: &LookupResult<'_>,
+    ) -> bool {
+        let Some(position) =
+            candidates.workers.iter().position(|candidate| candidate.worker.id == turn.worker)
+        else {
+            return false;
+        };
+        let worker = &candidates.names[position];
+        let prefix = candidates.workers[position].prefix;
+        if prefix.disk_blocks > prefix.gpu_blocks {
+            return false;
+        }
+
+        let turn_age_ms = unix_ms().saturating_sub(turn.placed_at_ms);
+        let uptime_ms = self.lookup.store.reports.uptime_ms(lookup.key.model(), worker);
+        if uptime_ms.is_some_and(|uptime_ms| uptime_ms < turn_age_ms) {
+            return false;
+        }
+        let Some((partition, result)) = lookup.events else { return true };
+        let evicted_ms = partition.evicted_at_ms(
+            chain_query.partition_query(),
+            result,
+            worker,
+            prefix.gpu_blocks as usize,
+        );
+        evicted_ms.is_none_or(|at_ms| self.lookup.node.clock.now_ms().saturating_sub(at_ms) > turn_age_ms)
     }
 
     /// Lets the fleet select one of the candidates and, unless the request is a dry run, reserve it. The response
@@ -102,7 +194,7 @@ impl Placer {
         &self,
         request: &PlacePromptRequest,
         routing_request: &RoutingRequest,
-        candidates: &PlacementCandidates<'_>,
+        candidates: &PlacementCandidates,
     ) -> Result<PlacePromptResponse, ApiError> {
         let now_ms = unix_ms();
         if !request.explain {
@@ -156,11 +248,17 @@ fn build_request(
         urgency: urgency.into(),
         session: non_empty(&request.session).map(|session| session_id(lookup.key, session)),
         first_block: chain_query.first_block_hash(block_size),
+        are_candidates_healthy: request.instances_are_healthy && !request.instances.is_empty(),
         refuse_when_full: request.refuse_when_full,
         is_dry_run: request.dry_run,
         ..RoutingRequest::new(id, tokens, block_size)
     };
     Ok(routing_request.with_output_tokens(request.output_tokens)?.with_expiry(expires_in_ms)?)
+}
+
+/// Returns the samples by which the next request of a session is compared with this one. A chain of hashes has none.
+fn sample_prompt(chain_query: &ChainQuery<'_>, prompt_tokens: u32) -> PromptSamples {
+    chain_query.tokens().map(|tokens| PromptSamples::of(tokens, prompt_tokens)).unwrap_or_default()
 }
 
 /// Returns the number of tokens in the prompt: the request's `prompt_tokens` if it is set, or else a number derived
@@ -199,45 +297,14 @@ fn block_bytes(request: &PlacePromptRequest, lookup: &LookupResult<'_>) -> Optio
     Some(layout.token_bytes.saturating_mul(lookup.key.block_size().into()))
 }
 
-impl<'a> PlacementCandidates<'a> {
-    /// Collects the workers of a lookup that may serve the request, each with the blocks that it holds and can load
-    /// from nodes. A non-empty `instances` restricts the workers to those instances. Fails if no worker remains.
-    fn of(lookup: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
-        if lookup.workers.is_empty() {
-            return Err(ApiError::NoNamedEngine);
-        }
-
-        let allowed_instances: BTreeSet<&str> = instances.iter().map(String::as_str).collect();
-        let family = FamilyId::of(lookup.key);
-        let mut workers = Vec::new();
-        let mut names = Vec::new();
-        for holdings in &lookup.workers {
-            if !allowed_instances.is_empty() && !allowed_instances.contains(holdings.worker.instance()) {
-                continue;
-            }
-            let node = holdings.store.node;
-            let stored = match holdings.store.prefix {
-                Some(prefix) => prefix.sources(node, holdings.prefix.host_blocks, lookup.key.block_size()),
-                None => StoreSources { node, ..StoreSources::default() },
-            };
-            workers.push(WorkerCandidate {
-                worker: family.worker(holdings.worker),
-                prefix: holdings.prefix,
-                stored,
-            });
-            names.push(holdings.worker);
-        }
-
-        if workers.is_empty() {
-            return Err(ApiError::UnknownWorker);
-        }
-        Ok(Self { workers, names })
-    }
-
-    /// Converts the decision of the fleet to the wire format, without the candidates and the miss.
+impl PlacementCandidates {
+    /// Converts the decision of the fleet to the wire format, without the candidates, the miss and the turn.
     fn response(&self, routing_request: &RoutingRequest, decision: RoutingDecision) -> PlacePromptResponse {
         let RoutingDecision { placement, reservation } = decision;
-        let worker = self.names[placement.candidate_index];
+        // A plan leaves out the block with the last token, which is always computed.
+        let assumed_tokens = routing_request.assumed_tokens.min(routing_request.prompt_tokens - 1);
+        let assumed_blocks = assumed_tokens / routing_request.block_tokens;
+        let worker = &self.names[placement.candidate_index];
         PlacePromptResponse {
             request_id: format!("{:032x}", routing_request.request.0),
             instance: worker.instance().to_owned(),
@@ -248,6 +315,9 @@ impl<'a> PlacementCandidates<'a> {
             is_overloaded: placement.is_overloaded,
             candidates: Vec::new(),
             miss: None,
+            turn: None,
+            has_unknown_blocks: routing_request.previous_worker == Some(placement.worker)
+                && assumed_blocks > placement.plan.resident_blocks,
         }
     }
 
@@ -255,7 +325,7 @@ impl<'a> PlacementCandidates<'a> {
     fn evaluations(&self, explanation: Explanation) -> Vec<router::Candidate> {
         let mut evaluations = Vec::new();
         for candidate in explanation.candidates {
-            let worker = self.names[candidate.candidate_index];
+            let worker = &self.names[candidate.candidate_index];
             let mut evaluation = router::Candidate {
                 instance: worker.instance().to_owned(),
                 dp_rank: worker.dp_rank(),

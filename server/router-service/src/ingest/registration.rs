@@ -1,0 +1,129 @@
+//! Registrations of publishers of KV events, and the name and the registration that follow from an engine's report. Pure.
+//!
+//! A report has only ports. The host is the one from which the report has come, so that no report can direct the router
+//! to another host.
+
+use std::net::IpAddr;
+
+use hearth_proto::router::ReportEngineRequest;
+use hearth_router::catalog::{PartitionKey, WorkerKey};
+
+use super::address::PublisherAddress;
+use crate::partition_names::DEFAULT_TENANT;
+
+/// Characters of the random name of a process that distinguish the engines of a host.
+const PROCESS_CHARS: usize = 8;
+
+/// Identifies a worker of a partition.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EngineKey {
+    pub(crate) partition: PartitionKey,
+    pub(crate) worker: WorkerKey,
+}
+
+/// Registration of a publisher.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Registration {
+    pub(crate) partition: PartitionKey,
+    pub(crate) worker: WorkerKey,
+    /// Whether the instance has a number as its name.
+    pub(crate) has_numeric_name: bool,
+    /// Whether the request had Dynamo's format. The response then has it too.
+    pub(crate) uses_dynamo_format: bool,
+    pub(crate) endpoint: PublisherAddress,
+    pub(crate) replay: Option<PublisherAddress>,
+    /// Whether the registration ends when the publisher has long been unreachable.
+    pub(crate) expires: bool,
+}
+
+impl Registration {
+    pub(super) fn key(&self) -> EngineKey {
+        EngineKey { partition: self.partition.clone(), worker: self.worker.clone() }
+    }
+}
+
+/// Returns the host at which the router reaches the sender of a report, in the form that an address has. `node_address` is
+/// the `HOST:PORT` of the node that has received the report.
+pub(crate) fn sender_host(sender: IpAddr, node_address: &str) -> String {
+    match sender.to_canonical() {
+        // The router may run on another host, for which this address would mean itself.
+        address if address.is_loopback() => node_address.rsplit_once(':').unwrap_or_default().0.to_owned(),
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => format!("[{address}]"),
+    }
+}
+
+/// Returns the name that an engine on `host` asks for; `None` if no requests can be placed on the process.
+pub(super) fn requested_name(report: &ReportEngineRequest, host: &str) -> Option<WorkerKey> {
+    if report.has_only_problems {
+        return None;
+    }
+    let instance = if !report.instance.is_empty() {
+        report.instance.clone()
+    } else if report.engine_id.is_empty() {
+        return None;
+    } else if let Some(events) = report.events {
+        // Each rank adds its number to the port. The ranks of an engine share the name, which also outlasts a restart.
+        format!("{host}:{}", events.port.saturating_sub(report.dp_rank))
+    } else {
+        process_name(report, host)
+    };
+    WorkerKey::new(&instance, report.dp_rank).ok()
+}
+
+/// Returns a name that only the process of a report has.
+pub(super) fn process_name(report: &ReportEngineRequest, host: &str) -> String {
+    format!("{host}/{}", report.process.chars().take(PROCESS_CHARS).collect::<String>())
+}
+
+/// Returns how the router follows the events of an engine on `host`; `None` if it publishes none yet.
+pub(super) fn publisher(
+    report: &ReportEngineRequest,
+    host: &str,
+    worker: &WorkerKey,
+) -> Option<Registration> {
+    let events = report.events?;
+    let address = |port: u32| PublisherAddress::parse(&format!("tcp://{host}:{port}")).ok();
+    Some(Registration {
+        partition: PartitionKey::new(&report.models[0], DEFAULT_TENANT, None, events.block_tokens).ok()?,
+        worker: worker.clone(),
+        has_numeric_name: false,
+        uses_dynamo_format: false,
+        endpoint: address(events.port)?,
+        replay: address(events.replay_port),
+        expires: false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::router::EventPorts;
+
+    use super::*;
+
+    #[test]
+    fn the_router_connects_only_to_the_host_of_the_sender() {
+        for (sender, expected) in [
+            ("10.0.0.7", "10.0.0.7"),
+            ("::ffff:10.0.0.7", "10.0.0.7"),
+            ("fd00::7", "[fd00::7]"),
+            ("127.0.0.1", "node-3"),
+            ("::1", "node-3"),
+        ] {
+            let host = sender_host(sender.parse().unwrap(), "node-3:7400");
+            let report = ReportEngineRequest {
+                models: vec!["m".into()],
+                engine_id: "id".into(),
+                host: "victim".into(),
+                dp_rank: 1,
+                events: Some(EventPorts { port: 5_558, replay_port: 0, block_tokens: 16 }),
+                ..ReportEngineRequest::default()
+            };
+            let worker = requested_name(&report, &host).unwrap();
+            assert_eq!((worker.instance(), worker.dp_rank()), (format!("{expected}:5557").as_str(), 1));
+            let publisher = publisher(&report, &host, &worker).unwrap();
+            assert_eq!(publisher.endpoint.to_string(), format!("tcp://{expected}:5558"));
+            assert_eq!(publisher.replay, None);
+        }
+    }
+}
