@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from hearth_testkit import Node, free_port, free_ports
+from hearth_testkit import Node, free_events_port, free_port
 
 MODEL = "served"
 WORKERS = 2
@@ -59,8 +59,7 @@ class Deployment:
         """Starts all processes, and waits until the frontend serves the model with all workers."""
         self._spawn("frontend", "dynamo.frontend", "--router-mode", "kv", "--http-port", str(self._port))
         for index in range(WORKERS):
-            # The worker serves the replay of its events on the next port.
-            events_port, _ = free_ports(2)
+            events_port = free_events_port()
             flags = run_hearth(node, "engine-config", "dynamo", "--kv-events-port", str(events_port))
             options = ["--model", str(model), "--served-model-name", MODEL, *shlex.split(flags.replace("\\\n", " "))]
             # The rest is not about Hearth: a small engine.

@@ -15,7 +15,7 @@ import pytest
 from server import ANSWER_SECONDS_MAX, MODEL, PAGE_TOKENS, Completion, Server, is_ready
 from text_model import write_model
 
-from hearth_testkit import free_port, free_ports, start_node, until
+from hearth_testkit import free_events_port, free_port, start_node, until
 
 STORED_TOKENS = 8 * PAGE_TOKENS
 """The complete pages of a prompt. SGLang loads nothing for fewer than 256 tokens."""
@@ -106,7 +106,7 @@ class Deployment:
         """Starts a gateway in front of the servers with these names, and returns its address."""
         listen = f"127.0.0.1:{free_port()}"
         command = [self._binaries / "hearth-gateway", "--listen", listen]
-        command += ["--addr", self.node.addr, "--register-at", f"http://{self.node.http}"]
+        command += ["--addr", self.node.addr]
         for instance in instances:
             command += ["--engine", f"{instance}={self.servers[instance].url}"]
         with (self._folder / "gateway.log").open("ab") as log:
@@ -126,7 +126,7 @@ class Deployment:
         return result.stdout
 
     def _engine_flags(self, instance: str) -> list[str]:
-        options = ["--instance", instance, "--run", "tests", "--kv-events-port", str(free_ports(2)[0])]
+        options = ["--instance", instance, "--run", "tests", "--kv-events-port", str(free_events_port())]
         printed = self.run_hearth("engine-config", "sglang", *options)
         return shlex.split(printed.replace("\\\n", " "))
 

@@ -25,7 +25,7 @@ import pytest
 from text_model import write_model
 
 import hearth
-from hearth_testkit import RARE_HEARTBEATS, Node, free_port, free_ports, start_node, until
+from hearth_testkit import RARE_HEARTBEATS, Node, free_events_port, free_port, start_node, until
 
 MODEL = "served"
 MEMORY_MIB = 128
@@ -66,9 +66,9 @@ class Site:
         assert response.is_success, response.text
         return response.json()["usage"]["prompt_tokens_details"]["cached_tokens"]
 
-    def store(self, messages: Messages, **options: Any) -> Messages:
-        """Lets `first` compute a prompt, and returns the prompt when Hearth has it."""
-        self.ask(messages, "first", **options)
+    def store(self, messages: Messages, engine: str = "first", **options: Any) -> Messages:
+        """Lets an engine compute a prompt, and returns the prompt when Hearth has it."""
+        self.ask(messages, engine, **options)
         tokens = self.tokens_of(messages)
         until(lambda: (self.node.stored_tokens(MODEL, tokens) or 0) > len(tokens) - SEGMENT_TOKENS)
         return messages
@@ -110,9 +110,9 @@ class Site:
         return sum(float(line.split()[-1]) for line in lines if re.match(f"{name}[{{ ]", line) and label in line)
 
     @contextmanager
-    def occupied(self, engine: str) -> Iterator[None]:
+    def occupied(self, engine: str, prompt_tokens: int = 3_000) -> Iterator[None]:
         """Lets an engine generate a long answer. Further requests wait there, because it runs one at a time."""
-        body = {"model": MODEL, "messages": user(text(3_000)), "max_tokens": 1_000, "ignore_eos": True, "stream": True}
+        body = {"model": MODEL, "messages": user(text(prompt_tokens)), "max_tokens": 1_000, "ignore_eos": True, "stream": True}
         headers = {"x-dynamo-worker-instance-id": engine}
         with self.http.stream("POST", f"{self.gateway}/v1/chat/completions", json=body, headers=headers) as response:
             events = response.iter_lines()
@@ -208,8 +208,10 @@ class HintScenarios(ABC):
             servers = {}
             for name, options in {"first": ["--priority"], "second": []}.items():
                 command = [hearthd.with_name("hearth"), node.addr_flag, "engine-config", cls.engine_kind, *options]
-                command += ["--instance", name, "--kv-events-port", str(free_ports(2)[0])]
-                flags = shlex.split(subprocess.check_output(command, text=True).replace("\\\n", " "))
+                command += ["--kv-events-port", str(free_events_port())]
+                printed = subprocess.check_output(command, text=True).replace("\\\n", " ")
+                # Like an engine that has run for days, it can repeat only its latest events.
+                flags = shlex.split(printed.replace('"publisher"', '"buffer_steps":1,"publisher"'))
                 servers[name] = cls.start_engine(folder / "model", folder / f"{name}.log", flags)
                 cleanup.callback(servers[name].kill)
             for server in servers.values():
@@ -217,7 +219,6 @@ class HintScenarios(ABC):
 
             listen = f"127.0.0.1:{free_port()}"
             command = [hearthd.with_name("hearth-gateway"), "--listen", listen, "--addr", node.addr]
-            command += ["--register-at", f"http://{node.http}"]
             command += [f"--engine={name}={server.url}" for name, server in servers.items()]
             log = cleanup.enter_context((folder / "gateway.log").open("wb"))
             gateway = subprocess.Popen(command, stdout=log, stderr=log)
@@ -297,15 +298,17 @@ class HintScenarios(ABC):
 
         assert overtakes("first")
         assert not overtakes("second")
-        until(lambda: "second of model served (it ignores the priorities" in site.node.findings().get("engine_limited", ""))
+        until(lambda: "of model served (it ignores the priorities" in site.node.findings().get("engine_limited", ""))
+        assert len(re.findall(r"process \d+ on ", site.node.findings()["engine_limited"])) == 1, "it names only one engine"
         assert "first" not in site.node.findings()["engine_limited"]
 
     def test_a_long_expected_answer_leaves_a_busy_engine_and_a_short_one_stays(self, site: Site):
         def is_moved(output_tokens: int, attempts: int = 10) -> bool:
-            prompt = site.store(user(text(1_024)))
-            earlier_count = site.metric(self.requests_metric, url=site.engines["second"])
+            # A session also leaves an engine whose cache is fuller than the other one, and most tests fill that of `first`.
+            prompt = site.store(user(text(1_024)), "second")
+            earlier_count = site.metric(self.requests_metric, url=site.engines["first"])
             routed_count = site.metric("hearth_gateway_placements_total", '"router"')
-            with ThreadPoolExecutor() as threads, site.occupied("first"):
+            with ThreadPoolExecutor() as threads, site.occupied("second", prompt_tokens=16):
                 placed_count = site.metric("hearth_gateway_placements_total")
                 threads.submit(site.ask, continued(prompt), nvext={"agent_hints": {"osl": output_tokens}})
                 until(lambda: site.metric("hearth_gateway_placements_total") > placed_count)
@@ -313,9 +316,9 @@ class HintScenarios(ABC):
             if site.metric("hearth_gateway_placements_total", '"router"') < routed_count + 2 and attempts > 1:
                 return is_moved(output_tokens, attempts - 1)
             # The engine counts a request shortly after its answer.
-            site.ask(user("Hi"), "second")
-            until(lambda: site.metric(self.requests_metric, url=site.engines["second"]) > earlier_count)
-            return site.metric(self.requests_metric, url=site.engines["second"]) > earlier_count + 1
+            site.ask(user("Hi"), "first")
+            until(lambda: site.metric(self.requests_metric, url=site.engines["first"]) > earlier_count)
+            return site.metric(self.requests_metric, url=site.engines["first"]) > earlier_count + 1
 
         assert [is_moved(output_tokens) for output_tokens in (1, 60_000)] == [False, True]
 
@@ -329,6 +332,44 @@ class HintScenarios(ABC):
         site.ask(hinted, max_tokens=16, ignore_eos=True, nvext={"agent_hints": {"speculative_prefill": True}})
         until(lambda: site.metric("hearth_gateway_next_prompts_total", '"computed"') == 1, SECONDS_MAX)
         assert site.ask(continued(hinted)) >= 600 + 1_024 - 64
+
+    def test_the_router_sees_requests_that_bypass_it(self, site: Site):
+        def count_decode_times() -> int:
+            request = {"chain": {"model": MODEL, "token_ids": [1]}, "explain": True, "dry_run": True}
+            candidates = site.http.post(f"http://{site.node.http}/v1/place", json=request).json()["candidates"]
+            assert len(candidates) == len(site.engines)
+            return len({candidate["terms"]["decode_s"] for candidate in candidates})
+
+        until(lambda: count_decode_times() == 1)
+        body = {"model": MODEL, "messages": user("Hi"), "max_tokens": 3_000, "ignore_eos": True, "stream": True}
+        with site.http.stream("POST", f"{site.engines['second']}/v1/chat/completions", json=body):
+            until(lambda: count_decode_times() == len(site.engines))
+        until(lambda: count_decode_times() == 1)
+
+    def test_a_new_router_keeps_a_session_on_its_engine_and_recovers_its_old_blocks(self, site: Site):
+        def count_on_gpu(messages: Messages) -> list[int]:
+            found = site.node.lookup(MODEL, site.tokens_of(messages))
+            return sorted(worker["gpu_blocks"] * found["block_size"] for worker in found.get("workers", []))
+
+        def are_followed() -> bool:
+            workers = site.http.get(f"http://{site.node.http}/workers")
+            return workers.is_success and [worker["status"] for worker in workers.json()] == ["active", "active"]
+
+        site.flush()
+        prompt = user(text(1_024))
+        site.ask(prompt, "second", session_id="aged")
+        site.ask(user(text(200)), "second")
+        until(lambda: count_on_gpu(prompt)[1] >= 1_024)
+        site.node.kill()
+        site.node.start()
+        until(are_followed)
+        assert count_on_gpu(prompt) == [0, 0], "the replay lacks the prompt"
+
+        for _ in range(2):
+            prompt = [*continued(prompt), *user(text(128))]
+            assert site.ask(prompt, session_id="aged") >= 1_024
+        until(lambda: count_on_gpu(prompt)[1] >= 1_024 + 2 * 128)
+        assert count_on_gpu(prompt)[0] == 0
 
     def test_each_tier_serves_a_prompt(self, site: Site):
         control = site.store(user(text(1_024)))

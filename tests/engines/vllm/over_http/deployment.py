@@ -12,7 +12,7 @@ from conftest import print_engine_flags
 from served_model import write_model
 from server import Server
 
-from hearth_testkit import Node, free_ports, start_node, until
+from hearth_testkit import Node, free_events_port, start_node, until
 
 MODEL = "served"
 INSTANCES = ("first", "second")
@@ -36,7 +36,7 @@ class Deployment:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._started_count = 0
-        self._event_ports = {instance: free_ports(2)[0] for instance in INSTANCES}
+        self._event_ports = {instance: free_events_port() for instance in INSTANCES}
         self._ended_tokens = Counter[str]()
         self.servers: dict[str, Server] = {}
         """The running servers, by their instance names."""
@@ -49,13 +49,8 @@ class Deployment:
             self.servers[instance] = self._start_server(instance)
         for instance in instances:
             self.servers[instance].wait()
-        until(lambda: all(worker["status"] == "active" for worker in httpx.get(f"http://{self.node.http}/workers").json()))
-
-    def register(self, instance: str) -> None:
-        """Makes the router follow the events of a server, also after its restarts."""
-        port = self._event_ports[instance]
-        endpoints = {"endpoint": f"tcp://127.0.0.1:{port}", "replay_endpoint": f"tcp://127.0.0.1:{port + 1}"}
-        self.post("register", instance_id=instance, model_name=MODEL, block_size=BLOCK_TOKENS, **endpoints)
+        statuses = len(self.servers) * ["active"]
+        until(lambda: [worker["status"] for worker in httpx.get(f"http://{self.node.http}/workers").json()] == statuses)
 
     def end(self, instance: str) -> None:
         """Stops a server normally."""

@@ -50,8 +50,6 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
         environment.setenv("HEARTH_SOCKET_DIR", str(folder))
         deployment = Deployment(folder)
         try:
-            for instance in INSTANCES:
-                deployment.register(instance)
             deployment.start(*INSTANCES)
             yield deployment
             for instance in list(deployment.servers):
