@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rmp::encode::{write_array_len, write_f64, write_nil, write_str, write_uint};
+use rmp::encode::{
+    write_array_len, write_bool, write_f64, write_map_len, write_nil, write_sint, write_str, write_uint,
+};
+use serde_json::Value;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -193,6 +196,36 @@ pub(crate) fn stored(hashes: &[u64], parent: Option<u64>, tokens: &[u32], medium
     write_nil(&mut event).expect("memory");
     write_str(&mut event, medium).expect("memory");
     event
+}
+
+/// Encodes JSON as MessagePack, for events in other formats than vLLM's.
+pub(crate) fn message_pack(value: &Value) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    match value {
+        Value::Null => write_nil(&mut bytes).expect("memory"),
+        Value::Bool(flag) => write_bool(&mut bytes, *flag).expect("memory"),
+        Value::String(text) => write_str(&mut bytes, text).expect("memory"),
+        Value::Number(number) if number.is_f64() => {
+            write_f64(&mut bytes, number.as_f64().expect("a float")).expect("memory");
+        }
+        Value::Number(number) => {
+            write_sint(&mut bytes, number.as_i64().expect("a signed 64-bit number")).expect("memory");
+        }
+        Value::Array(items) => {
+            write_array_len(&mut bytes, items.len() as u32).expect("memory");
+            for item in items {
+                bytes.extend(message_pack(item));
+            }
+        }
+        Value::Object(fields) => {
+            write_map_len(&mut bytes, fields.len() as u32).expect("memory");
+            for (name, field) in fields {
+                write_str(&mut bytes, name).expect("memory");
+                bytes.extend(message_pack(field));
+            }
+        }
+    }
+    bytes
 }
 
 fn numbers(event: &mut Vec<u8>, numbers: impl ExactSizeIterator<Item = u64>) {

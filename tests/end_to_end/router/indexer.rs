@@ -6,7 +6,7 @@ use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster, http_get, http_post};
 use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
 use serde_json::{Value, json};
 
-use super::engine::{Engine, batch, stored};
+use super::engine::{Engine, batch, message_pack, stored};
 use super::{BLOCK, post, register, tokens};
 use crate::support::{hearth, read_metrics, start_nodes, wait_until};
 
@@ -105,6 +105,46 @@ async fn published_blocks_are_found_by_tokens_and_by_hashes() {
         (&json!(7), &json!(first.endpoint))
     );
     assert_eq!(post(port, "/unregister", &request).await, (200, json!({ "status": "ok" })));
+}
+
+/// Encodes a batch of data-parallel rank 0 as TensorRT-LLM does: the batch is an array, and each event is a map.
+///
+/// *Source*: `tensorrt_llm/_torch/pyexecutor/kv_cache_events.py` of TensorRT-LLM, at commit 44004b38.
+fn tensorrt_llm_batch(events: &[Value]) -> Vec<u8> {
+    message_pack(&json!([1.5, events, 0]))
+}
+
+/// Returns TensorRT-LLM's event of stored blocks. Its hashes are signed, and its fields without a value are nil.
+fn tensorrt_llm_stored(hashes: &[i64], parent: Option<i64>, token_ids: &[u32]) -> Value {
+    json!({
+        "type": "BlockStored", "block_hashes": hashes, "parent_block_hash": parent, "token_ids": token_ids,
+        "block_size": BLOCK, "lora_id": null, "medium": "GPU", "lora_name": null,
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_events_of_tensorrt_llm_store_remove_and_clear_blocks() {
+    let cluster = start_nodes(1).await;
+    let port = cluster.nodes[0].http_port;
+    let mut engine = Engine::start().await;
+    register(port, &engine, "e").await;
+
+    let start = tensorrt_llm_stored(&[i64::MAX, i64::MIN], None, &tokens(0..2));
+    engine.publish(tensorrt_llm_batch(&[start])).await;
+    wait_held(port, "e", [2, 2, 2]).await;
+    let continuation = tensorrt_llm_stored(&[3, -4], Some(i64::MIN), &tokens(2..4));
+    engine.publish(tensorrt_llm_batch(&[continuation])).await;
+    wait_held(port, "e", [4, 4, 4]).await;
+
+    let removed = json!({ "type": "BlockRemoved", "block_hashes": [-4], "medium": "GPU" });
+    engine.publish(tensorrt_llm_batch(&[removed])).await;
+    wait_held(port, "e", [3, 3, 3]).await;
+
+    // A malformed batch empties the index too, so the new block shows that this batch was decoded.
+    let cleared = json!({ "type": "AllBlocksCleared" });
+    let new_start = tensorrt_llm_stored(&[i64::MAX], None, &tokens(0..1));
+    engine.publish(tensorrt_llm_batch(&[cleared, new_start])).await;
+    wait_held(port, "e", [1, 1, 1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
