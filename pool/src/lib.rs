@@ -8,7 +8,7 @@
 //!
 //! fetch    requests the blocks for which several ranks on this host wait, once
 //! ranks    passes uses and retentions on to the other copies, in batches
-//! reports  exchanges free space and quotas with the coordinator
+//! reports  exchanges free space, quotas and a sample of the traffic with the coordinator
 //! ```
 //!
 //! [`PoolNode`] owns these parts and their tasks, and `context` has what they share. It uses the node's
@@ -36,7 +36,7 @@ pub use copies::popular::PopularCopies;
 pub use copies::prefetch::{PrefetchTarget, Prefetcher};
 pub use counters::{ReplicationCounters, SharedCount};
 pub use host::{CopyAck, CopyRequest, Host, OutgoingCopy};
-pub use node::{PoolNode, PoolUsage, SpaceReports};
+pub use node::{HitRates, PoolNode, PoolUsage, SpaceReports};
 pub use ranks::{RankExchange, RetainOutcome};
 
 /// Largest number of blocks in one call between nodes.

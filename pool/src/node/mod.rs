@@ -1,5 +1,6 @@
 //! One node of the pool: its parts, and the events and questions that concern several of them.
 
+mod hit_rates;
 mod reports;
 mod usage;
 
@@ -9,6 +10,7 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, RECORD_FOOTER_BYTES, SECTOR_BYTES};
 use hearth_proto::{BlockDelta, BlockKey, NamespaceId, TraceParent, v1};
 use hearth_store::Store;
 
+pub use self::hit_rates::HitRates;
 pub use self::reports::SpaceReports;
 pub use self::usage::PoolUsage;
 use crate::context::{NodeContext, PoolConfig};
@@ -39,6 +41,8 @@ pub struct PoolNode<H> {
     pub reports: Arc<SpaceReports<H>>,
     /// The figures for status and metrics.
     pub usage: Arc<PoolUsage<H>>,
+    /// Estimates the hit rate of the cluster at other capacities.
+    pub hit_rates: Arc<HitRates<H>>,
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
     repairs: Arc<Repairs<H>>,
@@ -59,8 +63,14 @@ impl<H: Host> PoolNode<H> {
         let ranks =
             Arc::new(RankExchange::new(node.clone(), transfers.clone(), repairs.clone(), popular.clone()));
         let usage = Arc::new(PoolUsage::new(node.clone(), moves.clone(), popular.clone()));
-        let reports =
-            Arc::new(SpaceReports::new(node.clone(), transfers.clone(), moves.clone(), usage.clone()));
+        let hit_rates = Arc::new(HitRates::new(node.clone()));
+        let reports = Arc::new(SpaceReports::new(
+            node.clone(),
+            transfers.clone(),
+            moves.clone(),
+            usage.clone(),
+            hit_rates.clone(),
+        ));
         Arc::new(Self {
             incoming,
             popular,
@@ -69,6 +79,7 @@ impl<H: Host> PoolNode<H> {
             ranks,
             reports,
             usage,
+            hit_rates,
             node,
             transfers,
             repairs,
@@ -160,6 +171,7 @@ impl<H: Host> PoolNode<H> {
     ) {
         self.ranks.record_uses(namespace, keys, blocks, request);
         self.popular.record_demand(namespace, keys, blocks);
+        self.hit_rates.record_lookup(namespace, keys, blocks);
     }
 
     /// Returns how many payload bytes of new blocks a client may put here without asking for [`PoolNode::overflow`].

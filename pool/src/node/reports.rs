@@ -13,6 +13,7 @@ use tokio::time::MissedTickBehavior;
 use crate::context::NodeContext;
 use crate::copies::moves::Moves;
 use crate::host::Host;
+use crate::node::hit_rates::HitRates;
 use crate::node::usage::PoolUsage;
 use crate::policy::{PoolCoordinator, REPORT_INTERVAL};
 use crate::transfer::Transfers;
@@ -23,6 +24,7 @@ pub struct SpaceReports<H> {
     transfers: Arc<Transfers<H>>,
     moves: Arc<Moves<H>>,
     usage: Arc<PoolUsage<H>>,
+    hit_rates: Arc<HitRates<H>>,
     coordinator: Mutex<PoolCoordinator>,
 }
 
@@ -32,15 +34,19 @@ impl<H: Host> SpaceReports<H> {
         transfers: Arc<Transfers<H>>,
         moves: Arc<Moves<H>>,
         usage: Arc<PoolUsage<H>>,
+        hit_rates: Arc<HitRates<H>>,
     ) -> Self {
-        Self { node, transfers, moves, usage, coordinator: Mutex::default() }
+        Self { node, transfers, moves, usage, hit_rates, coordinator: Mutex::default() }
     }
 
     /// Handles the report of a node while this node is the coordinator. The answer has the targets for that node's moves,
-    /// and its shares of the quotas of namespaces.
-    pub fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
+    /// its shares of the quotas of namespaces, and the hit rates of the cluster.
+    pub fn coordinate(&self, mut report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
+        let traffic = report.traffic.take().unwrap_or_default();
         let quotas = self.node.host.quotas();
-        self.coordinator.lock().report(report, &quotas, self.node.started_at.elapsed())
+        let mut answer = self.coordinator.lock().report(report, &quotas, self.node.started_at.elapsed());
+        answer.hit_rates = Some(self.hit_rates.coordinate(&traffic));
+        answer
     }
 
     /// Periodically reports this node's space to the coordinator, applies the answer, and wakes the moves, which may have
@@ -60,8 +66,8 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
-    /// Builds the report to the coordinator: this node's space, its usage by each namespace with a quota, and the nodes
-    /// that it cannot reach.
+    /// Builds the report to the coordinator: this node's space, its usage by each namespace with a quota, the nodes
+    /// that it cannot reach, and a sample of its traffic.
     fn build_report(&self) -> v1::ReportSpaceRequest {
         let moved_bytes = self.node.arrivals.lock().recently_moved_bytes();
         let mut namespaces = Vec::new();
@@ -74,6 +80,7 @@ impl<H: Host> SpaceReports<H> {
             space: Some(self.node_space()),
             namespaces,
             unreachable_node_ids: self.transfers.unreachable_node_ids(),
+            traffic: Some(self.hit_rates.take_sample()),
             ..Default::default()
         }
     }
@@ -112,8 +119,8 @@ impl<H: Host> SpaceReports<H> {
         self.node.host.report_space(report).await
     }
 
-    /// Applies the coordinator's answer: the targets for moves and overflowing puts, and this node's shares of the
-    /// quotas. Also updates the statistics of evictions, which depend on the targets.
+    /// Applies the coordinator's answer: the targets for moves and overflowing puts, this node's shares of the quotas,
+    /// and the hit rates. Also updates the statistics of evictions, which depend on the targets.
     fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
         // The victims of a cold node leave the cache.
         let targets =
@@ -121,6 +128,7 @@ impl<H: Host> SpaceReports<H> {
         self.node.with_member(|member, _, now| member.set_targets(targets, now));
         self.usage.record_evictions();
         self.apply_shares(&answer.shares);
+        self.hit_rates.set_curve(answer.hit_rates);
     }
 
     /// Sets the quotas of the store to this node's `shares` of the cluster-wide quotas. A namespace that is missing in

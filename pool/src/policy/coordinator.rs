@@ -82,7 +82,7 @@ impl PoolCoordinator {
         };
         let targets = self.targets(&caller);
         let shares = self.answer_shares(node_id);
-        v1::ReportSpaceResponse { targets, shares }
+        v1::ReportSpaceResponse { targets, shares, hit_rates: None }
     }
 
     /// Whether the ranking of the nodes and their shares of quotas have to be computed again. In a small cluster that

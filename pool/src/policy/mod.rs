@@ -27,12 +27,15 @@ mod member;
 mod rank;
 mod release;
 mod reservations;
+mod shards;
 mod shares;
 mod summary;
 
 pub use coordinator::{PoolCoordinator, TARGETS_MAX};
 pub use decaying_sum::DecayingSum;
+pub(crate) use decaying_sum::remaining_weight;
 pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, would_accept};
 pub use rank::{is_clearly_below, is_outranked};
 pub use release::{OtherCopy, OwnCopy, ReleaseReason, Successor, may_release};
+pub(crate) use shards::{Shards, THRESHOLD_MAX};
 pub use summary::PoolSummary;

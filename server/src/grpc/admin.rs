@@ -19,6 +19,7 @@ impl Admin for DirectoryService {
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             pool: Some(self.pool.usage.status()),
+            hit_rates: self.pool.hit_rates.curve(),
             groups: self.cluster.groups(),
             purge_progress: Some(self.purger.progress()),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),

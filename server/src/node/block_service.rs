@@ -232,7 +232,10 @@ impl BlockService for StoreService {
             origin: PutOrigin::Client(request.trace),
         };
         match self.repeat_put(id, put, deadline).await {
-            Ok(Some(outcome)) => Ok(PutAck { generation: outcome.generation, existed: true }),
+            Ok(Some(outcome)) => {
+                self.pool.hit_rates.record_put(&id, len);
+                Ok(PutAck { generation: outcome.generation, existed: true })
+            }
             // The client sends the bytes to another node, which may have a disk.
             Ok(None) | Err(PutError::NoNvme) => Err(BlockStatus::Miss),
             Err(error) => Err(record_put_failure(&error, request.ack)),
@@ -322,8 +325,10 @@ impl StoreService {
         self.pool.incoming.record_client_put(&id);
         let retention = self.retention_of(id.namespace, request);
         let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
+        let payload_bytes = slot.len();
         let outcome =
             self.put_block(id, slot, meta, request.ack, PutOrigin::Client(request.trace), deadline).await?;
+        self.pool.hit_rates.record_put(&id, payload_bytes);
         if !outcome.existed {
             self.cluster.announce(id, self.announce_timeout).await;
         }
