@@ -80,7 +80,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     // These commands need no running node.
     match command {
         Command::Doctor(doctor) => return commands::doctor(output, doctor, &connection).await,
-        Command::Size(size) => return commands::size(output, &size),
+        Command::Size(size) if size.has_workload() => return commands::size(output, &size),
         Command::Certs(certs) => return commands::certs(output, certs),
         Command::Recover(recover) => return commands::recover(output, recover, tls_dir).await,
         _ => {}
@@ -147,11 +147,10 @@ async fn run_with_client(
         Command::EngineConfig(command) => commands::engine_config(client, output, command, tls_dir).await,
         Command::Verify(verify) => commands::verify(client, output, verify).await,
         Command::Upgrade(command) => commands::upgrade(client, output, command).await,
+        Command::Size(_) => commands::hit_rates(client, output).await,
         // `main` and `run` handle these commands before they connect.
-        Command::Doctor(_)
-        | Command::Size(_)
-        | Command::Certs(_)
-        | Command::Recover(_)
-        | Command::Completion { .. } => Ok(ExitStatus::Done),
+        Command::Doctor(_) | Command::Certs(_) | Command::Recover(_) | Command::Completion { .. } => {
+            Ok(ExitStatus::Done)
+        }
     }
 }

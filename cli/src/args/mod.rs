@@ -87,7 +87,7 @@ pub(crate) enum Command {
     Nodes,
     /// Checks this host and the cluster, and prints a fix for each problem. Needs no running node.
     Doctor(DoctorArgs),
-    /// Calculates the memory, disks, network and flags that a workload needs.
+    /// Shows whether more capacity would help, or calculates what a workload needs.
     Size(SizeArgs),
     /// Creates the authority of a cluster, and issues and renews certificates. Needs no running node.
     #[command(subcommand, after_help = "Example:\n  hearth certs init && hearth certs issue node")]

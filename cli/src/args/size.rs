@@ -6,17 +6,45 @@ use clap::builder::RangedI64ValueParser;
 use clap::{ArgGroup, Args, ValueHint, value_parser};
 use hearth_proto::limits::{NODES_MAX, REPLICAS_MAX};
 
+/// The arguments that describe a workload. Each of them needs the sessions, their length and a model.
+const WORKLOAD_ARGS: [&str; 18] = [
+    "sessions",
+    "context_tokens",
+    "retention_seconds",
+    "session_seconds",
+    "turn_seconds",
+    "reload_percent",
+    "memory_percent",
+    "nodes",
+    "cpus",
+    "replicas",
+    "block_tokens",
+    "model_config",
+    "layers",
+    "kv_heads",
+    "head_size",
+    "bytes_per_token",
+    "value_bytes",
+    "tensor_parallel",
+];
+
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  \
+#[command(
+    after_help = "Without a workload, the command asks a running cluster which hit rate its traffic would have\n\
+    with a quarter to four times the capacity.\n\nExamples:\n  \
+    hearth size\n  \
     hearth size --model-config config.json --sessions 200 --context-tokens 64000 --nodes 8\n  \
-    hearth size --layers 80 --kv-heads 8 --head-size 128 --sessions 50 --context-tokens 32000")]
+    hearth size --layers 80 --kv-heads 8 --head-size 128 --sessions 50 --context-tokens 32000"
+)]
+#[command(group = ArgGroup::new("workload").multiple(true).args(WORKLOAD_ARGS)
+    .requires_all(["sessions", "context_tokens", "source"]))]
 pub(crate) struct SizeArgs {
     /// Number of sessions that are active at the same time.
     #[arg(long, value_parser = positive(), value_name = "N")]
-    pub(crate) sessions: u32,
+    sessions: Option<u32>,
     /// Mean length of a session at its end, without the prefix that all sessions share.
     #[arg(long, value_parser = positive(), value_name = "TOKENS")]
-    pub(crate) context_tokens: u32,
+    context_tokens: Option<u32>,
     /// Time for which the blocks of a session stay after its end.
     #[arg(long, default_value_t = 3_600, value_name = "SECONDS")]
     pub(crate) retention_seconds: u32,
@@ -48,9 +76,26 @@ pub(crate) struct SizeArgs {
     pub(crate) model: ModelArgs,
 }
 
+impl SizeArgs {
+    /// Whether the arguments describe a workload. Without one, the command asks a running cluster.
+    pub(crate) fn has_workload(&self) -> bool {
+        self.sessions.is_some()
+    }
+
+    /// Returns `--sessions` of a workload.
+    pub(crate) fn sessions(&self) -> u32 {
+        self.sessions.expect("clap requires --sessions for a workload")
+    }
+
+    /// Returns `--context-tokens` of a workload.
+    pub(crate) fn context_tokens(&self) -> u32 {
+        self.context_tokens.expect("clap requires --context-tokens for a workload")
+    }
+}
+
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Model")]
-#[command(group = ArgGroup::new("source").required(true).args(["model_config", "layers", "bytes_per_token"]))]
+#[command(group = ArgGroup::new("source").args(["model_config", "layers", "bytes_per_token"]))]
 pub(crate) struct ModelArgs {
     /// The config.json of the model, in the format of Hugging Face.
     #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]

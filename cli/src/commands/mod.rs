@@ -24,7 +24,7 @@ pub(crate) use engine::{engine_config, verify};
 pub(crate) use fabric::probe;
 pub(crate) use node::{node, upgrade};
 pub(crate) use router::{complete, explain, lookup, place};
-pub(crate) use size::size;
+pub(crate) use size::{hit_rates, size};
 pub(crate) use tenancy::{demote, namespace, pin, pins, policy, prefetch, retain, unpin};
 
 /// Returns the time of this host in milliseconds since the Unix epoch, or 0 if its clock is before that.

@@ -5,6 +5,7 @@ mod blocks;
 mod drives;
 mod full_cache;
 mod full_disk;
+mod hit_rates;
 mod pool;
 mod repeated_puts;
 mod replicas;

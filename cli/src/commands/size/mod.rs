@@ -1,5 +1,7 @@
 //! `size`: the memory, disks and network that a workload needs. `docs/operations/sizing.md` is its guide.
+//! Without a workload, `hit_rates` answers from the traffic of a running cluster.
 
+mod hit_rates;
 mod model;
 mod wear;
 
@@ -11,6 +13,7 @@ use hearth_proto::limits::{
 use hearth_server::MemoryPlan;
 use serde::Serialize;
 
+pub(crate) use self::hit_rates::hit_rates;
 use self::model::KvShape;
 use self::wear::WearEstimate;
 use crate::args::{ModelArgs, OutputFormat, SizeArgs};
@@ -275,13 +278,13 @@ impl Workload {
             return Err(BadRequest(format!("{} replicas need as many nodes; raise --nodes", args.replicas)));
         }
 
-        let active_sessions = f64::from(args.sessions);
+        let active_sessions = f64::from(args.sessions());
         // Little's law: a session is stored while it is active, and for the retention time after that.
         let ended_per_active = f64::from(args.retention_seconds) / f64::from(args.session_seconds);
         let workload = Self {
             active_sessions,
             stored_sessions: active_sessions * (1.0 + ended_per_active),
-            session_blocks: f64::from(args.context_tokens.div_ceil(block_tokens)) * shards,
+            session_blocks: f64::from(args.context_tokens().div_ceil(block_tokens)) * shards,
             block_bytes,
             record_bytes: (block_bytes as usize + RECORD_FOOTER_BYTES).next_multiple_of(SECTOR_BYTES) as f64,
             memory_share: f64::from(args.memory_percent) / 100.0,
@@ -362,8 +365,8 @@ fn segment_tokens(token: TokenSize) -> u32 {
 fn router_memory_bytes(args: &SizeArgs) -> u64 {
     // The router knows the engine's own blocks, and not the segments.
     let engine_block_tokens = args.block_tokens.unwrap_or(PAGE_TOKENS);
-    let context_blocks = f64::from(args.context_tokens.div_ceil(engine_block_tokens));
-    let needed_bytes = (f64::from(args.sessions) * context_blocks * ROUTER_BLOCK_BYTES) as u64;
+    let context_blocks = f64::from(args.context_tokens().div_ceil(engine_block_tokens));
+    let needed_bytes = (f64::from(args.sessions()) * context_blocks * ROUTER_BLOCK_BYTES) as u64;
     needed_bytes.max(ROUTER_BYTES_MIN).next_multiple_of(1 << 20)
 }
 
@@ -506,6 +509,24 @@ mod tests {
         assert!(large.directory_node_memory_bytes - large.memory_bytes > large.directory_bytes / 2);
         assert_eq!((large.disk_bytes, large.memory_bytes), (small.disk_bytes, small.memory_bytes));
         assert!(small.next_limit.starts_with("about") && large.next_limit.ends_with("5 clusters"));
+    }
+
+    #[test]
+    fn a_workload_is_complete_or_absent() {
+        let Command::Size(args) = Arguments::parse_from(["hearth", "size"]).command else {
+            panic!("no size")
+        };
+        assert!(!args.has_workload());
+        for flags in [
+            "--nodes 8",
+            "--bytes-per-token 1KiB",
+            "--sessions 1 --context-tokens 1",
+            "--sessions 1 --bytes-per-token 1KiB",
+        ] {
+            let words = ["hearth", "size"].into_iter().chain(flags.split(' '));
+            let error = Arguments::try_parse_from(words).unwrap_err();
+            assert_eq!(error.kind(), clap::error::ErrorKind::MissingRequiredArgument, "{flags}");
+        }
     }
 
     #[test]
