@@ -268,6 +268,26 @@ def test_charts_show_the_rates_of_the_history(used: list[ConsoleNode], visit: Ca
     expect(page.locator("#throughput dd").first).to_contain_text("1 MiB/s at")
 
 
+def test_chart_shows_the_hit_rate_at_other_capacities(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
+    page = visit(used[0].url)
+    card = page.locator("#capacity-curve")
+    expect(card).to_contain_text("Too little traffic for a curve")
+    expect(card.locator(".plot")).to_have_count(0)
+
+    status = page.request.get(used[0].url + "console/status").json()
+    hit_rates = {0.25: 0.4, 0.5: 0.6, 1: 0.8, 2: 0.9, 4: 0.95}
+    points = [{"capacity_factor": each, "capacity_bytes": each * 2**40, "hit_rate": rate} for each, rate in hit_rates.items()]
+    status["cluster"]["hit_rates"] = {"points": points, "tracked_bytes": 1.5 * 2**40}
+    page.route("**/status", lambda route: route.fulfill(json=status))
+    expect(card.locator(".figure")).to_have_text(["40.0%", "60.0%", "80.0%", "90.0%", "95.0%"])
+    expect(card.locator("dl > div").nth(2)).to_have_text("Now80.0% 1 TiB")
+    expect(card.locator(".line")).to_have_attribute("d", "M0.00,60.00 25.00,40.00 50.00,20.00 75.00,10.00 100.00,5.00h0")
+    expect(card).to_contain_text("The traffic so far has 1.5 TiB of different blocks")
+    check_accessibility(page, "capacity")
+    page.set_viewport_size({"width": 360, "height": 900})
+    check_accessibility(page, "capacity-narrow")
+
+
 def test_findings_are_problems_with_fixes(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     page = visit(used[0].url)
     expect(page.locator("#serving")).to_contain_text("2 of 2 responding")

@@ -112,6 +112,7 @@ impl ClusterView {
             "nodes": nodes,
             "groups": groups,
             "pool": pool,
+            "hit_rates": self.own_status.pool.hit_rates.curve().as_ref().map(describe_hit_rates),
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
             "progress": self.progress.lock().clone(),
         })
@@ -329,6 +330,18 @@ fn describe_status(status: &v1::ReadStatusResponse) -> Value {
         "puts": store.puts,
         "drive_writes_per_day": store.drive_writes_per_day,
     })
+}
+
+fn describe_hit_rates(curve: &v1::HitRateCurve) -> Value {
+    let mut points = Vec::new();
+    for point in &curve.points {
+        points.push(json!({
+            "capacity_factor": point.capacity_factor,
+            "capacity_bytes": point.capacity_bytes,
+            "hit_rate": point.hit_rate,
+        }));
+    }
+    json!({ "points": points, "tracked_bytes": curve.tracked_bytes })
 }
 
 fn describe_progress(progress: &v1::ReadProgressResponse) -> Value {

@@ -1,4 +1,4 @@
-// Line chart of the last minutes. An invisible slider covers it, so that keyboards and screen readers can read each sample.
+// Line charts. An invisible slider covers a chart of the last minutes, so that keyboards and screen readers can read each sample.
 
 import { element, small } from "./elements.js";
 import { clock } from "./numbers.js";
@@ -58,6 +58,19 @@ export function chart({ id, label, history, nowMs, series, format, formatTick = 
   const plot = element("div.plot", { "data-chart": id }, drawing, empty && element("p", {}, empty), slider);
   const timeAxis = axis("x", [`${minutes} min ago`, `${minutes / 2} min ago`, "now"]);
   return [legend(readings, when), element("div.chart", {}, valueAxis, plot, timeAxis)];
+}
+
+/**
+ * Returns the plot of `shares` from 0 to 1 at equal distances, each with its text of `ticks` on the horizontal axis. The
+ * plot is hidden from screen readers, so the caller also shows the numbers.
+ */
+export function shareChart(shares, ticks) {
+  const samples = shares.map((share, index) => ({ x: (100 * index) / (shares.length - 1), values: [share] }));
+  const verticalLines = samples.map(({ x }) => `M${x} 0V100`).join("");
+  const gridLines = element("path", { d: `M0 0H100M0 50H100M0 100H100${verticalLines}` });
+  const drawing = element("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" }, gridLines, line(samples, 0, 1));
+  const plot = element("div.plot", {}, drawing);
+  return element("div.chart.shares", { "aria-hidden": "true" }, axis("y", ["100%", "50%", "0%"]), plot, axis("x", ticks));
 }
 
 /** Moves the cursors of all charts with the pointer and the keyboard, and calls `render` after each change. */

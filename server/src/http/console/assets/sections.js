@@ -1,6 +1,6 @@
 // The sections of the page, each as a function of the status.
 
-import { chart } from "./chart.js";
+import { chart, shareChart } from "./chart.js";
 import { card, command, element, gauge, meter, name, paragraph, prose, small, table } from "./elements.js";
 import { bytes, clock, count, decimal, duration, percent, plural, sum } from "./numbers.js";
 
@@ -75,6 +75,7 @@ export function sections(status, history, rates, nowMs) {
   cards.push(overview(cluster, rates), nodes(cluster, rates));
   if (cluster.progress) cards.push(transfers(cluster));
   cards.push(hitRate(history, nowMs), throughput(history, nowMs));
+  if (isInUse) cards.push(capacityCurve(cluster.hit_rates));
   cards.push(hasRouting ? models(servedModels, router) : withoutRouting());
   cards.push(misses(router, history));
   if (promptTokens(servedModels).computed > 0) cards.push(causes(servedModels));
@@ -165,6 +166,35 @@ function overview({ nodes, pool }, rates) {
       tierTile("nvme", "NVMe", answers),
       readsTile(rates),
     ),
+  );
+}
+
+/** The hit rate that the recent traffic would have with other capacities. `curve` is null without a leader. */
+function capacityCurve(curve) {
+  const heading = {
+    id: "capacity-curve",
+    title: "Would more capacity help?",
+    scope: ALL_NODES,
+    note: "Estimated share of the looked-up blocks that would be stored, from the traffic of the last hours.",
+    isWide: true,
+  };
+  if (!curve) return card(heading, element("p.empty", {}, "No estimate from a leader at the moment."));
+  const { points, tracked_bytes } = curve;
+  if (points.length === 0) return card(heading, element("p.empty", {}, "Too little traffic for a curve."));
+
+  const names = points.map(({ capacity_factor }) => (capacity_factor === 1 ? "Now" : `${capacity_factor}×`));
+  const hitRates = points.map((point) => point.hit_rate);
+  const tiles = points.map((point, index) =>
+    tile({ title: names[index], figure: percent(point.hit_rate), detail: bytes(point.capacity_bytes) }),
+  );
+  // The largest capacity is left out, because the sample never tracks more than that.
+  const mayRise = points.slice(0, -1).some((point) => point.capacity_bytes > tracked_bytes);
+  const caveat = `The traffic so far has ${bytes(tracked_bytes)} of different blocks. Larger sizes may still gain hits.`;
+  return card(
+    heading,
+    element("dl.tiles.points", {}, tiles),
+    shareChart(hitRates, names),
+    mayRise && paragraph(small(caveat)),
   );
 }
 
