@@ -85,13 +85,8 @@ impl<H: Host> HitRates<H> {
         }
     }
 
-    /// Records the lookup of an engine. `blocks` has the replicas of each key.
-    pub(crate) fn record_lookup(
-        &self,
-        namespace: NamespaceId,
-        keys: &[BlockKey],
-        blocks: &[v1::BlockReplicas],
-    ) {
+    /// Records the lookup of an engine that wants to load the blocks. `blocks` has the replicas of each key.
+    pub fn record_lookup(&self, namespace: NamespaceId, keys: &[BlockKey], blocks: &[v1::BlockReplicas]) {
         let threshold = self.threshold.load(Ordering::Relaxed);
         let mut uses = Vec::new();
         for (&key, block) in keys.iter().zip(blocks) {

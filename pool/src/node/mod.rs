@@ -171,7 +171,6 @@ impl<H: Host> PoolNode<H> {
     ) {
         self.ranks.record_uses(namespace, keys, blocks, request);
         self.popular.record_demand(namespace, keys, blocks);
-        self.hit_rates.record_lookup(namespace, keys, blocks);
     }
 
     /// Returns how many payload bytes of new blocks a client may put here without asking for [`PoolNode::overflow`].

@@ -76,7 +76,13 @@ impl Directory for DirectoryService {
         self.pool.usage.record_slow_nodes(&request.slow_node_ids);
         let mut put_space_bytes = 0;
         for run in runs.iter().filter(|run| run.is_use) {
-            self.pool.record_lookup(namespace, &keys[run.blocks.clone()], &blocks[run.blocks.clone()], trace);
+            let keys = &keys[run.blocks.clone()];
+            let blocks = &blocks[run.blocks.clone()];
+            self.pool.record_lookup(namespace, keys, blocks, trace);
+            // The lookup before a put asks for blocks that the engine has just computed, so it is neither a hit nor a miss.
+            if !precedes_put {
+                self.pool.hit_rates.record_lookup(namespace, keys, blocks);
+            }
         }
         if runs.iter().any(|run| run.is_use) {
             put_space_bytes = self.pool.put_space_bytes(namespace);
