@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import join_logger
+from .requests.embeddings import hide_hearth_from_embedding_inputs
 from .settings import Settings, TierSettings
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ def install_plugin() -> None:
     before vLLM measures how much is left for the KV cache, and vLLM creates connectors only after that. Engines without a
     `HearthConnector` are not affected.
     """
+    hide_hearth_from_embedding_inputs()
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
         # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
         internals = import_module(".internals", __name__)
@@ -94,6 +96,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     # This repeats the call at import, because vLLM imports its plugins before it reads the operator's configuration of the log.
     join_logger("vllm")
+    # `VLLM_PLUGINS` may exclude the plugin.
+    hide_hearth_from_embedding_inputs()
     guard = Guard("vLLM")
     with guard:
         if name == "OffloadingConnector":

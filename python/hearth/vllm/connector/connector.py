@@ -430,7 +430,7 @@ def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
 
 
 def check_transfer_config(transfer: KVTransferConfig) -> None:
-    """Rejects a `--kv-transfer-config` with which a miss would fail a request, or with which blocks are saved twice."""
+    """Rejects a `--kv-transfer-config` with which a miss would fail a request, or blocks are saved twice or wrongly."""
     if transfer.kv_load_failure_policy != "recompute":
         raise ConfigError(
             'HearthConnector needs "kv_load_failure_policy": "recompute" at the top level of --kv-transfer-config; a miss '
@@ -440,6 +440,11 @@ def check_transfer_config(transfer: KVTransferConfig) -> None:
     module_paths = [connector.get("kv_connector_module_path") for connector in connectors]
     if module_paths.count("hearth.vllm") > 1:
         raise ConfigError("a MultiConnector can have only one connector of hearth.vllm; remove the others")
+    if any(connector.get("kv_connector_extra_config", {}).get("bidirectional_kv_xfer") for connector in connectors):
+        raise ConfigError(
+            "with bidirectional_kv_xfer, this engine would share blocks that it got from an engine of unknown settings; "
+            "remove that key"
+        )
 
 
 def _register(connector: type) -> None:

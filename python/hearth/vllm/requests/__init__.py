@@ -1,1 +1,1 @@
-"""The properties of a request that decide whether its blocks may be shared, and that vLLM's hashes do not cover."""
+"""The inputs of a request that need care with a store, and the properties that vLLM's hashes do not cover."""

@@ -26,7 +26,7 @@ from slow_weights import slow_digests
 from test_layouts import START_METHODS
 from test_segments import ANSWER_SECONDS_MAX, OTHER_MODELS, PAGE_TOKENS, Engine, engine, prompt
 from vllm import PoolingParams, SamplingParams
-from vllm.config import VllmConfig
+from vllm.config import KVTransferConfig, MultiModalConfig, VllmConfig
 from vllm.model_executor.layers.fused_moe import all2all_utils
 from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem, PlaceholderRange
 from vllm.utils.hashing import sha256_cbor
@@ -38,6 +38,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.identity.weight_versions import STILL_READING
+from hearth.vllm import install_plugin
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth.vllm.requests.media import HASHED, HEADER, NAMED
@@ -103,6 +104,25 @@ def test_a_prompt_of_embeddings_is_loaded_up_to_the_first_one_that_differs(engin
     serve(engine(ranks=1), new_request(None, prompt_embeds=embeddings))
     assert serve(engine(ranks=1), new_request(None, prompt_embeds=embeddings)) == 592
     assert serve(engine(ranks=1), new_request(None, prompt_embeds=changed)) == 256
+
+
+@pytest.mark.parametrize(
+    ("other_role", "flag", "is_accepted"),
+    [(None, False, False), (None, True, True), ("kv_producer", False, False), ("kv_consumer", False, True)],
+)
+def test_hearth_does_not_make_an_engine_accept_embeddings_of_images(other_role: str | None, *, flag: bool, is_accepted: bool):
+    install_plugin()
+    config = served()
+    config.model_config.multimodal_config = MultiModalConfig(enable_mm_embeds=flag)
+    if other_role:
+        ours = {"kv_connector": "HearthConnector", "kv_connector_module_path": "hearth.vllm", "kv_role": "kv_both"}
+        members = {"connectors": [{"kv_connector": "NixlConnector", "kv_role": other_role}, ours]}
+        config.kv_transfer_config = KVTransferConfig("MultiConnector", kv_role="kv_both", kv_connector_extra_config=members)
+    transfer = config.kv_transfer_config
+
+    config._resolve_mm_embedding_inputs()
+    assert config.model_config.multimodal_config.enable_mm_embeds == is_accepted
+    assert config.kv_transfer_config is transfer
 
 
 def serve_with_image(ours: Engine, tokens: list[int], image: str, kind: str | None = HASHED) -> tuple[int, bool]:

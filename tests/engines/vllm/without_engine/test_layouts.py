@@ -202,10 +202,16 @@ def test_after_a_refused_change_of_the_checkpoint_a_reload_gives_unknown_weights
     assert weights.identity.traits()["weights"].startswith("unknown")
 
 
-@pytest.mark.parametrize(("policy", "count", "fix"), [("fail", 1, "at the top level"), ("recompute", 2, "only one")])
-def test_connectors_that_cannot_work_together_are_refused(policy: str, count: int, fix: str):
-    ours = {"kv_connector": "HearthConnector", "kv_connector_module_path": "hearth.vllm", "kv_load_failure_policy": "recompute"}
-    extra = {"connectors": [ours] * count}
+OURS = {"kv_connector": "HearthConnector", "kv_connector_module_path": "hearth.vllm", "kv_role": "kv_both"}
+BIDIRECTIONAL = {"kv_connector": "NixlConnector", "kv_connector_extra_config": {"bidirectional_kv_xfer": True}}
+
+
+@pytest.mark.parametrize(
+    ("policy", "others", "fix"),
+    [("fail", [], "at the top level"), ("recompute", [OURS], "only one"), ("recompute", [BIDIRECTIONAL], "remove that key")],
+)
+def test_connectors_that_cannot_work_together_are_refused(policy: str, others: list[dict], fix: str):
+    extra = {"connectors": [*others, OURS]}
     transfer = KVTransferConfig(
         kv_connector="MultiConnector", kv_role="kv_both", kv_load_failure_policy=policy, kv_connector_extra_config=extra
     )

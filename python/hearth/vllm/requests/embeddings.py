@@ -1,0 +1,46 @@
+"""The guard that keeps vLLM's frontend from accepting embeddings of images because of Hearth.
+
+vLLM takes an engine with a connector that loads blocks for a decode engine, and turns `--enable-mm-embeds` on for it. Any
+client could then end the engine with an embedding of the wrong shape. Hearth needs no such input (INV-HARMLESS).
+
+*Source*: `VllmConfig._resolve_mm_embedding_inputs` of vLLM 0.32 and 0.36.
+"""
+
+from typing import Any
+
+from ...engine.interface import Guard
+
+RESOLVE_METHOD = "_resolve_mm_embedding_inputs"
+
+
+def hide_hearth_from_embedding_inputs() -> None:
+    """Wraps the method in which vLLM decides whether it accepts embeddings, once in a process."""
+    guard = Guard("vLLM", consequence="may accept embeddings of images without --enable-mm-embeds")
+    with guard:
+        from vllm.config import VllmConfig
+
+        # A release without this method does not turn the flag on there.
+        resolve = getattr(VllmConfig, RESOLVE_METHOD, None)
+        if resolve is None or resolve.__module__ == __name__:
+            return
+
+        def resolve_without_hearth(config: Any) -> None:
+            transfer = config.kv_transfer_config
+            with guard:
+                if transfer is not None and is_only_consumer(transfer):
+                    config.kv_transfer_config = None
+            try:
+                resolve(config)
+            finally:
+                config.kv_transfer_config = transfer
+
+        setattr(VllmConfig, RESOLVE_METHOD, resolve_without_hearth)
+
+
+def is_only_consumer(transfer: Any) -> bool:
+    """Returns whether a connector of Hearth is the only one in a `KVTransferConfig` that loads blocks."""
+    if transfer.kv_connector != "MultiConnector":
+        return bool(transfer.kv_connector_module_path == "hearth.vllm")
+    members = transfer.kv_connector_extra_config.get("connectors", ())
+    consumers = [member for member in members if member.get("kv_role") != "kv_producer"]
+    return [consumer.get("kv_connector_module_path") for consumer in consumers] == ["hearth.vllm"]
