@@ -1,6 +1,7 @@
 //! The client's state for one node: control channel, block connections and health.
 
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::{Duration, Instant};
 
@@ -544,7 +545,7 @@ impl DataPeer {
     async fn connect(&self, config: &ClientConfig, deadline: Instant) -> Result<Connection, ConnectError> {
         let options = connection_options(config);
         let socket = config.socket_dir.as_ref().map(|dir| socket_path(dir, &self.address));
-        let Some(socket) = socket.filter(|socket| socket.exists()) else {
+        let Some(socket) = socket.filter(|socket| is_visible(socket)) else {
             return Connection::tcp(&self.address, options, deadline).await;
         };
 
@@ -562,6 +563,24 @@ impl DataPeer {
             socket.display()
         );
         Ok(connection)
+    }
+}
+
+/// Returns whether a node's socket exists. Logs once if this process may not look into its folder.
+fn is_visible(socket: &Path) -> bool {
+    static WARNING: Once = Once::new();
+    match socket.try_exists() {
+        Ok(exists) => exists,
+        Err(error) => {
+            let folder = socket.parent().unwrap_or(socket).display();
+            WARNING.call_once(|| {
+                tracing::warn!(
+                    "blocks on this host use TCP instead of shared memory: {folder}: {error}; add the user of this \
+                     process to the group of that folder"
+                );
+            });
+            false
+        }
     }
 }
 
