@@ -14,8 +14,9 @@ pub fn raise_open_file_limit() {
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
+    // A limit between this one and `OPEN_FILES_MIN` serves hundreds of clients, and `hearth doctor` reports it.
     if let Some(open_files_max) = getrlimit(Resource::Nofile).current
-        && open_files_max < OPEN_FILES_MIN
+        && open_files_max < CONNECTIONS_MAX as u64
     {
         tracing::warn!(
             open_files_max,
