@@ -215,7 +215,7 @@ lint-dependencies: setup
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
 # check-dist is the last one, so that dist/ ends with the artifacts for this machine.
-CHECK_PARTS := check-vllm-kinds check-vllm-recipes check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-benchmarks check-lab check-deploy check-arm64 check-dist
+CHECK_PARTS := check-vllm-kinds check-vllm-recipes check-vllm-sharing check-vllm check-sglang check-neighbours check-agents check-guides check-quickstart check-benchmarks check-lab check-deploy check-arm64 check-dist
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -232,11 +232,12 @@ check-sglang: test-sglang-server
 check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
 check-guides: test-guides
+check-quickstart: test-quickstart
 check-benchmarks: test-benchmark-commands test-bench-faults
 check-lab: test-lab test-lab-nvme test-lab-image
 check-deploy: test-deploy test-kubernetes
 check-dist: dist
-	$(MAKE) test-dist test-quickstart test-gpu-bundle
+	$(MAKE) test-dist test-gpu-bundle
 check-arm64: test-arm64
 	$(MAKE) dist ARCH=aarch64
 	$(MAKE) test-dist ARCH=aarch64

@@ -27,7 +27,7 @@ is_privileged() { [ "$(id -u)" = 0 ] || sudo --non-interactive true 2>/dev/null;
 require_root() {
   is_privileged && return 0
   [ -t 0 ] && command -v sudo >/dev/null && sudo --validate && return 0
-  fail "cannot install packages as $(id -un). Run this as root, and then make again: $*"
+  fail "cannot install packages as $(id -un). Run this as root, and then repeat your command: $*"
 }
 
 # Whether the C interface of clang is installed, which generates the bindings to RocksDB. libclang-cpp.so is another

@@ -173,12 +173,12 @@ test-guides: sglang-environment lmcache-environment dynamo-environment peers-env
 	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
 	$(GUIDE_TESTS) test_with_engines.py test_without_engine.py $(PYTEST_FLAGS)
 
-# Follows the quickstart with the wheel of `make dist`, and downloads what the page names (6 GB). The engine needs its cache
+# Follows the quickstart in a new clone, and compiles and downloads what the page names (9 GB). The engine needs its cache
 # of bytecode to start as fast as a user's.
 test-quickstart: python-environment
 	@scripts/setup.sh python-dev vllm
-	$(IN_GUIDES) DIST="$(CURDIR)/dist" env -u PYTHONDONTWRITEBYTECODE "$(PYTHON_DIR)/venv/bin/python" -B -m pytest \
-		test_with_wheel.py $(PYTEST_FLAGS)
+	$(IN_GUIDES) env -u CARGO_TARGET_DIR -u PYTHONDONTWRITEBYTECODE "$(PYTHON_DIR)/venv/bin/python" -B -m pytest \
+		test_from_clone.py $(PYTEST_FLAGS)
 
 # Checks the commands of docs/benchmarks.md and bench/results with the build that those pages name.
 test-benchmark-commands: build python-environment

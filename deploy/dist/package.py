@@ -54,6 +54,14 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
     return subprocess.run(command, cwd=cwd, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
+def read_commit() -> tuple[str, str]:
+    """Returns the hash of the source's commit, and its time in seconds since 1970. An archive of the source has only a time."""
+    if not (ROOT / ".git").exists():
+        return "unknown", str(int((ROOT / "Cargo.toml").stat().st_mtime))
+    revision, committed_at = run("git", "log", "-1", "--format=%H %ct").split()
+    return revision, committed_at
+
+
 def install(source: Path, destination: Path) -> None:
     """Copies a file, with permissions that do not depend on the umask."""
     destination.parent.mkdir(parents=True, exist_ok=True)
@@ -92,7 +100,7 @@ class Release:
         self.debian_architecture = DEBIAN_ARCHITECTURES[self.architecture]
         manifest = tomllib.loads((ROOT / "Cargo.toml").read_text())
         self.version = manifest["workspace"]["package"]["version"]
-        self.revision, committed_at = run("git", "log", "-1", "--format=%H %ct").split()
+        self.revision, committed_at = read_commit()
         # All files have the time of the commit, so equal programs give equal artifacts.
         self.time_s = int(os.environ.setdefault("SOURCE_DATE_EPOCH", committed_at))
 
@@ -101,8 +109,8 @@ class Release:
         self.glibc = read_glibc_version(elf_headers)
         self.libraries = [package for library, package in LIBRARY_PACKAGES.items() if library in elf_headers]
 
-    def write_wheel(self) -> None:
-        """Writes a wheel with the Python packages, and with the programs as their scripts."""
+    def write_wheel(self) -> str:
+        """Writes a wheel with the Python packages, and with the programs as their scripts. Returns the name of its file."""
         tree = self.work / "wheel"
         source = ROOT / "python"
         project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
@@ -114,11 +122,12 @@ class Release:
         install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
         for program in PROGRAMS:
             install(self.binaries / program, tree / f"{name}.data/scripts" / program)
-        self._write_dist_info(tree / f"{name}.dist-info", project, readme=(source / "README.md").read_text())
+        tag = self._write_dist_info(tree / f"{name}.dist-info", project, readme=(source / "README.md").read_text())
         run(sys.executable, "-m", "wheel", "pack", tree, "--dest-dir", self.output)
+        return f"{name}-{tag}.whl"
 
-    def _write_dist_info(self, info: Path, project: dict[str, Any], readme: str) -> None:
-        """Writes the metadata of the wheel into the folder `info`. `project` is that table of `pyproject.toml`."""
+    def _write_dist_info(self, info: Path, project: dict[str, Any], readme: str) -> str:
+        """Writes the wheel's metadata into the folder `info`, and returns its tag. `project` is from `pyproject.toml`."""
         install(ROOT / "LICENSE", info / "licenses/LICENSE")
         metadata = [
             "Metadata-Version: 2.4",
@@ -145,6 +154,7 @@ class Release:
             platform = f"manylinux_{glibc_major}_{glibc_minor}"
         tag = f"cp311-abi3-{platform}_{self.architecture}"
         write_lines(info / "WHEEL", ["Wheel-Version: 1.0", "Generator: hearth", "Root-Is-Purelib: false", f"Tag: {tag}"])
+        return tag
 
     def write_deb(self) -> None:
         """Writes a Debian package with the programs, the systemd unit and its settings."""

@@ -1,10 +1,9 @@
-"""The quickstart as a new user without a GPU follows it: with the wheel in `DIST`, empty caches, and no substitution.
+"""The quickstart as a new user without a GPU follows it: in a new clone, with empty caches and no substitution.
 
-The test needs PyPI and Hugging Face. Its duration, which pytest prints, is the time to the first proven hit.
+The test needs crates.io, PyPI and Hugging Face. Its duration, which pytest prints, is the time to the first proven hit.
 """
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,17 +17,16 @@ from terminals import Terminals
 
 @pytest.fixture
 def terminals(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
-    """Terminals in a folder that has only the wheel and an empty Python environment."""
+    """Terminals in a clone of the last commit, with an empty Python environment."""
     folder = tmp_path_factory.mktemp("guide")
-    (wheel,) = Path(os.environ["DIST"]).glob("hearth_kv-*.whl")
-    shutil.copy(wheel, folder)
+    subprocess.run(["git", "clone", "--quiet", Path(__file__).parents[2], folder], check=True)
     environment = folder / "venv"
     subprocess.run([sys.executable, "-m", "venv", environment], check=True)
 
     variables = {
         "PATH": os.pathsep.join([str(environment / "bin"), os.environ["PATH"]]),
         "VIRTUAL_ENV": str(environment),
-        # pip, uv, Hugging Face and vLLM have their caches there.
+        # Hearth's build, pip, uv, Hugging Face and vLLM have their caches there.
         "XDG_CACHE_HOME": str(folder / "cache"),
         "VLLM_NO_USAGE_STATS": "1",
     }
@@ -37,7 +35,7 @@ def terminals(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
     terminals.close()
 
 
-def test_the_unchanged_quickstart_leads_from_the_wheel_to_a_hit(terminals: Terminals):
+def test_the_unchanged_quickstart_leads_from_a_clone_to_a_hit(terminals: Terminals):
     page = replace(QUICKSTART, substitutions=())
     install, start_node, show_status, *_for_gpu, install_engine, start_engine, verify, _store, _resume = page.read_blocks()
     terminals.run(install)
