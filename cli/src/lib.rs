@@ -79,6 +79,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
 
     // These commands need no running node.
     match command {
+        Command::Run(engine) => {
+            // The client checks the addresses and the certificate, and calls no node.
+            Client::new(client_config(&connection)?)?;
+            return commands::run_engine(output, *engine, &connection);
+        }
         Command::Doctor(doctor) => return commands::doctor(output, doctor, &connection).await,
         Command::Size(size) if size.has_workload() => return commands::size(output, &size),
         Command::Certs(certs) => return commands::certs(output, certs),
@@ -142,15 +147,17 @@ async fn run_with_client(
         Command::Purge(purge) => commands::purge(client, output, purge).await,
         Command::Policy { command } => commands::policy(client, output, command).await,
         Command::Node(command) => commands::node(client, output, command).await,
-        Command::Directory(command) => commands::directory(client, output, command).await,
+        Command::Directory { command } => commands::directory(client, output, command).await,
         Command::Fabric(FabricCommand::Probe(probe)) => commands::probe(client, output, probe).await,
-        Command::EngineConfig(command) => commands::engine_config(client, output, command, tls_dir).await,
+        Command::EngineConfig(engine) => commands::engine_config(client, output, *engine, tls_dir).await,
         Command::Verify(verify) => commands::verify(client, output, verify).await,
         Command::Upgrade(command) => commands::upgrade(client, output, command).await,
         Command::Size(_) => commands::hit_rates(client, output).await,
         // `main` and `run` handle these commands before they connect.
-        Command::Doctor(_) | Command::Certs(_) | Command::Recover(_) | Command::Completion { .. } => {
-            Ok(ExitStatus::Done)
-        }
+        Command::Run(_)
+        | Command::Doctor(_)
+        | Command::Certs(_)
+        | Command::Recover(_)
+        | Command::Completion { .. } => Ok(ExitStatus::Done),
     }
 }

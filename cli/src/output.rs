@@ -15,6 +15,11 @@ pub(crate) fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
 
 /// Prints rows under a header.
 pub(crate) fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+    print_line(table(header, rows));
+}
+
+/// Returns a table that is at most as wide as the terminal.
+pub(crate) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_content_arrangement(ContentArrangement::Dynamic);
@@ -25,7 +30,10 @@ pub(crate) fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<St
             row.iter().map(|cell| cell.replace(|each: char| each.is_control() && each != '\n', " ")),
         );
     }
-    print_line(table);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 1));
+    }
+    table
 }
 
 /// Prints one line. If the reader has closed the pipe, as `head` does, the program ends with success.

@@ -73,7 +73,19 @@ pub(crate) struct CommandOutput {
     pub(crate) error: String,
 }
 
+impl From<std::process::Output> for CommandOutput {
+    fn from(output: std::process::Output) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Self { code: output.status.code(), out: text(&output.stdout), error: text(&output.stderr) }
+    }
+}
+
 impl CommandOutput {
+    /// Returns the standard output as one line with single spaces, for the search of a text that may be wrapped.
+    pub(crate) fn unwrapped(&self) -> String {
+        self.out.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
     /// Parses the standard output.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|e| panic!("not JSON ({e}): {}", self.all_text()))
@@ -102,9 +114,7 @@ impl CommandOutput {
 
 /// Runs the program `hearth` with the node at `address`.
 pub(crate) fn hearth(address: &str, arguments: &[&str]) -> CommandOutput {
-    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    CommandOutput { code: output.status.code(), out: text(&output.stdout), error: text(&output.stderr) }
+    hearth_command(address).args(arguments).output().expect("hearth runs").into()
 }
 
 /// Runs the program `hearth` like [`hearth`], and asserts that it succeeds.

@@ -5,7 +5,8 @@ use hearth_proto::limits::DIRECTORY_NODES;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DirectoryCommand {
-    /// Shows the directory nodes and the number of groups.
+    /// Shows the directory nodes and their Raft groups.
+    #[command(after_help = "Example:\n  hearth directory show")]
     Show,
     /// Changes the number of directory nodes while the cluster serves, and waits for the end of the change.
     #[command(after_help = "Example:\n  hearth directory resize --nodes 7")]

@@ -1,126 +1,162 @@
-//! Arguments of `engine-config` and `verify`.
+//! Arguments of `run`, `engine-config` and `verify`.
 
 use std::fmt;
 use std::str::FromStr;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::builder::{BoolishValueParser, RangedU64ValueParser};
+use clap::{Args, ValueEnum, ValueHint, value_parser};
+use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
 
-/// Distance from the port of an engine's KV events to that of their replay. Each data-parallel rank adds its number to both
-/// ports, and a host has at most this many ranks.
-const REPLAY_PORT_OFFSET: u16 = 16;
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum EngineCommand {
-    /// Prints the flags for `vllm serve`. The Python package `hearth-kv` must be installed with vLLM.
-    Vllm(VllmArgs),
-    /// Prints the flags for Dynamo's workers, `python -m dynamo.vllm`. The Python package `hearth-kv` must be installed
-    /// with them.
-    #[command(
-        after_help = "Example:\n  flags=$(hearth engine-config dynamo) && eval \"python -m dynamo.vllm --model MODEL $flags\""
-    )]
-    Dynamo(VllmArgs),
-    /// Prints the flags for `sglang serve`. The Python package `hearth-kv` must be installed with SGLang.
-    Sglang(SglangArgs),
-    /// Prints the flag for `lmcache server`. The Python package `hearth-kv` must be installed with LMCache.
-    /// To connect vLLM to that server, use `hearth engine-config vllm --lmcache`.
-    Lmcache(LmcacheArgs),
+#[derive(Debug, Args)]
+#[command(override_usage = "hearth run [OPTIONS] -- <COMMAND>...")]
+#[command(after_help = "Examples:\n  hearth run -- vllm serve Qwen/Qwen3-8B\n  \
+    hearth run --load-timeout-ms 500 -- sglang serve Qwen/Qwen3-8B\n  \
+    hearth run --kv-events-port 5557 -- python -m dynamo.vllm --model Qwen/Qwen3-8B\n  \
+    hearth run --dry-run --host-memory 64GiB -- vllm serve Qwen/Qwen3-8B")]
+pub(crate) struct RunArgs {
+    /// The command of the engine, with your own flags. Its environment needs the Python package hearth-kv.
+    #[arg(required = true, trailing_var_arg = true, value_hint = ValueHint::CommandWithArguments)]
+    pub(crate) command: Vec<String>,
+    /// Prints the command instead of starting it.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// The engine to which the command passes its arguments, if it is a script of your own.
+    #[arg(long, value_enum)]
+    pub(crate) engine: Option<Engine>,
+    #[command(flatten)]
+    pub(crate) settings: EngineSettings,
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example:\n  flags=$(hearth engine-config vllm --host-memory 64GiB) && eval \"vllm serve MODEL $flags\""
+    after_help = "Examples:\n  hearth engine-config vllm -o json\n  hearth engine-config lmcache --revision v1"
 )]
-pub(crate) struct VllmArgs {
-    /// Size of vLLM's own cache in host memory. Hearth is then the tier below it.
-    #[arg(long, value_parser = hearth_proto::size::parse, value_name = "SIZE")]
-    pub(crate) host_memory: Option<u64>,
-    /// Separates engines that Hearth cannot distinguish, such as after the weights at an address were
-    /// replaced. Only engines with the same value share blocks.
-    #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
+pub(crate) struct EngineConfigArgs {
+    /// The program that gets the flags. `dynamo` is Dynamo's worker for vLLM, and `lmcache` is LMCache's server.
+    #[arg(value_enum)]
+    pub(crate) engine: Engine,
+    #[command(flatten)]
+    pub(crate) settings: EngineSettings,
+}
+
+/// A program for which Hearth has flags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Engine {
+    Vllm,
+    Sglang,
+    Dynamo,
+    Lmcache,
+}
+
+const SHARING: &str = "Sharing";
+const ROUTING: &str = "Routing";
+const TIMEOUTS: &str = "Timeouts";
+const VLLM: &str = "vLLM";
+const SGLANG: &str = "SGLang";
+const GPU: &str = "GPU transfers (vLLM without --host-memory, SGLang with --linker)";
+
+// The adapters in the Python package have the defaults, so a setting without a value is left out of the flags.
+#[derive(Debug, Args)]
+pub(crate) struct EngineSettings {
+    /// Only engines with the same value share blocks. It names weights whose files Hearth cannot read, such as those in a
+    /// bucket or behind LMCache.
+    #[arg(long, env = "HEARTH_REVISION", help_heading = SHARING, value_name = "NAME")]
     pub(crate) revision: Option<String>,
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
-    #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
+    #[arg(long, env = "HEARTH_RUN", help_heading = SHARING, value_name = "NAME")]
     pub(crate) run: Option<String>,
+    /// Further settings and variables of the engine that do not affect blocks, separated by commas. A wrong entry causes
+    /// wrong answers.
+    #[arg(long, env = "HEARTH_HARMLESS", help_heading = SHARING, value_delimiter = ',', value_name = "NAME")]
+    pub(crate) harmless: Option<Vec<String>>,
+
+    /// Lets the router follow the engine's own cache. The engine publishes the tokens of its prompts at this port, without
+    /// authentication, and repeats them at the port 16 above. Each data-parallel rank adds its number to both.
+    #[arg(long, env = "HEARTH_KV_EVENTS_PORT", help_heading = ROUTING, value_name = "PORT")]
+    #[arg(value_parser = value_parser!(u16).range(1..))]
+    pub(crate) kv_events_port: Option<u16>,
     /// Name of the engine in the router's answers. Default: its address and its --kv-events-port.
-    #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
+    #[arg(long, env = "HEARTH_INSTANCE", help_heading = ROUTING, value_name = "NAME")]
     pub(crate) instance: Option<String>,
-    /// Connects vLLM to an LMCache server on the same host that uses Hearth; the value is the server's port.
-    #[arg(
-        long,
-        num_args = 0..=1,
-        default_missing_value = "5555",
-        value_parser = clap::value_parser!(u16).range(1..),
-        conflicts_with = "host_memory",
-        value_name = "PORT"
-    )]
-    pub(crate) lmcache: Option<u16>,
-    /// Role of the engine if prefill and decode run on separate engines. NIXL transfers the blocks of a request
-    /// between them, and only prefill engines store blocks in Hearth.
-    #[arg(long, value_enum, conflicts_with_all = ["lmcache", "host_memory"], value_name = "ROLE")]
-    pub(crate) role: Option<EngineRole>,
     /// Makes the engine serve requests by their priority, and not in the order of their arrival.
-    #[arg(long)]
+    #[arg(long, env = "HEARTH_PRIORITY", help_heading = ROUTING, value_parser = BoolishValueParser::new())]
     pub(crate) priority: bool,
-    #[command(flatten)]
-    pub(crate) events: KvEventsArgs,
+
+    /// Longest wait for the list of stored blocks. Default: 100.
+    #[arg(long, env = "HEARTH_LOOKUP_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = timeout_ms(), value_name = "MS")]
+    pub(crate) lookup_timeout_ms: Option<u64>,
+    /// Longest wait for blocks while none arrives. The engine then computes the missing ones. Default: 2000.
+    #[arg(long, env = "HEARTH_LOAD_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = timeout_ms(), value_name = "MS")]
+    pub(crate) load_timeout_ms: Option<u64>,
+    /// Longest time to store a block. No request waits for it. Default: 10000.
+    #[arg(long, env = "HEARTH_SAVE_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = timeout_ms(), value_name = "MS")]
+    pub(crate) save_timeout_ms: Option<u64>,
+
+    /// Size of vLLM's own cache in host memory. Hearth is then the tier below it.
+    #[arg(long, env = "HEARTH_HOST_MEMORY", help_heading = VLLM, value_parser = parse_size, value_name = "SIZE")]
+    pub(crate) host_memory: Option<u64>,
+    /// Connects vLLM to an LMCache server on the same host that uses Hearth. The value is its port, by default 5555.
+    #[arg(long, env = "HEARTH_LMCACHE", help_heading = VLLM, value_name = "PORT")]
+    #[arg(num_args = 0..=1, default_missing_value = "5555", value_parser = value_parser!(u16).range(1_024..))]
+    pub(crate) lmcache: Option<u16>,
+    /// Role of the engine if prefill and decode run on separate engines. NIXL or your own connector transfers the blocks
+    /// of a request between them, and only prefill engines store blocks in Hearth.
+    #[arg(long, env = "HEARTH_ROLE", help_heading = VLLM, value_enum)]
+    pub(crate) role: Option<EngineRole>,
+
+    /// Moves pages directly between the GPU and Hearth through SGLang's external linker, in place of HiCache. Not for
+    /// models with sliding windows or states, or with a draft model.
+    #[arg(long, env = "HEARTH_LINKER", help_heading = SGLANG, value_parser = BoolishValueParser::new())]
+    pub(crate) linker: bool,
+    /// Smallest number of tokens that HiCache loads. Default: 256.
+    #[arg(long, env = "HEARTH_PREFETCH_THRESHOLD", help_heading = SGLANG, value_name = "TOKENS")]
+    pub(crate) prefetch_threshold: Option<u32>,
+    /// Time that HiCache lets a request wait for its pages. Default: 0.1.
+    #[arg(long, env = "HEARTH_PREFETCH_TIMEOUT_BASE", help_heading = SGLANG)]
+    #[arg(value_parser = parse_seconds, value_name = "SECONDS")]
+    pub(crate) prefetch_timeout_base: Option<f64>,
+    /// Further time for each 1,024 tokens. Default: 0.1.
+    #[arg(long, env = "HEARTH_PREFETCH_TIMEOUT_PER_KI_TOKEN", help_heading = SGLANG)]
+    #[arg(value_parser = parse_seconds, value_name = "SECONDS")]
+    pub(crate) prefetch_timeout_per_ki_token: Option<f64>,
+
+    /// Usual length of a stored segment. Only engines with the same length share blocks. Default: 256.
+    #[arg(long, env = "HEARTH_SEGMENT_TOKENS", help_heading = GPU, value_name = "TOKENS")]
+    #[arg(value_parser = value_parser!(u32).range(1..))]
+    pub(crate) segment_tokens: Option<u32>,
+    /// Limit of each worker's pinned host memory. Default: 4GiB.
+    #[arg(long, env = "HEARTH_STAGING_BYTES", help_heading = GPU, value_parser = parse_size, value_name = "SIZE")]
+    pub(crate) staging_bytes: Option<u64>,
+    /// `portable` turns the GPU transport off. Default: auto.
+    #[arg(long, env = "HEARTH_GPU_TRANSPORT", help_heading = GPU, value_parser = ["auto", "portable"], value_name = "MODE")]
+    pub(crate) gpu_transport: Option<String>,
+    /// GPU memory of each worker for the GPU transport. Default: 256MiB.
+    #[arg(long, env = "HEARTH_RING_BYTES", help_heading = GPU, value_parser = parse_size, value_name = "SIZE")]
+    pub(crate) ring_bytes: Option<u64>,
 }
 
 /// The phase of requests that an engine computes.
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum EngineRole {
     Prefill,
     Decode,
 }
 
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Example:\n  flags=$(hearth engine-config sglang --kv-events-port 5557) && eval \"sglang serve MODEL $flags\""
-)]
-pub(crate) struct SglangArgs {
-    /// Number of tokens in a page, the unit of storage and lookup. The default of SGLang itself may be 1.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..), value_name = "TOKENS")]
-    pub(crate) page_size: u32,
-    /// Name of a training run. Engines of a run share blocks while they have the same weight version.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) run: Option<String>,
-    /// Name of the engine in the router's answers. Default: its address and its --kv-events-port.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) instance: Option<String>,
-    /// Moves pages directly between the GPU and Hearth through SGLang's external linker, in place of HiCache. Not for
-    /// models with sliding windows or states, or with a draft model.
-    #[arg(long)]
-    pub(crate) linker: bool,
-    /// Makes the engine serve requests by their priority, and not in the order of their arrival.
-    #[arg(long)]
-    pub(crate) priority: bool,
-    #[command(flatten)]
-    pub(crate) events: KvEventsArgs,
+fn timeout_ms() -> RangedU64ValueParser {
+    value_parser!(u64).range(1..=CALL_DEADLINE_MS_MAX)
 }
 
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Example:\n  flags=$(hearth engine-config lmcache) && eval \"lmcache server --l1-size-gb 64 --eviction-policy LRU $flags\""
-)]
-pub(crate) struct LmcacheArgs {
-    /// Separates servers whose engines have different weights under the same name or path, which LMCache does
-    /// not report. Only servers with the same value share chunks.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) revision: Option<String>,
+fn parse_size(text: &str) -> Result<u64, String> {
+    match hearth_proto::size::parse(text) {
+        Ok(0) => Err("use a size above 0".into()),
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
 }
 
-/// KV events for routers.
-#[derive(Debug, Args)]
-pub(crate) struct KvEventsArgs {
-    /// Lets the router follow the engine's own cache. The engine publishes the tokens of its prompts at this port, without
-    /// authentication, and repeats them at the port 16 above. Each data-parallel rank adds its number to both.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=(u16::MAX - REPLAY_PORT_OFFSET).into()), value_name = "PORT")]
-    kv_events_port: Option<u16>,
-}
-
-impl KvEventsArgs {
-    /// Returns the ports of the events and of their replay; `None` if the engine publishes none.
-    pub(crate) fn ports(&self) -> Option<(u16, u16)> {
-        self.kv_events_port.map(|port| (port, port + REPLAY_PORT_OFFSET))
+fn parse_seconds(text: &str) -> Result<f64, String> {
+    match text.parse::<f64>() {
+        Ok(seconds) if seconds.is_finite() && seconds >= 0.0 => Ok(seconds),
+        _ => Err("use a number of seconds, such as 0.5".into()),
     }
 }
 

@@ -4,6 +4,7 @@ mod certs;
 mod directory;
 mod doctor;
 mod engine;
+mod overview;
 mod router;
 mod size;
 mod tenancy;
@@ -20,8 +21,7 @@ pub(crate) use certs::{CertificateArgs, CertsCommand};
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
 pub(crate) use engine::{
-    EngineCommand, EngineRole, EngineUrl, KvEventsArgs, LmcacheArgs, SavedPrompt, SglangArgs, VerifyArgs,
-    VllmArgs,
+    Engine, EngineConfigArgs, EngineRole, EngineSettings, EngineUrl, RunArgs, SavedPrompt, VerifyArgs,
 };
 pub(crate) use router::{ChainArgs, CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
 pub(crate) use size::{ModelArgs, SizeArgs};
@@ -30,14 +30,17 @@ pub(crate) use tenancy::{
     PrefetchArgs, PrefetchTier, PurgeArgs, PurgeWaitArgs, RetainArgs,
 };
 
-/// Operates a Hearth cluster: shows its state, stores and fetches blocks, and drains nodes.
+/// The heading of the options that all commands have. It follows the headings of a command's own options.
+const GLOBAL: &str = "Global options";
+
+/// Starts inference engines with Hearth, their shared KV cache, and operates its cluster.
 #[derive(Debug, Parser)]
-#[command(name = "hearth", version, about, after_help = crate::exit::HELP)]
+#[command(name = "hearth", version, help_template = overview::help_template(), after_help = overview::after_help())]
 pub(crate) struct Arguments {
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
     /// Output format.
-    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, default_value_t = OutputFormat::Table)]
     pub(crate) output: OutputFormat,
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -47,16 +50,16 @@ pub(crate) struct Arguments {
 pub(crate) struct ConnectionArgs {
     /// Address of any node (its --listen). Several addresses, separated by commas, are tried in order. Default:
     /// 127.0.0.1:7400.
-    #[arg(long, global = true, env = "HEARTH_ADDR", value_delimiter = ',', value_name = "HOST:PORT")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_ADDR", value_delimiter = ',', value_name = "HOST:PORT")]
     pub(crate) addr: Vec<String>,
     /// Id of the expected cluster. Responses from other clusters are rejected.
-    #[arg(long, global = true, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
     pub(crate) cluster_id: Option<ClusterId>,
     /// Time limit of each call, in milliseconds.
-    #[arg(long, global = true, env = "HEARTH_DEADLINE_MS", default_value_t = 5_000, value_name = "MS")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_DEADLINE_MS", default_value_t = 5_000, value_name = "MS")]
     pub(crate) deadline_ms: u64,
     /// Folder with ca.crt, tls.crt and tls.key, for a cluster with TLS.
-    #[arg(long, global = true, env = TLS_DIR_VARIABLE, value_hint = ValueHint::DirPath, value_name = "DIR")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = TLS_DIR_VARIABLE, value_hint = ValueHint::DirPath, value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
 }
 
@@ -69,15 +72,13 @@ impl ConnectionArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
-    /// Tables for people.
     Table,
-    /// One JSON document for programs.
     Json,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows the hit rate and the saved work of each model, then the cache, every node and the Raft groups.
+    /// Shows the hit rate and the saved work of each model, then the cache and every node.
     #[command(after_help = "Example:\n  hearth --addr 10.0.0.1:7400 status")]
     Status,
     /// Lists the nodes, their state, role, incarnation and addresses.
@@ -142,24 +143,30 @@ pub(crate) enum Command {
         command: PolicyCommand,
     },
     /// Drains and removes nodes.
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "Example:\n  hearth node drain 3 --wait && hearth node remove 3")]
     Node(NodeCommand),
-    /// Shows the directory nodes, or changes their number.
-    #[command(subcommand, after_help = "Example:\n  hearth directory resize --nodes 7")]
-    Directory(DirectoryCommand),
+    /// Shows or changes the nodes that record where the blocks are, and shows their Raft groups.
+    #[command(after_help = "Examples:\n  hearth directory\n  hearth directory resize --nodes 7")]
+    Directory {
+        /// The operation. Default: `show`.
+        #[command(subcommand)]
+        command: Option<DirectoryCommand>,
+    },
     /// Measures the transports of blocks.
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "Example:\n  hearth fabric probe")]
     Fabric(FabricCommand),
-    /// Prints the configuration with which an engine uses this cluster.
-    #[command(subcommand, after_help = "Example:\n  hearth engine-config vllm --kv-events-port 5557")]
-    EngineConfig(EngineCommand),
+    /// Starts vLLM, SGLang or a worker of Dynamo with Hearth: adds the flags, merges them with yours, and replaces itself by
+    /// the engine. Needs no running node.
+    Run(Box<RunArgs>),
+    /// Prints the flags that `run` would add, for an engine inside another program or for LMCache's server.
+    EngineConfig(Box<EngineConfigArgs>),
     /// Proves that an engine stores a new prompt, and that an engine without it loads it and answers the same.
     Verify(VerifyArgs),
     /// Continues a cluster with one node after the majority of its voters was lost for good. Run it on a directory node,
     /// or on any node if none is left, while its hearthd is stopped.
     Recover(RecoverArgs),
     /// Completes the upgrade of a cluster.
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "Example:\n  hearth upgrade finalize")]
     Upgrade(UpgradeCommand),
     /// Prints the completion script for a shell.
     #[command(after_help = "Example:\n  hearth completion bash > /etc/bash_completion.d/hearth")]
@@ -197,8 +204,10 @@ pub(crate) enum NodeCommand {
         wait: bool,
     },
     /// Shows the progress of drains and repairs, and the estimated remaining time.
+    #[command(after_help = "Example:\n  hearth node progress")]
     Progress,
     /// Cancels a drain. The node stores new blocks again.
+    #[command(after_help = "Example:\n  hearth node undrain node-7400")]
     Undrain {
         /// Id or name of the node.
         node: String,
@@ -251,6 +260,7 @@ pub(crate) struct RecoverArgs {
 pub(crate) enum UpgradeCommand {
     /// Allows commands of a newer version in the Raft logs, once every node supports them. A downgrade to
     /// older builds is impossible afterwards.
+    #[command(after_help = "Example:\n  hearth upgrade finalize")]
     Finalize {
         /// The version; 0 is the newest version that the answering node supports.
         #[arg(long, default_value_t = 0, value_name = "N")]

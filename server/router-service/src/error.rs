@@ -57,9 +57,7 @@ pub(crate) enum ApiError {
     UnknownKeys(String),
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
-    #[error(
-        "no engine of this model is running; start one with the flags of `hearth engine-config`, or use /register"
-    )]
+    #[error("no engine of this model is running; start one with `hearth run`, or use /register")]
     NoRunningEngine,
     #[error(
         "{}; engines have stored blocks under these served names: {served_names:?}. A new model is listed after its \

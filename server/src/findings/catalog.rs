@@ -314,7 +314,7 @@ pub(super) const ENGINE_HASHES_UNKNOWN: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "The router cannot find the stored blocks of engines",
-    fix: "start all engines of the model with `--prefix-caching-hash-algo sha256_cbor`, as `hearth engine-config` \
+    fix: "start all engines of the model with `--prefix-caching-hash-algo sha256_cbor`, as `hearth run` \
           prints it. Until then they store and load blocks, but only their KV events guide the placement",
 };
 

@@ -2,6 +2,7 @@
 
 mod connect;
 mod doctor;
+mod run;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -207,9 +208,10 @@ async fn status_and_nodes_show_which_processes_run() {
     assert!(table.starts_with("engines       none"), "{table}");
     assert!(table.contains("\ncapacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
     assert!(table.contains(" drive writes per day"), "{table}");
-    assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
-    assert_eq!(table.matches("[1, 2, 3]").count(), 3, "each group is shown once: {table}");
-    let shown = hearth(&address, &["directory", "show"]).out;
+    assert!(!table.contains("LEADER"), "{table}");
+    let shown = hearth(&address, &["directory"]).out;
+    assert!(shown.contains("GROUP") && shown.contains("LEADER"), "{shown}");
+    assert_eq!(shown.matches("[1, 2, 3]").count(), 3, "each group is shown once: {shown}");
     assert!(shown.contains("directory nodes  3 (wanted: 5)"), "{shown}");
     let resized = hearth(&address, &["directory", "resize", "--nodes", "3", "-o", "json"]);
     assert_eq!(resized.code, Some(0), "{}", resized.error);
@@ -321,9 +323,9 @@ async fn engine_config_prints_settings_for_every_engine() {
 
     let flags = hearth(&address, &["engine-config", "sglang"]).out;
     let flag = |text: &str| flags.lines().any(|line| line.trim_end_matches(" \\") == text);
-    assert!(flag("--page-size '64'") && flag("--enable-hierarchical-cache"), "{flags}");
-    assert!(flag("--hicache-storage-backend 'dynamic'"), "{flags}");
-    assert!(flag("--hicache-write-policy 'write_through'"), "{flags}");
+    assert!(flag("--page-size 64") && flag("--enable-hierarchical-cache"), "{flags}");
+    assert!(flag("--hicache-storage-backend dynamic"), "{flags}");
+    assert!(flag("--hicache-write-policy write_through"), "{flags}");
 
     for (engine, usage_flag) in
         [("vllm", "--enable-prompt-tokens-details"), ("sglang", "--enable-cache-report")]
@@ -381,37 +383,8 @@ async fn engine_config_prints_roles_and_training_runs() {
 }
 
 #[test]
-fn every_command_has_an_example_and_every_shell_a_completion() {
-    let help = hearth("127.0.0.1:1", &["--help"]);
-    assert!(help.out.contains("Exit status"), "{}", help.out);
-    for command in [
-        "status",
-        "nodes",
-        "put",
-        "get",
-        "locate",
-        "lookup",
-        "place",
-        "explain",
-        "complete",
-        "pin",
-        "unpin",
-        "pins",
-        "retain",
-        "demote",
-        "prefetch",
-        "namespace",
-        "policy",
-        "directory",
-        "engine-config",
-        "doctor",
-        "size",
-        "completion",
-    ] {
-        let help = hearth("127.0.0.1:1", &[command, "--help"]);
-        assert_eq!(help.code, Some(0), "{command}: {}", help.error);
-        assert!(help.out.contains("Example"), "the help of {command} has no example");
-    }
+fn the_help_has_the_exit_statuses_and_every_shell_a_completion() {
+    hearth("127.0.0.1:1", &["--help"]).assert_printed(0, "Exit status");
     for shell in ["bash", "zsh", "fish"] {
         let script = hearth("127.0.0.1:1", &["completion", shell]);
         assert!(script.code == Some(0) && script.out.contains("locate"), "{shell}");

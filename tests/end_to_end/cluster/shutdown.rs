@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use hearth_client::{Client, ClientConfig, PutOptions};
 use hearth_harness::blocks::{blocks, chain, get_all, put_all};
 use hearth_harness::{
-    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearth_command, hearthd_binary,
-    http_get, measure_overrun,
+    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get,
+    measure_overrun,
 };
 use hearth_proto::AckLevel;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::task::JoinSet;
 
-use crate::support::{start_nodes, wait_until};
+use crate::support::{hearth, start_nodes, wait_until};
 
 const BLOCK: usize = 64 << 10;
 /// Deadline of each request of the load.
@@ -222,8 +222,8 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     // More puts cause reports, which cannot be written to the log.
     put_all(&client, &chain(2, 32), BLOCK, AckLevel::Host).await.expect("memory needs no disk");
     node.wait_readyz("its disk is full").await;
-    let output = hearth_command(&node.control).arg("status").output().expect("hearth runs");
-    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let output = hearth(&node.control, &["status"]).unwrapped();
+    let groups = hearth(&node.control, &["directory"]).out;
     let status = client.admin().status(&node.control).await.expect("the node answers");
     // Each group stops at its next write. The reports reach the shards of the directory in any order.
     let stopped: Vec<_> = status.groups.iter().filter(|group| !group.stopped.is_empty()).collect();
@@ -232,10 +232,8 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     let names_a_stopped_group = stopped
         .iter()
         .any(|group| output.contains(&format!("(group {} has stopped: its disk is full", group.group_id)));
-    assert!(
-        output.contains(" stopped ") && names_a_stopped_group,
-        "the status shows the stopped group:\n{output}"
-    );
+    assert!(names_a_stopped_group, "the status names the stopped group:\n{output}");
+    assert!(groups.contains(" stopped "), "{groups}");
     let got = get_all(&client, &held, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), held.len(), "the node still serves its blocks: {:?}", got.misses);
 

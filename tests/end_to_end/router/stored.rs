@@ -260,11 +260,11 @@ async fn status_has_the_tokens_of_all_engines_and_reports_hashes_that_cannot_be_
         },
     }]);
     assert_eq!(status["models"], expected);
-    let text = hearth_ok(&address, &["status"]).out;
-    assert!(
-        text.find("600 tokens (50.0%)") < text.find("capacity") && text.contains("model m: it uses pickle"),
-        "{text}"
-    );
+    let printed = hearth_ok(&address, &["status"]);
+    let text = printed.unwrapped();
+    let (models, _) = text.split_once("capacity").expect("the cache follows the models");
+    assert!(models.contains("600 (50.0%)") && text.contains("model m: it uses pickle"), "{text}");
+    assert!(printed.out.lines().all(|line| line.chars().count() <= 100), "{}", printed.out);
     let request = PlacePromptRequest { chain: Some(chain(8)), ..Default::default() };
     let refused = clients[0].routing().place(request, Some(TIMEOUT)).await;
     assert!(

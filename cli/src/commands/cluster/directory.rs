@@ -1,11 +1,12 @@
 //! `directory show` and `directory resize`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use futures::future::select_ok;
+use futures::future::join_all;
 use hearth_client::Client;
-use hearth_proto::v1;
+use hearth_proto::{GroupId, v1};
 use serde_json::json;
 
 use super::{node_json, print_nodes};
@@ -16,35 +17,33 @@ use crate::output;
 /// Interval at which the progress of a resize is polled. The command ends up to this time after the resize.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Shows the directory nodes and the number of groups, after changing the nodes if the command is `resize`.
+/// Shows the directory, after changing its nodes if the command is `resize`.
 pub(crate) async fn directory(
     client: &Client,
     format: OutputFormat,
-    command: DirectoryCommand,
+    command: Option<DirectoryCommand>,
 ) -> anyhow::Result<ExitStatus> {
     match command {
-        DirectoryCommand::Show => show(client, format).await?,
-        DirectoryCommand::Resize(args) => resize(client, format, &args).await?,
+        None | Some(DirectoryCommand::Show) => show(client, format).await?,
+        Some(DirectoryCommand::Resize(args)) => resize(client, format, &args).await?,
     }
     Ok(ExitStatus::Done)
 }
 
-/// Prints the directory nodes and the number of groups. Then fails if no directory node answers, because the printed
+/// Prints the directory nodes and their Raft groups. Then fails if no directory node answers, because the printed
 /// state may be outdated in that case.
 async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
     let directory = client.admin().directory().await?;
-    match format {
-        OutputFormat::Json => output::print_json(&directory_json(&directory))?,
-        OutputFormat::Table => print_directory(&directory),
+    let answers = join_all(directory.nodes.iter().map(|node| client.admin().node_status(node))).await;
+    let statuses: Vec<v1::ReadStatusResponse> = answers.into_iter().flatten().collect();
+    if format == OutputFormat::Json {
+        output::print_json(&directory_json(&directory))?;
+    } else {
+        print_directory(&directory);
+        print_group_table(&statuses);
     }
 
-    // `select_ok` panics without any call.
-    if directory.nodes.is_empty() {
-        return Ok(());
-    }
-    let status_calls = directory.nodes.iter().map(|node| Box::pin(client.admin().node_status(node)));
-    let has_answer = select_ok(status_calls).await.is_ok();
-    if !has_answer {
+    if statuses.is_empty() && !directory.nodes.is_empty() {
         bail!("no directory node answers, so this is the last known state; start these nodes again");
     }
     Ok(())
@@ -108,4 +107,60 @@ fn print_directory(directory: &v1::ReadDirectoryResponse) {
     output::print_line(format_args!("groups           {groups}"));
     output::print_line(format_args!("directory nodes  {} (wanted: {wanted_nodes})", nodes.len()));
     print_nodes(nodes);
+}
+
+/// Prints one row for each Raft group, from the `statuses` of the directory nodes.
+fn print_group_table(statuses: &[v1::ReadStatusResponse]) {
+    let mut views_by_group: BTreeMap<u32, Vec<&v1::GroupStatus>> = BTreeMap::new();
+    for group in statuses.iter().flat_map(|status| &status.groups) {
+        views_by_group.entry(group.group_id).or_default().push(group);
+    }
+
+    let header =
+        ["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS", "MEMORY"];
+    output::print_table(&header, views_by_group.values().filter_map(|views| group_cells(views)));
+}
+
+/// Returns the table row of a Raft group from the `views` that the directory nodes have reported of it; `None` without
+/// any view.
+///
+/// The row shows the view with the highest term and applied index, and how far the slowest node lags behind it. The view
+/// of a node on which the group has stopped is used only if there is no other.
+fn group_cells(views: &[&v1::GroupStatus]) -> Option<Vec<String>> {
+    let latest = views.iter().max_by_key(|view| (view.stopped.is_empty(), view.term, view.applied_index))?;
+    let lowest_applied_index = views.iter().map(|view| view.applied_index).min()?;
+    let largest_lag = latest.applied_index - lowest_applied_index;
+
+    let mut cells = vec![
+        latest.group_id.to_string(),
+        format_leader(latest),
+        latest.term.to_string(),
+        latest.applied_index.to_string(),
+        largest_lag.to_string(),
+        format!("{:?}", latest.voters),
+        format!("{:?}", latest.learners),
+    ];
+    if GroupId(latest.group_id) == GroupId::CONTROL {
+        // The control group has no blocks.
+        cells.extend(["-".into(), "-".into()]);
+        return Some(cells);
+    }
+
+    let mut memory = output::format_bytes(latest.memory_bytes);
+    if views.iter().any(|view| view.is_full) {
+        memory += " (full)";
+    }
+    cells.extend([latest.blocks.to_string(), memory]);
+    Some(cells)
+}
+
+/// Formats the node id of a Raft group's leader, or "stopped" or "none". The id 0 means that no leader is known.
+fn format_leader(group: &v1::GroupStatus) -> String {
+    if !group.stopped.is_empty() {
+        "stopped".into()
+    } else if group.leader == 0 {
+        "none".into()
+    } else {
+        group.leader.to_string()
+    }
 }

@@ -1,5 +1,5 @@
-//! `status`: the prompt tokens of each model, the figures of the whole cache, the usage of every node, the Raft groups, and
-//! the findings of the nodes.
+//! `status`: the prompt tokens of each model, the figures of the whole cache, the usage of every node, and the findings of
+//! the nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,20 @@ use futures::{StreamExt, stream};
 use hearth_client::{CallError, Client, StatusError};
 use hearth_pool::policy::PoolSummary;
 use hearth_proto::router::{PromptTokens, ServedModel};
-use hearth_proto::{GroupId, v1};
+use hearth_proto::v1;
 use hearth_server::findings::{self, StatusAnswer};
 use serde_json::json;
 
-use super::{format_cluster_id, node_json, role_name, state_name};
+use super::{format_cluster_id, node_json, state_name};
 use crate::args::OutputFormat;
 use crate::exit::ExitStatus;
 use crate::output;
 
 /// Maximum number of nodes that `status` asks concurrently. Each takes a connection, and a shell often allows 1,024 files.
 const NODES_IN_FLIGHT_MAX: usize = 128;
+
+/// Width of the output. Longer texts and cells continue on the next line.
+const COLUMNS_MAX: u16 = 100;
 
 /// A node of the cluster with its answer.
 struct NodeRow<'a> {
@@ -26,8 +29,8 @@ struct NodeRow<'a> {
     answer: Option<Result<v1::ReadStatusResponse, StatusError>>,
 }
 
-/// Runs `hearth status`: asks all nodes for their status, and prints the figures of the models, the cache, the nodes and
-/// the Raft groups, followed by the findings. The exit status is "failed" if a member of the cluster does not answer.
+/// Runs `hearth status`: asks all nodes for their status, and prints the figures of the models, the cache and the nodes,
+/// followed by the findings. The exit status is "failed" if a member of the cluster does not answer.
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.admin().nodes().await?;
     let (rows, mut models) = tokio::join!(ask_nodes(client, &listed.nodes), client.engines().served_models());
@@ -56,9 +59,9 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
         print_models(&models);
         print_cache(&listed, &cache, &rows);
         print_node_table(&rows);
-        print_group_table(&rows);
         for finding in &findings {
-            output::print_line(format_args!("{}: {}\n  fix: {}", finding.title, finding.facts, finding.fix));
+            print_wrapped("", &format!("{}: {}", finding.title, finding.facts));
+            print_wrapped("  fix: ", &finding.fix);
         }
     }
 
@@ -135,23 +138,19 @@ impl<'a> NodeRow<'a> {
     /// Returns the node's cells in the table of nodes. The row is shorter if the node was not asked or has not answered.
     fn to_cells(&self) -> Vec<String> {
         let node = self.node;
-        let mut cells =
-            vec![format!("{} {}", node.node_id, node.name), self.state().into(), role_name(node).into()];
+        let mut cells = vec![format!("{} {}", node.node_id, node.name), self.state().into()];
         match &self.answer {
             None => {}
             Some(Err(_)) => cells.push("no answer".into()),
             Some(Ok(status)) => {
                 let store = status.store.unwrap_or_default();
                 cells.extend([
-                    format!("{} s", status.uptime_ms / 1_000),
                     format_usage(store.host_used_bytes, store.host_capacity_bytes),
-                    store.host_blocks.to_string(),
                     format_usage(store.nvme_used_bytes, store.nvme_capacity_bytes),
-                    store.nvme_blocks.to_string(),
                     format!("{:.1}", store.drive_writes_per_day),
-                    (store.gets_host + store.gets_nvme).to_string(),
-                    store.gets_missed.to_string(),
-                    store.puts.to_string(),
+                    format_count(store.gets_host + store.gets_nvme),
+                    format_count(store.gets_missed),
+                    format_count(store.puts),
                 ]);
             }
         }
@@ -170,7 +169,7 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
         }
     };
     if models.is_empty() {
-        print_field("engines", "none; see `hearth engine-config`");
+        print_field("engines", "none; start one with `hearth run`");
         return;
     }
 
@@ -182,41 +181,30 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
             tenant => format!("{} ({tenant})", model.name.escape_debug()),
         };
         rows.push((name, model));
-        all.engines += model.engines;
-        all.alone_engines += model.alone_engines;
-        all.off_engines += model.off_engines;
         all.tokens.get_or_insert_default().add(&model.tokens.unwrap_or_default());
     }
-    if models.len() > 1 {
+    let model_count = rows.len();
+    if model_count > 1 {
         rows.push(("all".into(), &all));
     }
 
-    let header = [
-        "MODEL",
-        "ENGINES",
-        "HIT RATE",
-        "ENGINE'S CACHE",
-        "FROM HEARTH",
-        "COMPUTED",
-        "PREFILL SAVED (ESTIMATE)",
-    ];
-    output::print_table(&header, rows.iter().map(|(name, model)| model_cells(name, model)));
+    let header = ["PROMPT TOKENS", "HIT RATE", "ENGINE'S CACHE", "FROM HEARTH", "COMPUTED", "PREFILL SAVED"];
+    print_table(&header, rows.iter().map(|(name, model)| model_cells(name, model)));
+    let header =
+        ["WHY COMPUTED", "NOT STORED", "UNUSABLE", "CHEAPER TO COMPUTE", "LATE OR FAILED", "NOT ALLOWED"];
+    print_table(&header, rows.iter().map(|(name, model)| cause_cells(name, model)));
 
-    let header = [
-        "WHY COMPUTED",
-        "NOT STORED",
-        "STORED BUT UNUSABLE",
-        "CHEAPER TO COMPUTE",
-        "LATE OR FAILED",
-        "NOT ALLOWED TO LOAD",
-    ];
-    output::print_table(&header, rows.iter().map(|(name, model)| cause_cells(name, model)));
+    let mut label = "engines";
+    for (name, model) in &rows[..model_count] {
+        print_field(label, &format!("{name}: {}", format_engines(model)));
+        label = "";
+    }
 }
 
 fn cause_cells(name: &str, model: &ServedModel) -> Vec<String> {
     let tokens = model.tokens.unwrap_or_default();
     let mut cells = vec![name.to_owned()];
-    cells.extend(tokens.computed_by_cause().map(|(_, count)| format_token_share(count, tokens.computed)));
+    cells.extend(tokens.computed_by_cause().map(|(_, count)| format_share(count, tokens.computed)));
     cells
 }
 
@@ -228,7 +216,6 @@ fn model_cells(name: &str, model: &ServedModel) -> Vec<String> {
     };
     vec![
         name.to_owned(),
-        format_engines(model),
         hit_rate,
         format_token_share(tokens.engine, tokens.total()),
         format_token_share(tokens.hearth, tokens.total()),
@@ -253,8 +240,27 @@ fn format_engines(model: &ServedModel) -> String {
 
 /// Formats a number of tokens with its share of all tokens.
 fn format_token_share(count: u64, total: u64) -> String {
-    let share = count as f64 / total.max(1) as f64;
-    format!("{count} tokens ({})", percent(share))
+    format!("{} ({})", format_count(count), format_share(count, total))
+}
+
+fn format_share(part: u64, total: u64) -> String {
+    percent(part as f64 / total.max(1) as f64)
+}
+
+/// Formats a number in at most six characters, such as "99999" or "123.5M".
+fn format_count(count: u64) -> String {
+    if count < 100_000 {
+        return count.to_string();
+    }
+    let mut value = count as f64 / 1e3;
+    for unit in ["k", "M", "G", "T", "P"] {
+        // A larger value would be rounded to 1000.0.
+        if value < 999.95 {
+            return format!("{value:.1}{unit}");
+        }
+        value /= 1e3;
+    }
+    format!("{value:.1}E")
 }
 
 /// Formats the estimated prefill time that loads from Hearth have saved. Returns "not measured" if tokens were loaded,
@@ -298,8 +304,7 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[Node
     print_field("capacity", &format!("{capacity} on {} of {member_count} nodes", cache.nodes));
 
     let used = output::format_bytes(cache.used_bytes);
-    let used_share = cache.used_bytes as f64 / cache.capacity_bytes.max(1) as f64;
-    print_field("used", &format!("{used} ({})", percent(used_share)));
+    print_field("used", &format!("{used} ({})", format_share(cache.used_bytes, cache.capacity_bytes)));
 
     let eviction_age = match cache.eviction_age_s {
         Some(seconds) => format!("{} after the last use", format_duration(seconds)),
@@ -320,8 +325,25 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[Node
 /// Prints a line with a label and a text, unless the text is empty.
 fn print_field(label: &str, text: &str) {
     if !text.is_empty() {
-        output::print_line(format_args!("{label:<14}{text}"));
+        print_wrapped(&format!("{label:<14}"), text);
     }
+}
+
+/// Prints a text after a prefix, in as many lines as it needs. They are indented by the width of the prefix.
+fn print_wrapped(prefix: &str, text: &str) {
+    let indent = " ".repeat(prefix.len());
+    let options = textwrap::Options::new(COLUMNS_MAX.into())
+        .initial_indent(prefix)
+        .subsequent_indent(&indent)
+        .word_splitter(textwrap::WordSplitter::NoHyphenation);
+    output::print_line(textwrap::fill(text, options));
+}
+
+fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+    let mut table = output::table(header, rows);
+    let terminal_columns = table.width().unwrap_or(u16::MAX);
+    table.set_width(terminal_columns.min(COLUMNS_MAX));
+    output::print_line(table);
 }
 
 /// Names the node that is the router. During a takeover, no node or two nodes may report this role.
@@ -383,83 +405,13 @@ fn format_duration(seconds: f64) -> String {
 }
 
 fn print_node_table(rows: &[NodeRow<'_>]) {
-    let header = [
-        "NODE",
-        "STATE",
-        "ROLE",
-        "UPTIME",
-        "HOST USED",
-        "HOST BLOCKS",
-        "NVME USED",
-        "NVME BLOCKS",
-        "DRIVE WRITES/DAY",
-        "HITS",
-        "MISSES",
-        "PUTS",
-    ];
-    output::print_table(&header, rows.iter().map(NodeRow::to_cells));
-}
-
-/// Prints one row for each Raft group. Only directory nodes count, because storage nodes have no log that could lag.
-fn print_group_table(rows: &[NodeRow<'_>]) {
-    let mut views_by_group: BTreeMap<u32, Vec<&v1::GroupStatus>> = BTreeMap::new();
-    for status in rows.iter().filter(|row| row.node.directory).filter_map(NodeRow::status) {
-        for group in &status.groups {
-            views_by_group.entry(group.group_id).or_default().push(group);
-        }
-    }
-
-    let header =
-        ["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS", "MEMORY"];
-    output::print_table(&header, views_by_group.values().filter_map(|views| group_cells(views)));
-}
-
-/// Returns the table row of a Raft group from the `views` that the directory nodes have reported of it; `None` without
-/// any view.
-///
-/// The row shows the view with the highest term and applied index, and how far the slowest node lags behind it. The view
-/// of a node on which the group has stopped is used only if there is no other.
-fn group_cells(views: &[&v1::GroupStatus]) -> Option<Vec<String>> {
-    let latest = views.iter().max_by_key(|view| (view.stopped.is_empty(), view.term, view.applied_index))?;
-    let lowest_applied_index = views.iter().map(|view| view.applied_index).min()?;
-    let largest_lag = latest.applied_index - lowest_applied_index;
-
-    let mut cells = vec![
-        latest.group_id.to_string(),
-        format_leader(latest),
-        latest.term.to_string(),
-        latest.applied_index.to_string(),
-        largest_lag.to_string(),
-        format!("{:?}", latest.voters),
-        format!("{:?}", latest.learners),
-    ];
-    if GroupId(latest.group_id) == GroupId::CONTROL {
-        // The control group has no blocks.
-        cells.extend(["-".into(), "-".into()]);
-        return Some(cells);
-    }
-
-    let mut memory = output::format_bytes(latest.memory_bytes);
-    if views.iter().any(|view| view.is_full) {
-        memory += " (full)";
-    }
-    cells.extend([latest.blocks.to_string(), memory]);
-    Some(cells)
+    let header = ["NODE", "STATE", "HOST USED", "NVME USED", "WRITES/DAY", "HITS", "MISSES", "PUTS"];
+    print_table(&header, rows.iter().map(NodeRow::to_cells));
 }
 
 fn format_usage(used_bytes: u64, capacity_bytes: u64) -> String {
-    format!("{} of {}", output::format_bytes(used_bytes), output::format_bytes(capacity_bytes))
-}
-
-/// Formats the node id of a Raft group's leader, or "stopped" or "none". The id 0 means that no leader is known.
-fn format_leader(group: &v1::GroupStatus) -> String {
-    if !group.stopped.is_empty() {
-        "stopped".into()
-    } else if group.leader == 0 {
-        "none".into()
-    } else {
-        group.leader.to_string()
-    }
+    let used_percent = 100.0 * used_bytes as f64 / capacity_bytes.max(1) as f64;
+    format!("{} ({used_percent:.0}%)", output::format_bytes(used_bytes))
 }
 
 fn group_json(group: &v1::GroupStatus) -> serde_json::Value {

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const _: () = assert!(2 * POLL_INTERVAL.as_millis() < WAIT_MAX.as_millis(), "a save needs two equal lookups");
 
 const ENGINE_FIX: &str = "check the address and the engine's log; with an API key, set --api-key";
-const CONFIG_FIX: &str = "start the engine with the flags of `hearth engine-config`, with addresses of this cluster, and \
+const CONFIG_FIX: &str = "start the engine with `hearth run`, with addresses of this cluster, and \
     search its log for warnings of `hearth`";
 const CLUSTER_FIX: &str =
     "check the cluster with `hearth status`; with TLS, use a certificate of a reader or an operator";

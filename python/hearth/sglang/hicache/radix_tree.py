@@ -21,7 +21,7 @@ from ...engine.reports.causes import EngineProblem
 
 STEP_SECONDS_MAX = 5
 """Longest wait for the scheduler's next step. A paused scheduler has no steps."""
-FLAGS_FIX = "add the flags of `hearth engine-config sglang` after all others"
+FLAGS_FIX = "start the engine with `hearth run`"
 
 _readers: "WeakSet[TreeReader]" = WeakSet()
 

@@ -157,5 +157,5 @@ def _count_head_replicas(pool: Any, rank_count: int) -> int:
 
 def _refuse(feature: str) -> NoReturn:
     """Raises the `UnsupportedError` that the linker does not support `feature`, with the alternative."""
-    fix = "use Hearth's backend for HiCache, whose flags `hearth engine-config sglang` prints"
+    fix = "use Hearth's backend for HiCache: start the engine with `hearth run`, without --linker"
     raise UnsupportedError(f"HearthLinker does not support {feature}", fix)

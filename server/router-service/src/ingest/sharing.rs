@@ -92,7 +92,7 @@ pub(super) fn running_engines(
             problems.push(EngineProblem {
                 state: SharingState::Sharing.into(),
                 cause: "it ignores the priorities that its requests have".into(),
-                fix: "add --priority to `hearth engine-config`, and restart the engine".into(),
+                fix: "add --priority to `hearth run`, and restart the engine".into(),
             });
         }
         engines.push(RunningEngine {

@@ -194,7 +194,7 @@ def test_verify_fails_for_a_cluster_that_the_engine_does_not_use(deployment: Dep
         other_node.kill()
     print(f"\n{output}")
     assert "step register" in output
-    assert "hearth engine-config" in output
+    assert "hearth run" in output
 
 
 def test_verify_fails_for_an_address_without_an_engine(deployment: Deployment):

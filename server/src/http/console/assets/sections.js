@@ -97,7 +97,7 @@ function firstSteps(cluster) {
       "ol.steps",
       {},
       step("Store a block", "It appears on this page within seconds.", `echo hi | hearth put - --ack host${flags}`),
-      step("Connect an engine", "Prints the flags for vllm or sglang.", `hearth engine-config vllm${flags}`),
+      step("Connect an engine", "Starts vLLM or SGLang with Hearth.", `hearth run${flags} -- vllm serve MODEL`),
       step("Check the host", "Lists what limits the speed, with fixes.", `hearth doctor${flags}`),
     ),
   );
@@ -469,7 +469,7 @@ function throughputAxisEnd(largestRate) {
 /** The hint that replaces the sections of the router while it knows no engine. */
 function withoutRouting() {
   const hint =
-    "These appear when an engine uses Hearth (`hearth engine-config`), or when the router follows its events (`POST /register`).";
+    "These appear when an engine uses Hearth (`hearth run`), or when the router follows its events (`POST /register`).";
   return card(
     { id: "routing", title: "Models, prefixes and sessions", scope: ROUTER },
     element("p.empty", {}, prose(hint)),

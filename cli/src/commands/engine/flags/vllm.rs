@@ -1,0 +1,297 @@
+//! The flags of vLLM, and of Dynamo's workers for vLLM.
+//!
+//! vLLM has one `--kv-transfer-config`, so the user's connectors and that of Hearth become members of a `MultiConnector`.
+//!
+//! *Source*: `KVTransferConfig`, `MultiConnector`, `OffloadingConnector` and `LMCacheMPConnector` of vLLM 0.32.
+
+use serde_json::{Map, Value, json};
+
+use super::{Adapter, ClusterAccess, CommandLine, FlagError, kv_events_config};
+use crate::args::{EngineRole, EngineSettings};
+
+const TRANSFER_FLAG: &str = "kv-transfer-config";
+/// The Python package that vLLM loads.
+const PACKAGE: &str = "hearth.vllm";
+/// The key of a connector's own options.
+const OPTIONS: &str = "kv_connector_extra_config";
+/// The connectors that only pass a request from a prefill engine to a decode engine. The adapter has the same list.
+const PREFILL_CONNECTORS: [&str; 5] =
+    ["NixlConnector", "NixlPullConnector", "NixlPushConnector", "MooncakeConnector", "MoRIIOConnector"];
+const OFFLOADING_CONNECTOR: &str = "OffloadingConnector";
+const LMCACHE_CONNECTOR: &str = "LMCacheMPConnector";
+
+/// Adds the flags with which `vllm serve` uses Hearth.
+pub(super) fn add_flags(
+    settings: &EngineSettings,
+    cluster: &ClusterAccess,
+    command: &mut CommandLine,
+) -> Result<(), FlagError> {
+    add_flags_for_role(settings.role, settings, cluster, command)
+}
+
+/// Adds the flags with which a worker of Dynamo uses Hearth. It accepts those of vLLM, and has a flag for its role.
+///
+/// *Source*: `dynamo.vllm` 1.6.1.
+pub(super) fn add_dynamo_flags(
+    settings: &EngineSettings,
+    cluster: &ClusterAccess,
+    command: &mut CommandLine,
+) -> Result<(), FlagError> {
+    const ROLE_FLAG: &str = "disaggregation-mode";
+    let mode = command.value(ROLE_FLAG).or_else(|| std::env::var("DYN_VLLM_DISAGGREGATION_MODE").ok());
+    let own_role = match mode.as_deref() {
+        Some("prefill") => Some(EngineRole::Prefill),
+        Some("decode") => Some(EngineRole::Decode),
+        _ => None,
+    };
+    add_flags_for_role(settings.role.or(own_role), settings, cluster, command)?;
+    match settings.role {
+        Some(EngineRole::Prefill) => command.require(ROLE_FLAG, "prefill", "--role is prefill"),
+        Some(EngineRole::Decode) => command.require(ROLE_FLAG, "decode", "--role is decode"),
+        None => Ok(()),
+    }
+}
+
+fn add_flags_for_role(
+    role: Option<EngineRole>,
+    settings: &EngineSettings,
+    cluster: &ClusterAccess,
+    command: &mut CommandLine,
+) -> Result<(), FlagError> {
+    let mut connectors = Connectors::take_from(command)?;
+    if let Some(bytes) = take_offloading_bytes(command)? {
+        connectors.add(offloading_connector(bytes))?;
+    }
+    if let Some(port) = settings.lmcache {
+        connectors.add(connector(LMCACHE_CONNECTOR, json!({ "lmcache.mp.port": port })))?;
+    } else if let Some(bytes) = settings.host_memory {
+        connectors.add(offloading_connector(bytes))?;
+    }
+
+    let adapter = connectors.adapter();
+    let options = adapter.options(settings, cluster)?;
+    command.add(TRANSFER_FLAG, connectors.into_config(options, role)?);
+    if adapter != Adapter::VllmWithLmcache {
+        command
+            .forbid("no-enable-prefix-caching", "Hearth needs the hashes of that cache; remove the flag")?;
+        // vLLM's default depends on Python's pickle format.
+        let reason = "the router cannot compute those hashes from tokens";
+        command.require("prefix-caching-hash-algo", "sha256_cbor", reason)?;
+    }
+    if settings.priority {
+        command.require("scheduling-policy", "priority", "--priority needs another order of requests")?;
+    }
+    if let Some(mut events) = kv_events_config(settings, command)? {
+        events["enable_kv_cache_events"] = json!(true);
+        command.add("kv-events-config", events);
+    }
+    Ok(())
+}
+
+/// Removes vLLM's short form of an `OffloadingConnector`, which would replace any other connector. Returns its size.
+fn take_offloading_bytes(command: &mut CommandLine) -> Result<Option<u64>, FlagError> {
+    const SIZE_FLAG: &str = "kv-offloading-size";
+    let Some(size) = command.take(SIZE_FLAG)? else { return Ok(None) };
+    if let Some(backend) = command.take("kv-offloading-backend")?
+        && backend != "native"
+    {
+        let fix = format!("remove it and --{SIZE_FLAG}; for an LMCache server, use `hearth run --lmcache`");
+        return Err(FlagError::contradiction(format!("--kv-offloading-backend {backend}"), fix));
+    }
+    match size.parse::<f64>() {
+        Ok(gib) if gib > 0.0 => Ok(Some((gib * f64::from(1_u32 << 30)) as u64)),
+        _ => Err(FlagError::Invalid { flag: SIZE_FLAG, problem: format!("{size:?} is not a number of GiB") }),
+    }
+}
+
+/// The connectors of an engine.
+#[derive(Default)]
+struct Connectors {
+    /// The configuration of the user's own `MultiConnector`.
+    multi: Option<Value>,
+    /// The connectors between prefill and decode engines. They come first, because vLLM loads from the first member that has
+    /// a prompt.
+    prefill: Vec<Value>,
+    /// The connector of a cache that Hearth goes below.
+    store: Option<Value>,
+}
+
+impl Connectors {
+    /// Removes the user's `--kv-transfer-config`, and returns its connectors.
+    fn take_from(command: &mut CommandLine) -> Result<Self, FlagError> {
+        let mut connectors = Self::default();
+        let Some(config) = command.take_object(TRANSFER_FLAG)? else { return Ok(connectors) };
+        let mut config = Value::Object(config);
+        // vLLM reads only the policy of the outermost connector.
+        if config.get("kv_load_failure_policy").is_some_and(|policy| policy != "recompute") {
+            let fix = "a late block would fail its request; remove the key, or set it to \"recompute\"";
+            return Err(contradiction("kv_load_failure_policy", fix));
+        }
+        if config["kv_connector"] != "MultiConnector" {
+            connectors.add(config)?;
+            return Ok(connectors);
+        }
+
+        let members = config.pointer_mut(&format!("/{OPTIONS}/connectors")).map(Value::take);
+        let Some(Value::Array(members)) = members else {
+            return Err(invalid("its MultiConnector has no list of connectors"));
+        };
+        for member in members {
+            connectors.add(member)?;
+        }
+        connectors.multi = Some(config);
+        Ok(connectors)
+    }
+
+    fn add(&mut self, connector: Value) -> Result<(), FlagError> {
+        let Some(name) = connector["kv_connector"].as_str() else {
+            return Err(invalid("a connector has no name in kv_connector"));
+        };
+        if !(connector[OPTIONS].is_object() || connector[OPTIONS].is_null()) {
+            return Err(invalid("kv_connector_extra_config is not a JSON object"));
+        }
+        if connector["kv_connector_module_path"] == PACKAGE {
+            return Err(contradiction(name, "`hearth run` adds Hearth's connector itself; remove yours"));
+        }
+        if is_true(&connector[OPTIONS]["bidirectional_kv_xfer"]) {
+            let fix = "a prefill engine would share blocks that it got from an engine of unknown settings; remove the key";
+            return Err(contradiction("bidirectional_kv_xfer", fix));
+        }
+        if PREFILL_CONNECTORS.contains(&name) {
+            self.prefill.push(connector);
+            return Ok(());
+        }
+
+        let is_builtin = connector["kv_connector_module_path"].is_null();
+        if name != LMCACHE_CONNECTOR && !(name == OFFLOADING_CONNECTOR && is_builtin) {
+            let known = PREFILL_CONNECTORS.join(", ");
+            let fix = format!(
+                "Hearth runs only beside {known}, {OFFLOADING_CONNECTOR} and {LMCACHE_CONNECTOR}; remove it"
+            );
+            return Err(contradiction(name, &fix));
+        }
+        if let Some(other) = &self.store {
+            let fix = "Hearth goes below one cache; keep one of that connector, --kv-offloading-size, --host-memory and --lmcache";
+            return Err(contradiction(other["kv_connector"].as_str().unwrap_or_default(), fix));
+        }
+        self.store = Some(connector);
+        Ok(())
+    }
+
+    fn adapter(&self) -> Adapter {
+        match &self.store {
+            None => Adapter::VllmConnector,
+            Some(store) if store["kv_connector"] == LMCACHE_CONNECTOR => Adapter::VllmWithLmcache,
+            Some(_) => Adapter::VllmTier,
+        }
+    }
+
+    /// Returns the value of `--kv-transfer-config`. `options` are those of [`Self::adapter`]. An engine with a `role` and
+    /// without a connector for it gets NIXL.
+    fn into_config(
+        mut self,
+        options: Map<String, Value>,
+        role: Option<EngineRole>,
+    ) -> Result<Value, FlagError> {
+        if let Some(role) = role {
+            let other_role = if role == EngineRole::Prefill { "kv_consumer" } else { "kv_producer" };
+            if self.prefill.iter().any(|connector| connector["kv_role"] == other_role) {
+                return Err(contradiction(other_role, "the engine has the other role; change one of them"));
+            }
+            if self.prefill.is_empty() {
+                self.prefill.push(nixl_connector(role));
+            }
+        }
+        let is_decode = role == Some(EngineRole::Decode)
+            || self.prefill.iter().any(|connector| connector["kv_role"] == "kv_consumer");
+
+        let adapter = self.adapter();
+        let mut store = match self.store {
+            Some(offloading) if adapter == Adapter::VllmTier => with_hearth_tier(offloading, options)?,
+            Some(lmcache) => lmcache,
+            None => hearth_connector(options, is_decode),
+        };
+        // vLLM then computes the blocks of a failed load, so that the request does not fail.
+        store["kv_load_failure_policy"] = json!("recompute");
+        if self.multi.is_none() && self.prefill.is_empty() {
+            return Ok(store);
+        }
+
+        let mut multi = self.multi.unwrap_or_else(|| connector("MultiConnector", json!({})));
+        multi["kv_load_failure_policy"] = json!("recompute");
+        let mut members = self.prefill;
+        members.push(store);
+        // vLLM passes the id of the `MultiConnector` to each member, and fails if a member has its own.
+        for member in members.iter_mut().filter_map(Value::as_object_mut) {
+            if let Some(engine_id) = member.remove("engine_id") {
+                multi["engine_id"] = engine_id;
+            }
+        }
+        multi[OPTIONS]["connectors"] = Value::Array(members);
+        Ok(multi)
+    }
+}
+
+fn connector(name: &str, options: Value) -> Value {
+    let mut connector = json!({ "kv_connector": name, "kv_role": "kv_both" });
+    connector[OPTIONS] = options;
+    connector
+}
+
+fn hearth_connector(options: Map<String, Value>, is_decode: bool) -> Value {
+    let mut hearth = connector("HearthConnector", Value::Object(options));
+    hearth["kv_connector_module_path"] = json!(PACKAGE);
+    if is_decode {
+        // Only prefill engines store blocks in Hearth.
+        hearth["kv_role"] = json!("kv_consumer");
+    }
+    hearth
+}
+
+fn nixl_connector(role: EngineRole) -> Value {
+    let kv_role = match role {
+        EngineRole::Prefill => "kv_producer",
+        EngineRole::Decode => "kv_consumer",
+    };
+    json!({ "kv_connector": "NixlConnector", "kv_role": kv_role, "kv_load_failure_policy": "recompute" })
+}
+
+fn offloading_connector(host_memory_bytes: u64) -> Value {
+    connector(OFFLOADING_CONNECTOR, json!({ "cpu_bytes_to_use": host_memory_bytes }))
+}
+
+/// Adds Hearth as the last tier of an `OffloadingConnector`. `options` are those of the tier.
+fn with_hearth_tier(mut offloading: Value, mut options: Map<String, Value>) -> Result<Value, FlagError> {
+    const TIERING_SPEC: &str = "TieringOffloadingSpec";
+    // A subclass of vLLM's connector that passes the served model to the tier.
+    offloading["kv_connector_module_path"] = json!(PACKAGE);
+    let own_options = &mut offloading[OPTIONS];
+    if let Some(spec) = own_options["spec_name"].as_str()
+        && ![TIERING_SPEC, "CPUOffloadingSpec"].contains(&spec)
+    {
+        return Err(contradiction(spec, "Hearth is a tier of TieringOffloadingSpec; remove spec_name"));
+    }
+    own_options["spec_name"] = json!(TIERING_SPEC);
+
+    options.insert("type".into(), json!("HearthTier"));
+    options.insert("module_path".into(), json!(PACKAGE));
+    match &mut own_options["secondary_tiers"] {
+        Value::Array(tiers) => tiers.push(Value::Object(options)),
+        tiers @ Value::Null => *tiers = json!([options]),
+        _ => return Err(invalid("secondary_tiers is not a list")),
+    }
+    Ok(offloading)
+}
+
+/// Returns whether Python takes the value of an option as true.
+fn is_true(value: &Value) -> bool {
+    ![json!(null), json!(false), json!(0), json!("")].contains(value)
+}
+
+fn contradiction(part: &str, fix: &str) -> FlagError {
+    FlagError::contradiction(format!("{part} in --{TRANSFER_FLAG}"), fix)
+}
+
+fn invalid(problem: &str) -> FlagError {
+    FlagError::Invalid { flag: TRANSFER_FLAG, problem: problem.into() }
+}

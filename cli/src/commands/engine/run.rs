@@ -1,0 +1,154 @@
+//! `run`: starts an engine with the flags of Hearth, in place of this process.
+
+use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use clap::CommandFactory;
+use serde_json::json;
+
+use super::flags::{self, ClusterAccess, CommandLine, quote_for_shell};
+use crate::args::{Arguments, ConnectionArgs, Engine, OutputFormat, RunArgs};
+use crate::exit::{BadRequest, ExitStatus};
+use crate::output;
+
+/// The shells whose `-c` takes a whole command as one word, to which no flag can be added.
+const SHELLS: [&str; 4] = ["sh", "bash", "dash", "zsh"];
+/// A variable is a misspelt setting if it differs from one in at most one of this many letters. Other variables with the
+/// prefix pass, because the node, Kubernetes and the user's scripts set some.
+const LETTERS_PER_TYPO: usize = 4;
+
+/// Replaces this process by the engine, or prints its command. It calls no node, so the engine can start before the cluster.
+pub(crate) fn run_engine(
+    format: OutputFormat,
+    args: RunArgs,
+    connection: &ConnectionArgs,
+) -> anyhow::Result<ExitStatus> {
+    check_variables()?;
+    if connection.cluster_id.is_some() {
+        eprintln!(
+            "hearth: warning: an engine does not check --cluster-id; use TLS to keep it out of other clusters"
+        );
+    }
+    let (engine, program_length) = find_engine(&args.command, args.engine)?;
+    let mut words = args.command;
+    let mut command_line = CommandLine::new(words.split_off(program_length));
+    let cluster = ClusterAccess::new(connection.addresses(), connection.tls_dir.as_deref())?;
+    flags::add_flags(engine, &args.settings, &cluster, &mut command_line)?;
+    words.extend(command_line.words());
+    let variables = plugin_variables(engine);
+
+    if !args.dry_run {
+        let error = Command::new(&words[0]).args(&words[1..]).envs(&variables).exec();
+        let problem = format!("cannot start {}: {error}; activate the environment of the engine", words[0]);
+        return Err(BadRequest(problem).into());
+    }
+    if format == OutputFormat::Json {
+        output::print_json(&json!({ "command": words, "variables": variables }))?;
+        return Ok(ExitStatus::Done);
+    }
+    let mut line = String::new();
+    for (name, value) in variables {
+        line += &format!("{name}={} ", quote_for_shell(&[value]));
+    }
+    output::print_line(line + &quote_for_shell(&words));
+    Ok(ExitStatus::Done)
+}
+
+/// Returns the engine that a command starts, and the number of words before the engine's arguments. Other programs may
+/// precede the engine, as in `numactl --membind 0 vllm serve`.
+fn find_engine(words: &[String], chosen: Option<Engine>) -> Result<(Engine, usize), BadRequest> {
+    for (index, pair) in words.windows(2).enumerate() {
+        let program = Path::new(&pair[0]).file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let argument = pair[1].as_str();
+        if SHELLS.contains(&program) && has_inline_script(&words[index + 1..]) {
+            return Err(BadRequest(format!(
+                "flags cannot be added to the script of `{program} -c`; put `hearth run --` into that script"
+            )));
+        }
+        let engine = match (program, argument) {
+            ("vllm", "serve") => Engine::Vllm,
+            ("-m", module) if module.starts_with("vllm.entrypoints.") => Engine::Vllm,
+            ("-m", "dynamo.vllm") => Engine::Dynamo,
+            ("sglang", "serve") | ("-m", "sglang.launch_server" | "dynamo.sglang") => Engine::Sglang,
+            ("lmcache", "server") => Engine::Lmcache,
+            _ => continue,
+        };
+        return Ok((chosen.unwrap_or(engine), index + 2));
+    }
+
+    match chosen {
+        Some(engine) => Ok((engine, 1)),
+        None => Err(BadRequest(format!(
+            "`{}` starts no engine that Hearth knows; use `vllm serve`, `sglang serve`, `python -m dynamo.vllm`, \
+             `python -m dynamo.sglang` or `lmcache server`. For a script that passes its arguments to one, add --engine",
+            words[..words.len().min(2)].join(" ")
+        ))),
+    }
+}
+
+/// Returns whether the arguments of a shell have the option `-c`, alone or in a group such as `-lc`.
+fn has_inline_script(arguments: &[String]) -> bool {
+    // The option `-o` has a value, as in `-euo pipefail`.
+    let mut is_value = false;
+    for argument in arguments {
+        let is_short_option = argument.starts_with('-') && !argument.starts_with("--");
+        if is_short_option && argument.contains('c') {
+            return true;
+        }
+        if !argument.starts_with('-') && !is_value {
+            return false;
+        }
+        is_value = is_short_option && argument.ends_with('o');
+    }
+    false
+}
+
+/// Fails if a variable of this process is nearly that of a setting, because the engine would start with the default.
+fn check_variables() -> Result<(), BadRequest> {
+    let mut program = Arguments::command();
+    program.build();
+    let arguments = program.find_subcommand("run").expect("this is that command").get_arguments();
+    let mut known_names: Vec<&str> = arguments.filter_map(|argument| argument.get_env()?.to_str()).collect();
+    known_names.push(hearth_fabric::SOCKET_DIR_VARIABLE);
+
+    for (name, _) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        if !name.starts_with("HEARTH_") || known_names.contains(&&*name) {
+            continue;
+        }
+        let distances = known_names.iter().map(|known| (strsim::damerau_levenshtein(&name, known), known));
+        if let Some((distance, known)) = distances.min()
+            && distance <= ((known.len() - "HEARTH_".len()) / LETTERS_PER_TYPO).max(1)
+        {
+            return Err(BadRequest(format!(
+                "the variable {name} is not a setting; rename it to {known}, or unset it"
+            )));
+        }
+        if let Some(known) =
+            known_names.iter().find(|known| name.starts_with(**known) || known.starts_with(&*name))
+        {
+            eprintln!("hearth: warning: the engine ignores the variable {name}; the setting is {known}");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the variables that must change for the engine. If a variable lists its plugins, the list needs that of Hearth,
+/// which reserves GPU memory before the engine sizes its cache.
+fn plugin_variables(engine: Engine) -> BTreeMap<&'static str, String> {
+    let name = match engine {
+        Engine::Vllm | Engine::Dynamo => "VLLM_PLUGINS",
+        Engine::Sglang => "SGLANG_PLUGINS",
+        Engine::Lmcache => return BTreeMap::new(),
+    };
+    let Ok(list) = std::env::var(name) else { return BTreeMap::new() };
+    let mut plugins: Vec<&str> = list.split(',').filter(|plugin| !plugin.is_empty()).collect();
+    // With an empty list, SGLang loads all plugins, and vLLM none.
+    if plugins.contains(&"hearth") || (plugins.is_empty() && engine == Engine::Sglang) {
+        return BTreeMap::new();
+    }
+    plugins.push("hearth");
+    BTreeMap::from([(name, plugins.join(","))])
+}
