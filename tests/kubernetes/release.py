@@ -60,10 +60,21 @@ def example(guide: str, beginning: str) -> str:
     return re.search(rf"```\w+\n({beginning}.*?)```", (ROOT / "docs/operations" / guide).read_text(), re.S)[1]
 
 
+def example_pod(name: str) -> dict:
+    """Returns a pod of the chart's example for vLLM, without the parts that only vLLM itself needs."""
+    deployment, _service = yaml.safe_load_all((ROOT / "deploy/chart/examples/vllm.yaml").read_text())
+    spec = deployment["spec"]["template"]["spec"]
+    [container] = spec["containers"]
+    for key in ("command", "readinessProbe", "resources"):
+        del container[key]
+    container["volumeMounts"] = [mount for mount in container["volumeMounts"] if mount["name"] != "cache"]
+    spec["volumes"] = [volume for volume in spec["volumes"] if volume["name"] != "cache"]
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec}
+
+
 def client_pod(name: str) -> dict:
     """Returns the engine's pod of the guide, for another user than that of the nodes, and without privileges."""
-    pod = yaml.safe_load(example("kubernetes.md", "apiVersion: v1\nkind: Pod"))
-    pod["metadata"] = {"name": name, "labels": {"app": name}}
+    pod = example_pod(name)
     pod["spec"]["terminationGracePeriodSeconds"] = 1
     context = {"runAsNonRoot": True, "runAsUser": 1000, "runAsGroup": 1000, "seccompProfile": {"type": "RuntimeDefault"}}
     context |= {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}

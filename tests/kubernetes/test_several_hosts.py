@@ -13,10 +13,9 @@ from pathlib import Path
 from xmlrpc.client import ServerProxy
 
 import pytest
-import yaml
 from cluster.certificates import Certificates
 from cluster.hosts import Host, freeze
-from release import TOOLS_IMAGE, VOTERS, Release, example, wait
+from release import TOOLS_IMAGE, VOTERS, Release, example_pod, wait
 
 # A tenant with two replicas of each block. The default namespace has one.
 TENANT = "twice"
@@ -37,8 +36,7 @@ TLS_VALUES = {"tls": {"engineNamespaces": ["default", TENANT]}}
 
 def engine_pod() -> dict:
     """Returns the engine's pod of the guide, which runs engine.py with the Python of this machine."""
-    pod = yaml.safe_load(example("kubernetes.md", "apiVersion: v1\nkind: Pod"))
-    pod["metadata"] = {"name": "engine", "labels": {"app": "engine"}}
+    pod = example_pod("engine")
     pod["spec"] |= ON_FIRST_HOST
     [container] = pod["spec"]["containers"]
     container["image"] = TOOLS_IMAGE

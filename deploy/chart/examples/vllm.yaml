@@ -1,0 +1,53 @@
+# vLLM engines that share their prompts through Hearth. docs/operations/kubernetes.md explains how to use this file.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: vllm, namespace: hearth}
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: vllm}
+  template:
+    metadata:
+      labels: {app: vllm}
+    spec:
+      # Kubernetes would set VLLM_PORT for a Service named vllm, which vLLM reads as a setting.
+      enableServiceLinks: false
+      securityContext:
+        # The group that may open the node's socket. Root may without it.
+        supplementalGroups: [65532]
+      containers:
+        - name: vllm
+          image: registry.example.com/vllm-with-hearth
+          command: [hearth, run, --, vllm, serve, Qwen/Qwen3-8B]
+          # The addresses of the cluster, and the folders of the socket and the certificate. Add further settings as `env`.
+          envFrom:
+            - configMapRef: {name: hearth-engine}
+          ports:
+            - {name: http, containerPort: 8000}
+          readinessProbe:
+            httpGet: {path: /health, port: http}
+          resources:
+            limits: {nvidia.com/gpu: 1}
+          volumeMounts:
+            - {name: socket, mountPath: /run/hearth}
+            - {name: tls, mountPath: /etc/hearth/tls, readOnly: true}
+            - {name: cache, mountPath: /root/.cache}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        # The path is /run/hearth-NAMESPACE, with the namespace of the chart.
+        - {name: socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}
+        - {name: tls, secret: {secretName: hearth-engine-default}}
+        # Keeps the model's files and Hearth's digests of them, so that a new pod neither downloads nor hashes them again.
+        - {name: cache, hostPath: {path: /mnt/nvme/vllm-cache, type: DirectoryOrCreate}}
+        # The processes of vLLM need more shared memory than the 64 MiB of a container.
+        - {name: shm, emptyDir: {medium: Memory}}
+---
+# A headless Service, through which the gateway finds each engine.
+apiVersion: v1
+kind: Service
+metadata: {name: vllm, namespace: hearth}
+spec:
+  clusterIP: None
+  selector: {app: vllm}
+  ports:
+    - {name: http, port: 8000}
