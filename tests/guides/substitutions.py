@@ -2,8 +2,8 @@
 
 from pages import ROOT, Guide, Substitution
 
-# These tests use the programs and the package of the current build. test_with_wheel.py installs the wheel.
-NO_WHEEL = Substitution("pip install hearth_kv-*.whl", "python -c 'import hearth'")
+# These tests use the programs and the package of the current build. test_from_clone.py installs Hearth.
+NO_INSTALLATION = Substitution("pip install .", "python -c 'import hearth'")
 NO_DOWNLOAD = Substitution("pip install matplotlib", "python -c 'import matplotlib'")
 
 # The fixture `model` writes this folder. Each byte of a text is one token.
@@ -26,9 +26,10 @@ SGLANG_ON_CPU = Substitution(
 LMCACHE_ON_CPU = Substitution("--l1-size-gb 16", "--l1-size-gb 1 --supported-transfer-mode auto --disable-metrics")
 
 # On a busy machine, a load would miss the default deadlines, and the engine would compute the prompt.
-RAISE_HEARTH_DEADLINES = 's/"addr":/"lookup_timeout_ms":20000,"load_timeout_ms":20000,"addr":/'
-RAISE_SGLANG_DEADLINE = 's/"prefetch_timeout_base":0.1/"prefetch_timeout_base":20/'
-LONG_DEADLINES = Substitution(") && eval", f" | sed -e '{RAISE_HEARTH_DEADLINES}' -e '{RAISE_SGLANG_DEADLINE}') && eval")
+DEADLINE_FLAGS = "--lookup-timeout-ms 20000 --load-timeout-ms 20000"
+LONG_DEADLINES = Substitution("hearth run", f"hearth run {DEADLINE_FLAGS}")
+LONG_SGLANG_DEADLINES = Substitution("hearth run", f"hearth run --engine sglang {DEADLINE_FLAGS} --prefetch-timeout-base 20")
+LONG_LMCACHE_DEADLINES = Substitution("hearth run --revision", f"hearth run {DEADLINE_FLAGS} --revision")
 
 OWN_DISCOVERY_FOLDER = Substitution("/tmp/dynamo", "$PWD/dynamo-discovery")
 
@@ -44,12 +45,12 @@ VARIABLES = {
     "VLLM_NO_USAGE_STATS": "1",
 }
 
-QUICKSTART = Guide("docs/quickstart.md", (NO_WHEEL, TINY_QUICKSTART_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=5)
+QUICKSTART = Guide("docs/quickstart.md", (NO_INSTALLATION, TINY_QUICKSTART_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=5)
 README = Guide("README.md", section_count=3)
 PYTHON = Guide("python/README.md")
 VLLM = Guide("docs/integrations/vllm.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
-SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_DEADLINES))
-LMCACHE = Guide("docs/integrations/lmcache.md", (TINY_MODEL, VLLM_ON_CPU, LMCACHE_ON_CPU, LONG_DEADLINES))
+SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_SGLANG_DEADLINES))
+LMCACHE = Guide("docs/integrations/lmcache.md", (TINY_MODEL, VLLM_ON_CPU, LMCACHE_ON_CPU, LONG_LMCACHE_DEADLINES))
 DYNAMO = Guide("docs/integrations/dynamo.md", (TINY_MODEL, DYNAMO_ON_CPU, OWN_DISCOVERY_FOLDER, LONG_DEADLINES))
 AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, CPU_BLOCK_SIZE, LONG_DEADLINES))

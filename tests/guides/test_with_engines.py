@@ -28,7 +28,7 @@ VERIFY_OUTPUT = ("loaded 2048 tokens", "the answers are equal")
 @pytest.mark.environment("vllm")
 @pytest.mark.usefixtures("node", "model")
 def test_quickstart_an_engine_loads_a_prompt_after_a_reset_and_after_a_restart(terminals: Terminals):
-    # These are the commands for a GPU. test_with_wheel.py runs those for a CPU.
+    # These are the commands for a GPU. test_from_clone.py runs those for a CPU.
     *_, start_engine, _install_for_cpu, _start_on_cpu, verify, store, resume = QUICKSTART.read_blocks()
     engine = terminals.start(start_engine)
     terminals.wait_for_url("http://localhost:8000/health")

@@ -37,15 +37,14 @@ def test_the_python_example_reads_the_blocks_that_it_has_stored(terminals: Termi
 
 
 def test_the_readme_starts_with_commands_of_the_quickstart():
-    start, _targets_of_make, _program = README.read_blocks()
+    _targets_of_make, start, _program = README.read_blocks()
     quickstart_lines = (ROOT / QUICKSTART.path).read_text().splitlines()
     for line in start.splitlines():
-        # The reader of the README is in a clone, and that of the quickstart in the wheel's folder.
-        command = line.partition("#")[0].strip().replace("dist/", "")
+        command = line.partition("#")[0].strip()
         assert command in quickstart_lines
 
 
 @pytest.mark.usefixtures("node")
 def test_the_program_in_the_readme_runs(terminals: Terminals):
-    _start, _targets_of_make, program = README.read_blocks()
+    _targets_of_make, _start, program = README.read_blocks()
     terminals.run(f"python -c {shlex.quote(program)}")
