@@ -171,7 +171,7 @@ test-guides-without-engine: python-package python-environment
 test-guides: sglang-environment lmcache-environment dynamo-environment peers-environment
 	@scripts/setup.sh guides
 	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
-	$(GUIDE_TESTS) test_with_engines.py test_without_engine.py $(PYTEST_FLAGS)
+	$(GUIDE_TESTS) test_with_engines.py test_three_hosts.py test_without_engine.py $(PYTEST_FLAGS)
 
 # Follows the quickstart in a new clone, and compiles and downloads what the page names (9 GB). The engine needs its cache
 # of bytecode to start as fast as a user's.

@@ -33,6 +33,15 @@ LONG_LMCACHE_DEADLINES = Substitution("hearth run --revision", f"hearth run {DEA
 
 OWN_DISCOVERY_FOLDER = Substitution("/tmp/dynamo", "$PWD/dynamo-discovery")
 
+# Each host of the deployment guide is a network namespace with a folder. tests/deploy tests the Debian package and its unit.
+WITHOUT_SYSTEMD = (
+    Substitution("sudo chown -R hearth: /etc/hearth/tls\n", ""),
+    Substitution("sudo hearth doctor", "hearth doctor"),
+    Substitution("sudo systemctl enable --now hearthd", "hearthd --config /etc/hearth/hearthd.toml"),
+    Substitution(" /etc/hearth/", " etc/hearth/"),
+    Substitution("=/run/hearth", "=$PWD/run/hearth"),
+)
+
 # The variables of the substituted commands, which keep the engines small and offline.
 VARIABLES = {
     "GLOO_SOCKET_IFNAME": "lo",
@@ -55,4 +64,5 @@ DYNAMO = Guide("docs/integrations/dynamo.md", (TINY_MODEL, DYNAMO_ON_CPU, OWN_DI
 AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, CPU_BLOCK_SIZE, LONG_DEADLINES))
 MEASURE = Guide("docs/integrations/measure.md", (NO_DOWNLOAD,))
-GUIDES = (README, QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)
+DEPLOY = Guide("docs/operations/deploy.md", (*WITHOUT_SYSTEMD, TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=2)
+GUIDES = (README, DEPLOY, QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)
