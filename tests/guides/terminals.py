@@ -14,8 +14,8 @@ from typing import Any
 
 START_SECONDS_MAX = 600
 STOP_SECONDS_MAX = 120
-RUN_SECONDS_MAX = 1_800
-"""Limit of a command that ends by itself. The longest one is the demonstration, which takes five minutes on two idle cores."""
+RUN_SECONDS_MAX = 3_600
+"""Limit of a command that ends by itself. The longest one is `pip install .`, which compiles Hearth."""
 POLL_SECONDS = 0.5
 LOG_TAIL_CHARACTERS = 4_000
 

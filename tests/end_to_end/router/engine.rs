@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use hearth_harness::TIMEOUT;
 use parking_lot::Mutex;
 use rmp::encode::{
     write_array_len, write_bool, write_f64, write_map_len, write_nil, write_sint, write_str, write_uint,
@@ -138,7 +139,8 @@ impl Engine {
         let mut message = ZmqMessage::from(Bytes::from_static(b"kv-events"));
         message.push_back(Bytes::copy_from_slice(&(seq as u64).to_be_bytes()));
         message.push_back(payload);
-        self.live.send(message).await.expect("a publisher never blocks");
+        let sent = tokio::time::timeout(TIMEOUT, self.live.send(message)).await;
+        sent.expect("the subscribers read").expect("the socket is open");
     }
 
     /// Adds a batch that is not published, only replayed on request.
