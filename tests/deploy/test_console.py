@@ -224,7 +224,8 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
         assert node.metric("hearth_router_prompt_tokens_total", f'source="{source}"') == tokens
         expect(page.locator(f"#tokens-{source} .figure")).to_have_text(f"{tokens:,} tokens")
     expect(page.locator("#time-saved")).to_contain_text(re.compile(r"3 s estimated.*87\.5%"))
-    expect(cells(page, "causes", "Stored but unusable")).to_have_text([re.compile("checkpoint"), "200", re.compile("^20")])
+    expect(cells(page, "causes", "Stored but unusable")).to_have_text(["200", re.compile("^20")])
+    expect(page.locator("#causes th", has_text="Stored but unusable")).to_contain_text("checkpoint")
     # An engine counts as running only shortly after a report.
     expect(cells(page, "models", "llama")).to_have_text([re.compile("[01]"), "4,000", "2,500", "87.5%"])
     for reason, title in [("evicted", "Evicted"), ("never_stored", "Never stored")]:

@@ -530,8 +530,7 @@ function causes(models) {
   const { computed } = promptTokens(models);
   const rows = CAUSES.map((cause) => ({ ...cause, tokens: sum(models, ({ tokens }) => tokens?.[cause.field] ?? 0) }));
   const columns = [
-    { title: "Cause", cell: ({ title }) => title },
-    { title: "Meaning", classes: ".optional", cell: ({ meaning }) => meaning },
+    { title: "Cause", cell: ({ title, meaning }) => [title, element("small.optional", {}, meaning)] },
     { title: "Tokens", classes: ".number", cell: ({ tokens }) => count(tokens) },
     { title: "Share", classes: ".number", cell: ({ tokens }) => gauge(tokens / computed, percent(tokens / computed)) },
   ];
