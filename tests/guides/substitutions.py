@@ -15,7 +15,6 @@ TINY_QUICKSTART_MODEL = Substitution("Qwen/Qwen2.5-1.5B-Instruct", MODEL_FOLDER)
 VLLM_CPU_FLAGS = "--dtype float32 --enforce-eager --block-size 32 --max-model-len 4096 --max-num-seqs 4"
 VLLM_ON_CPU = Substitution("vllm serve", f"python -m vllm.entrypoints.cli.main serve {VLLM_CPU_FLAGS}")
 DYNAMO_ON_CPU = Substitution("-m dynamo.vllm", f"-m dynamo.vllm {VLLM_CPU_FLAGS}")
-CPU_BLOCK_SIZE = Substitution('"block_size": 16', '"block_size": 32')
 SGLANG_ON_CPU = Substitution(
     f"sglang serve {MODEL_FOLDER}",
     f"python {ROOT}/tests/engines/sglang-server/cpu_shim.py serve {MODEL_FOLDER} --device cpu --dtype float32 "
@@ -62,7 +61,7 @@ SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_S
 LMCACHE = Guide("docs/integrations/lmcache.md", (TINY_MODEL, VLLM_ON_CPU, LMCACHE_ON_CPU, LONG_LMCACHE_DEADLINES))
 DYNAMO = Guide("docs/integrations/dynamo.md", (TINY_MODEL, DYNAMO_ON_CPU, OWN_DISCOVERY_FOLDER, LONG_DEADLINES))
 AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
-ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, CPU_BLOCK_SIZE, LONG_DEADLINES))
+ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 MEASURE = Guide("docs/integrations/measure.md", (NO_DOWNLOAD,))
 DEPLOY = Guide("docs/operations/deploy.md", (*WITHOUT_SYSTEMD, TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=2)
 GUIDES = (README, DEPLOY, QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)

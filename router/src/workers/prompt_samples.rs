@@ -29,7 +29,7 @@ impl PromptSamples {
     }
 
     /// Returns a number of tokens with which both this prompt and a later one probably begin. It is too low by at most
-    /// [`SAMPLE_TOKENS`], or by the length of the part that has changed.
+    /// `SAMPLE_TOKENS`, or by the length of the part that has changed.
     pub fn repeated_tokens(&self, later_tokens: &[u32], later_prompt_tokens: u32) -> u32 {
         let samples: Vec<(u32, &u32)> = sample_ends(self.prompt_tokens).zip(&self.hashes).collect();
         let from_start = samples.into_iter().rev();
