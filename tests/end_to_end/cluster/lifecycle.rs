@@ -62,6 +62,8 @@ async fn a_restored_folder_is_not_trusted() {
         TestCluster::start_together(ClusterOptions::default()).await.expect("three nodes form a cluster");
     let address = cluster.nodes[0].control_address();
     let (folder, copy) = (cluster.nodes[2].data_dir(), cluster.folder().join("copy"));
+    let (old_blocks, new_blocks) = (chain(1, 8), chain(2, 8));
+    cluster.put_on(2, &old_blocks, BLOCK, AckLevel::Durable).await.expect("stored");
     cluster.nodes[2].stop(TIMEOUT).await.expect("a clean stop");
     copy_folder(&folder, &copy);
     cluster.launch_all().await.expect("the node returns");
@@ -82,7 +84,20 @@ async fn a_restored_folder_is_not_trusted() {
     cluster.nodes[2].kill().expect("the node runs");
     std::fs::remove_dir_all(&folder).expect("the folder can be replaced");
     copy_folder(&copy, &folder);
-    cluster.launch_all().await.expect("the node joins as a new one");
+
+    // Until the node reaches the others, it acknowledges blocks under its former id.
+    for other in &cluster.nodes[..2] {
+        other.pause().expect("the node runs");
+    }
+    cluster.nodes[2].launch().expect("the node starts");
+    for blocks in [&old_blocks, &new_blocks] {
+        let is_stored = async || cluster.put_on(2, blocks, BLOCK, AckLevel::Durable).await.is_ok();
+        wait_until("the node acknowledges blocks", is_stored).await;
+    }
+    for other in &cluster.nodes[..2] {
+        other.resume().expect("the node is paused");
+    }
+    cluster.nodes[2].wait_ready(TIMEOUT).await.expect("the node joins as a new one");
     wait_until("the old record is replaced", async || {
         let known = nodes(&cluster, 2).await.nodes;
         let up = Vec::from_iter(known.iter().filter(|node| node.state() == NodeState::Up));
@@ -93,6 +108,13 @@ async fn a_restored_folder_is_not_trusted() {
     assert!(["a", "b", "c"].iter().all(|name| known.contains(name)), "{known}");
     let log = cluster.nodes[2].read_log();
     assert!(log.contains("older than its last registration"), "{log}");
+
+    let client = cluster.client(0).await.expect("the node answers");
+    for blocks in [&old_blocks, &new_blocks] {
+        let is_readable =
+            async || get_all(&client, blocks, BLOCK, TIMEOUT).await.is_ok_and(|got| got.misses.is_empty());
+        wait_until("the new node has the acknowledged blocks", is_readable).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,6 +20,7 @@ use super::findings::{Findings, get_and_record};
 use crate::driver::channels::WorkloadClient;
 use crate::driver::checker::{ActiveFault, COSTLY_POLL_INTERVAL, CheckReport, Checker};
 use crate::driver::cluster::{BLOCK_BYTES, FaultCluster};
+use crate::driver::fault::Fault;
 use crate::driver::tasks::WorkloadTasks;
 
 const TASKS: usize = 4;
@@ -40,6 +41,8 @@ pub(super) struct DurabilityChecker {
     load: Arc<BlockLoad>,
     tasks: WorkloadTasks,
     has_halted_node: bool,
+    /// The position and the former id of a node that gets an old copy of its folder, until the recovery.
+    restored_node: Option<(usize, NodeId)>,
 }
 
 /// The state that the tasks share. No node may have to evict its blocks.
@@ -103,7 +106,7 @@ impl DurabilityChecker {
             let task_rng = ChaCha8Rng::from_rng(&mut rng);
             tasks.spawn(Arc::clone(&load).run(client, task_rng, tasks.stop_token()));
         }
-        Self { load, tasks, has_halted_node: false }
+        Self { load, tasks, has_halted_node: false, restored_node: None }
     }
 
     /// Reads every block that was acknowledged as durable, and records a violation for each one that is lost. Returns the
@@ -184,6 +187,19 @@ impl Checker for DurabilityChecker {
         }
         if let Some(emptied) = fault.emptied_node {
             self.load.forget_acks_of(emptied);
+            if fault.fault == Fault::FolderRestored {
+                self.restored_node = Some((fault.halted_nodes[0], emptied));
+            }
+        }
+        Ok(())
+    }
+
+    async fn after_recovery(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
+        // A restored node acknowledges blocks under its former id until it learns that its folder is old. It keeps them under
+        // its new id, which is the one that a later fault of its disk names.
+        if let Some((position, former_id)) = self.restored_node.take() {
+            let id = NodeId(cluster.processes.node_id(position).await?);
+            self.load.transfer_acks(former_id, id);
         }
         Ok(())
     }
@@ -236,6 +252,15 @@ impl BlockLoad {
         for ack in self.acks.lock().values_mut().flatten() {
             if ack.is_some_and(|ack| ack.node == node) {
                 *ack = None;
+            }
+        }
+    }
+
+    /// Attributes the acknowledgements of `former_id` to `id`.
+    fn transfer_acks(&self, former_id: NodeId, id: NodeId) {
+        for ack in self.acks.lock().values_mut().flatten().flatten() {
+            if ack.node == former_id {
+                ack.node = id;
             }
         }
     }
