@@ -10,8 +10,6 @@ from typing import Any
 
 from ...engine.interface import Guard
 
-RESOLVE_METHOD = "_resolve_mm_embedding_inputs"
-
 
 def hide_hearth_from_embedding_inputs() -> None:
     """Wraps the method in which vLLM decides whether it accepts embeddings, once in a process."""
@@ -20,7 +18,7 @@ def hide_hearth_from_embedding_inputs() -> None:
         from vllm.config import VllmConfig
 
         # A release without this method does not turn the flag on there.
-        resolve = getattr(VllmConfig, RESOLVE_METHOD, None)
+        resolve = getattr(VllmConfig, "_resolve_mm_embedding_inputs", None)
         if resolve is None or resolve.__module__ == __name__:
             return
 
@@ -34,7 +32,7 @@ def hide_hearth_from_embedding_inputs() -> None:
             finally:
                 config.kv_transfer_config = transfer
 
-        setattr(VllmConfig, RESOLVE_METHOD, resolve_without_hearth)
+        VllmConfig._resolve_mm_embedding_inputs = resolve_without_hearth
 
 
 def is_only_consumer(transfer: Any) -> bool:
