@@ -489,6 +489,7 @@ def observable_scheduler() -> Any:
 
 def load_of(scheduler: Any, block_tokens: int) -> EngineLoad | None:
     """Returns the requests in a scheduler; `None` if it is not constructed yet or has ended. Any thread may call this."""
+    # If a release lacks this name, the router treats the load as unknown, and no answer changes.
     if not hasattr(scheduler, "requests"):
         return None
     # The interpreter copies a dictionary in one step, so the scheduler's thread cannot change it meanwhile.
@@ -513,7 +514,7 @@ def event_ports(scheduler: Any, config: VllmConfig) -> EventPorts | None:
     events = config.kv_events_config
     if events is None or not events.enable_kv_cache_events or events.publisher != "zmq" or not is_wildcard(events.endpoint):
         return None
-    # The scheduler creates its publisher after its connector.
+    # The scheduler creates its publisher after its connector. If a release lacks this name, only the router loses the events.
     if not hasattr(scheduler, "kv_event_publisher"):
         return None
     # These addresses include the offset of the rank, and the port that the system has chosen for port 0.
