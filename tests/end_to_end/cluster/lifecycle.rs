@@ -62,7 +62,8 @@ async fn a_restored_folder_is_not_trusted() {
         TestCluster::start_together(ClusterOptions::default()).await.expect("three nodes form a cluster");
     let address = cluster.nodes[0].control_address();
     let (folder, copy) = (cluster.nodes[2].data_dir(), cluster.folder().join("copy"));
-    let (old_blocks, new_blocks) = (chain(1, 8), chain(2, 8));
+    let old_blocks = chain(1, 8);
+    let new_blocks = chain(2, 8);
     cluster.put_on(2, &old_blocks, BLOCK, AckLevel::Durable).await.expect("stored");
     cluster.nodes[2].stop(TIMEOUT).await.expect("a clean stop");
     copy_folder(&folder, &copy);

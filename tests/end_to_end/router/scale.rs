@@ -133,7 +133,8 @@ async fn measure(cluster: &TestCluster, work: impl Future<Output = ()>) -> (f64,
         let ticks = status.split(' ').skip(13).take(2).map(|field| field.parse::<f64>().expect("a number"));
         ticks.sum::<f64>() / TICKS_PER_S
     };
-    let (earlier_s, began) = (read_cpu_s(), Instant::now());
+    let earlier_s = read_cpu_s();
+    let began = Instant::now();
     work.await;
     (read_cpu_s() - earlier_s, began.elapsed().as_secs_f64())
 }

@@ -62,7 +62,8 @@ struct AgedCluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn placement_recovers_and_computes_no_more_than_sticky_sessions() {
-    let (mut computed_tokens, mut sticky_tokens) = (0, 0);
+    let mut computed_tokens = 0;
+    let mut sticky_tokens = 0;
     for seed in hearth_seeds::seeds(1, 10) {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let mut aged = AgedCluster::start(folder.path(), seed).await;

@@ -638,7 +638,8 @@ mod tests {
     fn a_repeated_report_causes_no_work_for_other_engines() {
         let mut table = EngineTable::default();
         table.record(DEFAULT, &named("a"), None, "h", 0).unwrap();
-        let (revision, engines) = (table.revision(), table.engines_serving("m"));
+        let revision = table.revision();
+        let engines = table.engines_serving("m");
         table.record(DEFAULT, &named("a"), None, "another address", 1_000).unwrap();
         table.expire(1_000);
         assert!(table.revision() == revision && Arc::ptr_eq(&engines, &table.engines_serving("m")));
