@@ -1,5 +1,7 @@
 //! Tests of the hints that the router carries out, for a layout whose segments have several parts.
 
+use std::time::{Duration, Instant};
+
 use hearth_client::{Chain, Client};
 use hearth_harness::blocks::{chain, put_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
@@ -10,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::post;
 use super::stored::{engine_layout, report_of};
-use crate::support::{hearth_ok, wait_until};
+use crate::support::{hearth_ok, wait_until, wait_visible};
 
 const MIB: usize = 1 << 20;
 const SEGMENT_TOKENS: u32 = 64;
@@ -132,7 +134,18 @@ async fn a_retention_reaches_all_parts_of_its_prefix_although_they_are_stored_la
     let a_year_ms = 366 * 86_400_000_u64;
     let prefix = json!({ "tokens": 3 * SEGMENT_TOKENS + 1, "priority": 80, "duration_ms": a_year_ms });
     assert_eq!(site.hint(&marked, json!({ "retain": [prefix] })).await["stored_tokens"], 0);
+    let hinted_at = Instant::now();
+    // The router doubles its pauses, so it looks for the blocks again before the age of the hint has doubled.
+    let next_round = || tokio::time::sleep(hinted_at.elapsed() + Duration::from_millis(200));
+
+    // The first rank of an engine may save its parts before the others do.
+    let first_parts = parts_of(&marked).keys().iter().step_by(PARTS).copied().collect();
+    let first_parts = Chain::from_keys(first_parts).expect("the prompt is short");
+    put_all(&site.clients[1], &first_parts, MIB, AckLevel::Host).await.expect("stored");
+    wait_visible(&site.clients[0], &first_parts).await;
+    next_round().await;
     site.store(&marked).await;
+    next_round().await;
     site.store(&control).await;
 
     let mut seed = 0;

@@ -271,12 +271,20 @@ async fn change_ranks(changes: Vec<RankChange>, cluster: &Cluster, target: &dyn 
 }
 
 impl RankChange {
-    /// Returns the keys of the stored blocks, from the end of the prompt to its start.
+    /// Returns the keys of the blocks whose parts are all stored, from the end of the prompt to its start.
+    ///
+    /// The ranks of an engine save at different times. A part that arrived after the change would keep its old rank, and
+    /// its eviction would remove the whole block.
     fn stored_keys(&self, cluster: &Cluster) -> Vec<BlockKey> {
-        let replicas = cluster.lookup(NamespaceId::DEFAULT, &self.blocks.first_parts()).replicas;
-        let blocks = self.blocks.keys.iter().zip(replicas.iter());
+        let are_stored = |parts: &[BlockKey]| -> Vec<bool> {
+            let replicas = cluster.lookup(NamespaceId::DEFAULT, parts).replicas;
+            replicas.iter().map(|replicas| !replicas.is_empty()).collect()
+        };
+        // Most checkpoints are never stored, which their first part shows already.
+        let begun = self.blocks.keys.iter().zip(are_stored(&self.blocks.first_parts()));
         let mut keys: Vec<BlockKey> =
-            blocks.filter(|(_, replicas)| !replicas.is_empty()).map(|(key, _)| *key).collect();
+            begun.filter(|(_, is_stored)| *is_stored).map(|(key, _)| *key).collect();
+        keys.retain(|key| !are_stored(&self.blocks.parts_of(&[*key])).contains(&false));
         keys.reverse();
         keys
     }
