@@ -103,19 +103,18 @@ class Hint:
     """Name of the request that this one continues. Only its blocks that this one lacks are demoted."""
 
     def blocks(self, block_tokens: int, origin: int = 0) -> slice:
-        """Returns the positions of the prompt's blocks to which the hint applies: those that begin in its range of tokens.
+        """Returns the positions of the prompt's blocks to which the hint applies, counted from the block `origin`.
 
-        If the range begins within a block, `retain` and `demote` leave that block out, because it also has the end of an earlier
-        range, such as a system prompt. The other actions include it. The positions count from the block `origin`.
+        `retain` applies to the blocks that end in its range, as in the router: the key of a block depends on all of its tokens,
+        so one that ends later is of no use to another prompt with the retained prefix. `demote` applies to the blocks that begin
+        in its range, and the other actions to all that have one of its tokens.
         """
-        if self.action in ("retain", "demote"):
-            first = _divide_up(self.token_start, block_tokens)
-        else:
-            first = self.token_start // block_tokens
+        first = _divide_up(self.token_start, block_tokens) if self.action == "demote" else self.token_start // block_tokens
         first = max(0, first - origin)
         if self.token_end is None:
             return slice(first, None)
-        return slice(first, max(0, _divide_up(self.token_end, block_tokens) - origin))
+        end = self.token_end // block_tokens if self.action == "retain" else _divide_up(self.token_end, block_tokens)
+        return slice(first, max(0, end - origin))
 
 
 @dataclass(frozen=True)

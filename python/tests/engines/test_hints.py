@@ -19,8 +19,8 @@ def envelope(action: str, version: str = "1.0", **payload: Any) -> Any:
     return SimpleNamespace(actions=[SimpleNamespace(action_type=action, action_version=version, payload=payload)])
 
 
-def test_retention_applies_to_ranges_of_tokens():
-    ranges = [{"token_end": 32, "priority": 90}, {"token_start": 33, "token_end": 64, "priority": 10, "duration_ms": 5}]
+def test_a_retention_applies_to_the_blocks_that_end_in_its_range():
+    ranges = [{"token_end": 47, "priority": 90}, {"token_start": 63, "token_end": 79, "priority": 10, "duration_ms": 5}]
     retain = Hints(envelope("kv.retain", ranges=ranges))
     assert list(retain.retentions(0, 6, BLOCK_TOKENS)) == [
         (0, 2, Retention(90)),
