@@ -5,9 +5,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hearth_client::{
-    BlockBuf, Client, ClientConfig, GetOptions, GetResult, PutBlock, PutOptions, new_trace, with_trace,
+    BlockBuf, Chain, Client, ClientConfig, GetOptions, GetResult, PutBlock, PutOptions, PutResult, new_trace,
+    with_trace,
 };
-use hearth_harness::blocks::{chain, get_all, put_all};
+use hearth_harness::blocks::{blocks, chain, get_all, put_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Tier, v1};
 
@@ -151,23 +152,43 @@ async fn even_writers_write_each_block_about_once() {
     assert!(moved_bytes <= put_bytes / 20, "{moved_bytes} of {put_bytes} bytes have moved");
 }
 
+/// Puts eight prompts at once through the first node, on which each of them fits alone. Returns the prompts, and the
+/// number of blocks that went to that node.
+async fn put_simultaneously(cluster: &TestCluster) -> (Vec<Chain>, usize) {
+    let prompts: Vec<Chain> = (0..8).map(|seed| chain(seed, 24)).collect();
+    let mut engines = Vec::new();
+    for prompt in &prompts {
+        let client = cluster.client(0).await.expect("the node answers");
+        client.lookup(prompt, None).await;
+        // One task drives all puts. If it filled blocks between them, their lookups would pass their deadlines.
+        engines.push((client, prompt, blocks(prompt, MIB)));
+    }
+    let own_node = cluster.node_id(0).await.expect("the node has an id");
+    let puts =
+        engines.iter().map(|(client, prompt, blocks)| client.put(prompt, blocks, PutOptions::default()));
+    let results = futures::future::try_join_all(puts).await.expect("valid").concat();
+    let is_own = |result: &&PutResult| matches!(result, PutResult::Stored { node, .. } if node.0 == own_node);
+    let own_blocks = results.iter().filter(is_own).count();
+    (prompts, own_blocks)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn simultaneous_puts_evict_nothing_while_the_pool_has_space() {
-    const PROMPT_BLOCKS: usize = 24;
-    let cluster = start(&[(128, 0); 4]).await;
-    // Each prompt fits on the own node, but the eight together do not.
-    let mut engines = Vec::new();
-    for seed in 0..8 {
-        let client = cluster.client(0).await.expect("the node answers");
-        let prompt = chain(seed, PROMPT_BLOCKS);
-        client.lookup(&prompt, None).await;
-        engines.push((client, prompt));
+    const NODE_BLOCKS: usize = 127;
+    // A put waits only a second for its node to name others, so a node that stalls gets all blocks. A node that reserved
+    // no space would get them in every attempt.
+    for _attempt in 0..3 {
+        let cluster = start(&[(128, 0); 4]).await;
+        let (prompts, own_blocks) = put_simultaneously(&cluster).await;
+        if own_blocks <= NODE_BLOCKS {
+            let client = cluster.client(0).await.expect("the node answers");
+            for prompt in &prompts {
+                wait_visible(&client, prompt).await;
+            }
+            return;
+        }
     }
-    let puts = engines.iter().map(|(client, prompt)| put_all(client, prompt, MIB, AckLevel::Host));
-    futures::future::try_join_all(puts).await.expect("stored");
-    for (client, prompt) in &engines {
-        wait_visible(client, prompt).await;
-    }
+    panic!("the own node received more than its {NODE_BLOCKS} blocks in each attempt");
 }
 
 #[tokio::test(flavor = "multi_thread")]
