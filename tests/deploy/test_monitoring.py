@@ -315,8 +315,8 @@ def test_blocks_are_counted_and_only_readers_see_names(deployment: Deployment) -
         ("hearth_put_seconds_count", 'tier="host", transport="tcp"', 3),
         ("hearth_get_seconds_count", 'tier="host", transport="tcp"', 2),
         ("hearth_transferred_bytes_total", 'operation="get", transport="tcp"', 2 * len(BLOCK)),
-        # The get has looked up its blocks too.
-        ("hearth_lookup_blocks_total", 'result="hit", namespace="default"', 3 + 2),
+        # The lookups within the put and the get do not count.
+        ("hearth_lookup_blocks_total", 'result="hit", namespace="default"', 3),
         ("hearth_lookup_blocks_total", 'result="miss", namespace="default"', 2),
         ("hearth_lookup_misses_total", 'reason="never_stored", namespace="default"', 1),
     ]:

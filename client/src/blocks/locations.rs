@@ -22,7 +22,7 @@ pub struct BlockLocations {
 impl BlockLocations {
     pub(crate) async fn find(locator: &BlockLocator, keys: &[BlockKey], deadline: Instant) -> Self {
         let look_up = async |keys| {
-            let lookup = locator.lookup_runs(&[LookupRun::of_get(keys)], deadline).await;
+            let lookup = locator.lookup_runs(&[LookupRun::of_transfer(keys)], deadline).await;
             lookup.expect("a chunk is neither empty nor too long")
         };
         let lookups = join_all(keys.chunks(LOOKUP_BLOCKS_MAX).map(look_up)).await;

@@ -10,7 +10,6 @@ use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{BlockKey, GroupId, Incarnation, LogIndex, NodeId, Tier, TraceParent, v1};
 use parking_lot::Mutex;
-use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -20,9 +19,6 @@ use crate::health::FailureCause;
 use crate::nodes::{ControlPeer, RecentMisses, Topology};
 use crate::rpc::{CallFailure, Discovery, PeerCaller, RetryPolicy, record_read_failure};
 use crate::trace::{self, current_trace, with_trace};
-
-/// Request header of a lookup that precedes a put. Nodes leave such a lookup out of their hit rate.
-const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
 
 /// One stored replica of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,16 +71,24 @@ pub struct LookupRun {
     pub parts: u16,
     /// Whether the lookup counts as a use of the stored blocks, which delays their eviction.
     pub is_use: bool,
+    /// Whether the lookup is part of a get or a put. Hit rates count only the other uses, with which an engine first asks
+    /// for the blocks.
+    pub is_transfer: bool,
 }
 
 impl LookupRun {
-    /// Returns the run of blocks that an engine is about to read.
-    pub fn of_get(keys: &[BlockKey]) -> Self {
-        Self { keys: keys.to_vec(), parts: 1, is_use: true }
+    /// Returns the run of the blocks of a get or a put.
+    pub fn of_transfer(keys: &[BlockKey]) -> Self {
+        Self { keys: keys.to_vec(), parts: 1, is_use: true, is_transfer: true }
     }
 
     fn to_wire(&self) -> v1::LookupRun {
-        v1::LookupRun { key_count: self.keys.len() as u32, parts: self.parts.into(), is_use: self.is_use }
+        v1::LookupRun {
+            key_count: self.keys.len() as u32,
+            parts: self.parts.into(),
+            is_use: self.is_use,
+            is_transfer: self.is_transfer,
+        }
     }
 }
 
@@ -208,7 +212,8 @@ impl BlockLocator {
     /// Looks up a chain that an engine needs, which counts as a use and delays the eviction of its blocks. Remembers the
     /// misses, so that their put needs no second lookup. If no node answers, every block is a miss.
     pub(crate) async fn lookup(&self, chain: &Chain, deadline: Instant) -> LookupResult {
-        self.send_runs(chain, &[LookupRun::of_get(chain.keys())], None, deadline).await
+        let run = LookupRun { keys: chain.keys().to_vec(), parts: 1, is_use: true, is_transfer: false };
+        self.send_runs(chain, &[run], None, deadline).await
     }
 
     /// Looks up the keys of all `runs` in one call, in which the own node answers for its blocks without the directory.
@@ -329,19 +334,16 @@ impl BlockLocator {
         let request = v1::LookupBlocksRequest {
             keys: chain.wire_keys(),
             put_bytes,
-            runs: vec![LookupRun::of_get(chain.keys()).to_wire()],
+            runs: vec![LookupRun::of_transfer(chain.keys()).to_wire()],
             ..Default::default()
         };
-        let attempts = self.peers.try_peers(
-            request,
-            deadline,
-            RetryPolicy::FewNodes,
-            request_put_lookup,
-            |peer, result| match result {
-                Ok(answer) => self.accept_lookup(&chain, peer, answer),
-                Err(failure) => ControlFlow::Continue(record_read_failure(peer, failure)),
-            },
-        );
+        let attempts =
+            self.peers.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, |peer, result| {
+                match result {
+                    Ok(answer) => self.accept_lookup(&chain, peer, answer),
+                    Err(failure) => ControlFlow::Continue(record_read_failure(peer, failure)),
+                }
+            });
         let lookup = attempts.await.ok()?;
 
         // The next put can use only the space that this one leaves.
@@ -445,15 +447,6 @@ async fn request_lookup(
         request.metadata_mut().remove("grpc-timeout");
     }
     service.lookup_blocks(request).await
-}
-
-/// Sends the lookup of a put to one node. A header marks it as such, so that its misses do not lower the node's hit rate.
-async fn request_put_lookup(
-    channel: Channel,
-    mut request: Request<v1::LookupBlocksRequest>,
-) -> Result<Response<v1::LookupBlocksResponse>, Status> {
-    request.metadata_mut().insert(PUT_LOOKUP_HEADER, MetadataValue::from_static("1"));
-    request_lookup(channel, request).await
 }
 
 /// Converts a node's response into the result of the lookup of `chain`. The caller has checked the number of blocks.

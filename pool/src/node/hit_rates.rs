@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::limits::{CURVE_LOOKUPS_MIN, RECORD_FOOTER_BYTES, SECTOR_BYTES};
 use hearth_proto::{BlockId, BlockKey, NamespaceId, v1};
 use parking_lot::Mutex;
 
@@ -23,8 +23,6 @@ const HALF_LIFE: Duration = Duration::from_secs(6 * 3_600);
 const REPORT_USES_MAX: usize = 4_096;
 /// With fewer blocks in the sample, the estimated sizes are often wrong by more than a tenth.
 const SAMPLED_BLOCKS_MIN: usize = 100;
-/// With fewer lookups of blocks, less than a thousand are sampled.
-const LOOKUPS_MIN: f64 = 64_000.0;
 
 /// Samples the traffic of this node, and estimates the hit rates of the cluster while this node is the coordinator.
 pub struct HitRates<H> {
@@ -166,7 +164,9 @@ impl HitRateEstimate {
         self.computed_at = now;
 
         let mut points = Vec::new();
-        if self.shards.sampled_blocks() >= SAMPLED_BLOCKS_MIN && self.shards.lookups() >= LOOKUPS_MIN {
+        if self.shards.sampled_blocks() >= SAMPLED_BLOCKS_MIN
+            && self.shards.lookups() >= f64::from(CURVE_LOOKUPS_MIN)
+        {
             for (capacity_factor, capacity_bytes) in CAPACITY_FACTORS.into_iter().zip(capacities) {
                 let hit_rate = self.shards.hit_rate(capacity_bytes);
                 points.push(v1::HitRatePoint { capacity_factor, capacity_bytes, hit_rate });

@@ -19,6 +19,8 @@ pub const DIRECTORY_GROUPS_MAX: u32 = 64;
 pub const CHAIN_BLOCKS_MAX: usize = 4_096;
 /// Maximum number of blocks in a lookup, in which a key may stand for several parts: a million tokens on eight ranks.
 pub const LOOKUP_BLOCKS_MAX: usize = 8 * CHAIN_BLOCKS_MAX;
+/// Number of looked-up blocks that a curve of hit rates needs. With fewer, less than a thousand are sampled.
+pub const CURVE_LOOKUPS_MIN: u32 = 64_000;
 
 /// Longest time for which an unused block keeps a priority above the default: a day, as for the longest retention in
 /// OpenAI's API.

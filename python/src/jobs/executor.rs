@@ -100,7 +100,7 @@ impl JobExecutor {
 
     /// Reads the stored blocks into the caller's memory.
     pub(super) async fn get(&self, chain: &Chain, job: &JobHandle, options: GetOptions, until: Instant) {
-        let lookup = self.look_up(&[LookupRun::of_get(chain.keys())], until).await;
+        let lookup = self.look_up(&[LookupRun::of_transfer(chain.keys())], until).await;
         self.get_located(&lookup, job, options, until).await;
     }
 

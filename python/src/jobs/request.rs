@@ -113,7 +113,7 @@ impl LookupChain {
     /// Derives the key of each segment's first selected part, from which the node finds the others.
     pub(super) fn to_run(&self) -> LookupRun {
         let keys = self.hashes.iter().filter_map(|hash| self.parts.keys(self.layout, hash).next()).collect();
-        LookupRun { keys, parts: self.parts.selected() as u16, is_use: self.is_use }
+        LookupRun { keys, parts: self.parts.selected() as u16, is_use: self.is_use, is_transfer: false }
     }
 }
 

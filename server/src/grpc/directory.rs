@@ -23,8 +23,6 @@ use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
-/// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
-const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
 
 /// Answers from the directory and from the store of this node.
 #[derive(Clone)]
@@ -53,7 +51,6 @@ impl Directory for DirectoryService {
         let started_at = Instant::now();
         let deadline = deadline_of(request.metadata());
         let namespace = namespace_of(&request);
-        let precedes_put = request.metadata().contains_key(PUT_LOOKUP_HEADER);
         let trace = trace_of(request.metadata());
         let request = request.into_inner();
         let LookupBlocks { keys, runs } = LookupBlocks::parse(&request.keys, &request.runs)?;
@@ -79,8 +76,7 @@ impl Directory for DirectoryService {
             let keys = &keys[run.blocks.clone()];
             let blocks = &blocks[run.blocks.clone()];
             self.pool.record_lookup(namespace, keys, blocks, trace);
-            // The lookup before a put asks for blocks that the engine has just computed, so it is neither a hit nor a miss.
-            if !precedes_put {
+            if run.counts_in_hit_rate {
                 self.pool.hit_rates.record_lookup(namespace, keys, blocks);
             }
         }
@@ -89,15 +85,16 @@ impl Directory for DirectoryService {
         }
 
         let mut overflow = Vec::new();
-        if precedes_put {
+        if request.put_bytes > 0 {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
             let mean_block_bytes = request.put_bytes / keys.len() as u64;
             overflow = self.pool.overflow(namespace, new_blocks, mean_block_bytes);
             LookupOutcome::record_before_put(started_at);
         } else {
             let is_miss_offline = answer.is_miss_offline || answer.is_unanswered();
-            let outcome = self.outcome(namespace, &keys, &blocks, is_miss_offline);
-            outcome.record(&self.cluster, started_at);
+            let counted = runs.iter().filter(|run| run.counts_in_hit_rate).flat_map(|run| run.blocks.clone());
+            let counted = counted.map(|position| (keys[position], &blocks[position]));
+            self.outcome(namespace, counted, is_miss_offline).record(&self.cluster, started_at);
         }
 
         let nodes = self.named_nodes(&blocks, &overflow);
@@ -150,6 +147,8 @@ struct BlockRun {
     /// Number of blocks for which one key of the request stands.
     parts: usize,
     is_use: bool,
+    /// False for a search, and for the lookup of a get or a put, which repeats that of the engine.
+    counts_in_hit_rate: bool,
 }
 
 impl LookupBlocks {
@@ -162,17 +161,18 @@ impl LookupBlocks {
             let Some((run_keys, later_keys)) = keys.split_at_checked(run.key_count as usize) else {
                 return Err(malformed("the runs of a lookup have more keys than the lookup"));
             };
-            lookup.add_run(run_keys, run.parts.max(1) as usize, run.is_use)?;
+            lookup.add_run(run_keys, run)?;
             keys = later_keys;
         }
-        lookup.add_run(keys, 1, false)?;
+        lookup.add_run(keys, &v1::LookupRun::default())?;
         Ok(lookup)
     }
 
-    fn add_run(&mut self, keys: &[impl AsRef<[u8]>], parts: usize, is_use: bool) -> Result<(), Status> {
+    fn add_run(&mut self, keys: &[impl AsRef<[u8]>], run: &v1::LookupRun) -> Result<(), Status> {
         if keys.is_empty() {
             return Ok(());
         }
+        let parts = run.parts.max(1) as usize;
         let blocks = self.keys.len()..self.keys.len() + keys.len() * parts;
         if blocks.end > LOOKUP_BLOCKS_MAX {
             return Err(malformed(format!(
@@ -193,7 +193,8 @@ impl LookupBlocks {
             };
             self.keys.extend(part_keys);
         }
-        self.runs.push(BlockRun { blocks, parts, is_use });
+        let counts_in_hit_rate = run.is_use && !run.is_transfer;
+        self.runs.push(BlockRun { blocks, parts, is_use: run.is_use, counts_in_hit_rate });
         Ok(())
     }
 }
@@ -323,21 +324,26 @@ impl DirectoryService {
     }
 
     /// Summarises a lookup for the metrics. With `is_miss_offline`, a node that is down or silent causes the first miss.
-    fn outcome(
+    fn outcome<'a>(
         &self,
         namespace: NamespaceId,
-        keys: &[BlockKey],
-        blocks: &[v1::BlockReplicas],
+        blocks: impl Iterator<Item = (BlockKey, &'a v1::BlockReplicas)>,
         is_miss_offline: bool,
     ) -> LookupOutcome {
-        let miss_count = blocks.iter().filter(|block| block.replicas.is_empty()).count();
-        let first_miss_index = blocks.iter().position(|block| block.replicas.is_empty());
-        let miss_reason = match first_miss_index {
-            None => None,
-            Some(_) if is_miss_offline => Some(MissReason::NodeDown),
-            Some(index) => Some(self.local_miss_reason(BlockId { namespace, key: keys[index] })),
-        };
-        LookupOutcome { namespace, hit_count: blocks.len() - miss_count, miss_count, miss_reason }
+        let mut outcome = LookupOutcome { namespace, hit_count: 0, miss_count: 0, miss_reason: None };
+        for (key, block) in blocks {
+            if !block.replicas.is_empty() {
+                outcome.hit_count += 1;
+                continue;
+            }
+            outcome.miss_count += 1;
+            if outcome.miss_reason.is_none() {
+                let id = BlockId { namespace, key };
+                let reason = if is_miss_offline { MissReason::NodeDown } else { self.local_miss_reason(id) };
+                outcome.miss_reason = Some(reason);
+            }
+        }
+        outcome
     }
 
     /// Returns why a block is missing, as far as the eviction records of this node's store show it.

@@ -104,8 +104,8 @@ async fn a_located_load_and_own_blocks_need_no_directory() {
     let own = Chain::from_keys(parts[..3].to_vec()).expect("a short chain");
     put_all(&reader, &own, BLOCK, AckLevel::Host).await.expect("stored");
 
-    let segments = LookupRun { keys: vec![parts[0], parts[2]], parts: 2, is_use: true };
-    let runs = [LookupRun::of_get(&parts[2..3]), segments.clone()];
+    let segments = LookupRun { keys: vec![parts[0], parts[2]], parts: 2, is_use: true, is_transfer: false };
+    let runs = [LookupRun::of_transfer(&parts[2..3]), segments.clone()];
     let mut locations = None;
     wait_until("a directory node answers", async || {
         let found = reader.lookup_runs(&runs, None).await.expect("a valid lookup");
@@ -128,8 +128,10 @@ async fn a_located_load_and_own_blocks_need_no_directory() {
         let is_hit = |_, result| assert!(matches!(result, GetResult::Hit(_)), "{result:?}");
         reader.get(&lookup, buffers, GetOptions::with_timeout(TIMEOUT), is_hit).await.expect("a valid get");
     }
-    let found =
-        reader.lookup_runs(&[LookupRun::of_get(own.keys())], Some(TIMEOUT)).await.expect("a valid lookup");
+    let found = reader
+        .lookup_runs(&[LookupRun::of_transfer(own.keys())], Some(TIMEOUT))
+        .await
+        .expect("a valid lookup");
     assert!(found.is_complete() && found.held_prefix() == 3, "{found:?}");
 
     // No answer is not the same as not stored.

@@ -24,9 +24,11 @@ async fn start(node_count: usize, memory_mib: usize) -> (TestCluster, Vec<Client
     (cluster, clients)
 }
 
-/// Looks a prompt up and puts the blocks after its stored prefix, as an engine does. Returns the length of that prefix.
+/// Looks a prompt up, locates its stored prefix for a load, and puts the other blocks, as an engine does. Returns the length
+/// of that prefix.
 async fn serve(client: &Client, prompt: &Chain, record_bytes: usize) -> usize {
     let hit_blocks = client.lookup(prompt, None).await.held_prefix();
+    client.locate_load(&prompt.keys()[..hit_blocks], None).await;
     if hit_blocks < prompt.len() {
         let rest = Chain::from_keys(prompt.keys()[hit_blocks..].to_vec()).expect("a part of a chain");
         let rest = rest.starting_at(hit_blocks as u32);

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, bail};
 use hearth_client::Client;
+use hearth_proto::limits::CURVE_LOOKUPS_MIN;
 use hearth_proto::v1;
 use serde_json::json;
 
@@ -14,8 +15,8 @@ pub(crate) async fn hit_rates(client: &Client, format: OutputFormat) -> anyhow::
     let curve = read_curve(client).await?;
     if curve.points.is_empty() {
         bail!(
-            "too little traffic for a curve: engines have recently looked up {} blocks. A curve needs tens of thousands \
-             of lookups, and a cache that holds thousands of blocks. Try again later, or describe a workload; see \
+            "too little traffic for a curve: engines have recently looked up {} blocks. A curve needs \
+             {CURVE_LOOKUPS_MIN}, and a cache that holds thousands of blocks. Try again later, or describe a workload; see \
              `hearth size --help`",
             curve.looked_up_blocks
         );

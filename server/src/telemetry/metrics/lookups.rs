@@ -83,7 +83,7 @@ fn namespace_name(cluster: &Cluster, namespace: NamespaceId) -> String {
 pub(super) fn describe_metrics() {
     describe_counter!(
         "hearth_lookup_blocks_total",
-        "Blocks that clients looked up at this node, by namespace and result: hit if any node has the block, or miss"
+        "Blocks that engines looked up here before a load, by namespace and result: hit if any node has the block, or miss"
     );
     describe_counter!(
         "hearth_lookup_misses_total",
