@@ -138,11 +138,11 @@ struct ParsedFiles {
 pub enum TlsError {
     /// The file cannot be read.
     #[error(
-        "cannot read {}: {source}; the folder must contain ca.crt, tls.crt and tls.key, and the user of this process must be \
+        "cannot read {}: {error}; the folder must contain ca.crt, tls.crt and tls.key, and the user of this process must be \
          allowed to read them",
         path.display()
     )]
-    UnreadableFile { path: PathBuf, source: io::Error },
+    UnreadableFile { path: PathBuf, error: io::Error },
     /// The file has no valid certificate or key.
     #[error("{}: {problem}", path.display())]
     InvalidFile {
@@ -450,7 +450,7 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read_file(path: PathBuf) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(&path).map_err(|source| TlsError::UnreadableFile { path, source })
+    std::fs::read(&path).map_err(|error| TlsError::UnreadableFile { path, error })
 }
 
 /// Parses the contents of the PEM file at `path`, which must have at least one certificate.

@@ -95,6 +95,12 @@ pub(crate) struct EngineSettings {
     /// Size of vLLM's own cache in host memory. Hearth is then the tier below it.
     #[arg(long, env = "HEARTH_HOST_MEMORY", help_heading = VLLM, value_parser = parse_size, value_name = "SIZE")]
     pub(crate) host_memory: Option<u64>,
+    /// With --host-memory: the engine's KV events also report the blocks that it has stored in Hearth.
+    #[arg(long, env = "HEARTH_ENABLE_KV_EVENTS", help_heading = VLLM, value_parser = BoolishValueParser::new())]
+    pub(crate) enable_kv_events: bool,
+    /// The locality of those blocks in the events. Dynamo's router ignores remote blocks.
+    #[arg(long, env = "HEARTH_LOCALITY", help_heading = VLLM, value_parser = ["LOCAL", "REMOTE"])]
+    pub(crate) locality: Option<String>,
     /// Connects vLLM to an LMCache server on the same host that uses Hearth. The value is its port, by default 5555.
     #[arg(long, env = "HEARTH_LMCACHE", help_heading = VLLM, value_name = "PORT")]
     #[arg(num_args = 0..=1, default_missing_value = "5555", value_parser = value_parser!(u16).range(1_024..))]
@@ -149,6 +155,10 @@ fn timeout_ms() -> RangedU64ValueParser {
 fn parse_size(text: &str) -> Result<u64, String> {
     match hearth_proto::size::parse(text) {
         Ok(0) => Err("use a size above 0".into()),
+        // The engines have flags with numbers of GiB.
+        Ok(bytes) if bytes < 1 << 20 && text.parse() == Ok(bytes) => {
+            Err(format!("add a unit, as in {bytes}GiB"))
+        }
         parsed => parsed.map_err(|error| error.to_string()),
     }
 }

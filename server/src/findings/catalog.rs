@@ -314,8 +314,8 @@ pub(super) const ENGINE_HASHES_UNKNOWN: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "The router cannot find the stored blocks of engines",
-    fix: "start all engines of the model with `--prefix-caching-hash-algo sha256_cbor`, as `hearth run` \
-          prints it. Until then they store and load blocks, but only their KV events guide the placement",
+    fix: "start all engines of the model with `hearth run`, which adds `--prefix-caching-hash-algo \
+          sha256_cbor`. Until then they store and load blocks, but only their KV events guide the placement",
 };
 
 pub(super) const ROUTER_MEMORY_FULL: FindingKind = FindingKind {

@@ -337,22 +337,14 @@ async fn engine_config_prints_settings_for_every_engine() {
         }
     }
 
-    let adapter = |flags: &[&str]| {
-        hearth(&address, &[&["engine-config", "lmcache", "-o", "json"], flags].concat()).json()["l2_adapter"]
-            .take()
-    };
-    for (flags, revision) in [(&[][..], Value::Null), (&["--revision", "it's 7"][..], "it's 7".into())] {
-        let adapter = adapter(flags);
-        assert_eq!(
-            adapter["adapter_params"]["revision"], revision,
-            "the revision separates chunks of different weights"
-        );
-        assert_eq!(
-            (adapter["type"].as_str(), &adapter["module_path"]),
-            (Some("plugin"), &"hearth.lmcache".into())
-        );
-        assert_eq!(adapter["adapter_params"]["addr"][0], address.as_str());
-    }
+    let arguments = ["engine-config", "lmcache", "-o", "json", "--revision", "it's 7"];
+    let adapter = hearth(&address, &arguments).json()["l2_adapter"].take();
+    assert_eq!(adapter["adapter_params"]["revision"], "it's 7");
+    assert_eq!(
+        (adapter["type"].as_str(), &adapter["module_path"]),
+        (Some("plugin"), &"hearth.lmcache".into())
+    );
+    assert_eq!(adapter["adapter_params"]["addr"][0], address.as_str());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -378,7 +370,7 @@ async fn engine_config_prints_roles_and_training_runs() {
     let sglang = config(&["sglang", "--run", "r7"]).json();
     assert_eq!(sglang["hicache_storage_backend_extra_config"]["run"], "r7");
     config(&["vllm", "--role", "decode", "--lmcache"]).assert_refused("cannot be used with");
-    config(&["vllm", "--role", "decode", "--host-memory", "1GiB"]).assert_refused("cannot be used with");
+    config(&["vllm", "--role", "decode", "--host-memory", "1GiB"]).assert_printed(0, "NixlConnector");
     config(&["vllm", "--run", "r7", "--lmcache"]).assert_refused("cannot be used with");
 }
 

@@ -72,13 +72,16 @@ fn each_engine_is_recognised_also_behind_another_program() {
         ("-- python3 -u -m vllm.entrypoints.openai.api_server --model m", TRANSFER),
         ("-- python -m dynamo.vllm --model m", TRANSFER),
         ("--engine vllm -- ./serve.sh m", TRANSFER),
+        ("-- env CUDA_VISIBLE_DEVICES=0 vllm serve m", TRANSFER),
         ("-- sglang serve m", HICACHE_CONFIG),
         ("-- python -m sglang.launch_server --model-path m", HICACHE_CONFIG),
         ("-- python -m dynamo.sglang --model-path m", HICACHE_CONFIG),
-        ("-- lmcache server", "--l2-adapter"),
+        ("--revision r -- lmcache server", "--l2-adapter"),
     ] {
         assert!(flag(&dry_run(&[], arguments), name).is_object(), "{arguments}");
     }
+    let launched = dry_run(&[], "--engine vllm -- uv run -- ./serve.py m").json()["command"].take();
+    assert_eq!(launched.as_array().expect("a list")[..6], ["uv", "run", "--", "./serve.py", "m", TRANSFER]);
 }
 
 #[test]
@@ -108,10 +111,14 @@ fn the_variables_of_a_node_and_of_kubernetes_are_no_misspelt_settings() {
     assert!(names.contains(&"HEARTH_HOST_CAPACITY"), "{names:?}");
     // `hearth run` reads these itself.
     names.retain(|name| !["HEARTH_TLS_DIR", "HEARTH_CLUSTER_ID", "HEARTH_LOG"].contains(name));
+    // The page also mentions the prefix alone.
+    names.retain(|name| *name != "HEARTH_");
     names.extend([
         "HEARTH_PORT",
         "HEARTH_SERVICE_HOST",
         "HEARTH_PORT_7400_TCP_ADDR",
+        "HEARTH_LMCACHE_SERVICE_HOST",
+        "HEARTH_LMCACHE_PORT_5555_TCP",
         "HEARTH_RDMA",
         "HEARTH_CUDA",
     ]);
@@ -177,6 +184,10 @@ fn hearth_becomes_the_last_tier_of_the_offloading_of_vllm() {
     let tiers = merged["kv_connector_extra_config"]["secondary_tiers"].as_array_mut().expect("a list");
     assert_eq!(tiers.remove(0), json!({ "type": "fs" }));
     assert_eq!(merged, expected);
+
+    let with_events = dry_run(&[], "--host-memory 1GiB --enable-kv-events --locality REMOTE -- vllm serve m");
+    let tier = flag(&with_events, TRANSFER)["kv_connector_extra_config"]["secondary_tiers"][0].take();
+    assert_eq!((&tier["enable_kv_events"], &tier["locality"]), (&json!(true), &json!("REMOTE")));
 }
 
 #[test]
@@ -225,11 +236,21 @@ fn sizes_and_lists_are_read_as_vllm_reads_them() {
 
 #[test]
 fn the_flags_in_the_file_of_an_engine_count_too() {
-    let with_file = |yaml: &str| {
+    let run_with_file = |arguments: &str, yaml: &str| {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         fs::write(&file, yaml).expect("a file");
-        dry_run(&[], &format!("-- vllm serve m --config {}", file.path().display()))
+        dry_run(&[], &format!("{arguments} {}", file.path().display()))
     };
+    let dynamo = "-- python -m dynamo.sglang --disagg-config-key decode --disagg-config";
+    run_with_file(dynamo, "decode:\n  hicache-storage-backend: mooncake")
+        .assert_refused("SGLang has one store");
+    run_with_file(dynamo, "prefill:\n  hicache-storage-backend: mooncake\ndecode:\n  port: 1")
+        .assert_printed(0, "HearthHiCache");
+
+    let with_file = |yaml| run_with_file("-- vllm serve m --config", yaml);
+    with_file("port: 1\nport: 2").assert_refused("correct the file");
+    with_file("kv-transfer-config.kv_connector: NixlConnector").assert_refused("move it to the command line");
+    with_file("enable-prefix-caching: no").assert_refused("remove the flag");
     with_file("kv_transfer_config:\n  kv_connector: NixlConnector")
         .assert_refused("move it to the command line");
     with_file("enable-prefix-caching: false").assert_refused("remove the flag");
@@ -244,6 +265,22 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("-- trtllm-serve m", "add --engine"),
         ("--engine vllm -- bash -lc vllm", "put `hearth run --` into that script"),
         ("--engine vllm -- bash -l -euo pipefail -cx vllm", "put `hearth run --` into that script"),
+        ("--engine dynamo -- python -m dynamo.sglang", "another engine than `-m dynamo.sglang`"),
+        ("-- python -m dynamo.trtllm", "`python -m dynamo.trtllm` starts no engine"),
+        ("-- env HEARTH_REVISION=v2 vllm serve m", "put that variable before `hearth run`"),
+        ("-- CUDA_VISIBLE_DEVICES=0 vllm serve m", "put that variable before `hearth run`"),
+        ("--host-memory 64 -- vllm serve m", "64GiB"),
+        ("-- vllm serve m --kv-offloading-s 8", "write its name in full"),
+        ("-- sglang serve m --disable-radix", "write its name in full"),
+        ("-- sglang serve m --enable-flexkv", "SGLang has one store"),
+        ("-- lmcache server", "without --revision"),
+        ("--lmcache -- vllm serve m --enable-lora", "use Hearth without LMCache"),
+        ("--lmcache -- vllm serve m --enable_prompt_embeds", "use Hearth without LMCache"),
+        ("--enable-kv-events -- vllm serve m", "cannot be used with vLLM;"),
+        (
+            r#"-- vllm serve m --kv-transfer-config.kv_connector OffloadingConnector --kv-transfer-config.kv_connector_extra_config {"secondary_tiers":[{"type":"HearthTier"}]}"#,
+            "adds that tier itself",
+        ),
         ("--load-timout-ms 5 -- vllm serve m", "--load-timeout-ms"),
         ("--load-timeout-ms 0 -- vllm serve m", "1..=600000"),
         ("--addr 10.0.0.1:port -- vllm serve m", "10.0.0.1:port"),
@@ -282,8 +319,12 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         dry_run(&[], arguments).assert_refused(fix);
     }
 
-    for (misspelt, name) in [("HEARTH_ADR", "HEARTH_ADDR"), ("HEARTH_LOAD_TIMEOUT", "HEARTH_LOAD_TIMEOUT_MS")]
-    {
+    for (misspelt, name) in [
+        ("HEARTH_ADR", "HEARTH_ADDR"),
+        ("HEARTH_ADDRESS", "HEARTH_ADDR"),
+        ("HEARTH_REV", "HEARTH_REVISION"),
+        ("HEARTH_LOAD_TIMEOUT", "HEARTH_LOAD_TIMEOUT_MS"),
+    ] {
         dry_run(&[(misspelt, "1")], "-- vllm serve m").assert_refused(&format!("rename it to {name},"));
     }
 

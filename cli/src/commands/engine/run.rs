@@ -25,7 +25,8 @@ pub(crate) fn run_engine(
     args: RunArgs,
     connection: &ConnectionArgs,
 ) -> anyhow::Result<ExitStatus> {
-    check_variables()?;
+    let setting_variables = setting_variables();
+    check_variables(&setting_variables)?;
     if connection.cluster_id.is_some() {
         eprintln!(
             "hearth: warning: an engine does not check --cluster-id; use TLS to keep it out of other clusters"
@@ -33,7 +34,8 @@ pub(crate) fn run_engine(
     }
     let (engine, program_length) = find_engine(&args.command, args.engine)?;
     let mut words = args.command;
-    let mut command_line = CommandLine::new(words.split_off(program_length));
+    let mut command_line = CommandLine::new(words.split_off(program_length))?;
+    check_assignments(&words, &setting_variables)?;
     let cluster = ClusterAccess::new(connection.addresses(), connection.tls_dir.as_deref())?;
     flags::add_flags(engine, &args.settings, &cluster, &mut command_line)?;
     words.extend(command_line.words());
@@ -75,17 +77,25 @@ fn find_engine(words: &[String], chosen: Option<Engine>) -> Result<(Engine, usiz
             ("lmcache", "server") => Engine::Lmcache,
             _ => continue,
         };
-        return Ok((chosen.unwrap_or(engine), index + 2));
+        if chosen.is_some_and(|chosen| chosen != engine) {
+            let program = pair.join(" ");
+            return Err(BadRequest(format!("--engine names another engine than `{program}`; remove it")));
+        }
+        return Ok((engine, index + 2));
     }
 
-    match chosen {
-        Some(engine) => Ok((engine, 1)),
-        None => Err(BadRequest(format!(
+    let Some(engine) = chosen else {
+        let shown_count = if words.get(1).is_some_and(|word| word == "-m") { 3 } else { 2 };
+        return Err(BadRequest(format!(
             "`{}` starts no engine that Hearth knows; use `vllm serve`, `sglang serve`, `python -m dynamo.vllm`, \
              `python -m dynamo.sglang` or `lmcache server`. For a script that passes its arguments to one, add --engine",
-            words[..words.len().min(2)].join(" ")
-        ))),
-    }
+            words[..words.len().min(shown_count)].join(" ")
+        )));
+    };
+    // The script may follow a launcher, as in `uv run -- serve.py`.
+    let script_index =
+        words[..words.len() - 1].iter().rposition(|word| word == "--").map_or(0, |index| index + 1);
+    Ok((engine, script_index + 1))
 }
 
 /// Returns whether the arguments of a shell have the option `-c`, alone or in a group such as `-lc`.
@@ -105,12 +115,32 @@ fn has_inline_script(arguments: &[String]) -> bool {
     false
 }
 
-/// Fails if a variable of this process is nearly that of a setting, because the engine would start with the default.
-fn check_variables() -> Result<(), BadRequest> {
+/// Returns the names of the variables that this command reads.
+fn setting_variables() -> Vec<String> {
     let mut program = Arguments::command();
     program.build();
     let arguments = program.find_subcommand("run").expect("this is that command").get_arguments();
-    let mut known_names: Vec<&str> = arguments.filter_map(|argument| argument.get_env()?.to_str()).collect();
+    arguments.filter_map(|argument| Some(argument.get_env()?.to_str()?.to_owned())).collect()
+}
+
+/// Fails if the words before the engine's arguments set a variable that this command needs, as in `env HEARTH_RUN=a vllm`.
+/// Also fails if they begin with any variable, which only a shell would set.
+fn check_assignments(program_words: &[String], setting_variables: &[String]) -> Result<(), BadRequest> {
+    for (index, word) in program_words.iter().enumerate() {
+        let Some((name, _)) = word.split_once('=') else { continue };
+        let is_needed = setting_variables.iter().any(|known| known == name) || name.ends_with("_PLUGINS");
+        if is_needed || (index == 0 && !name.contains('/')) {
+            return Err(BadRequest(format!(
+                "the command sets {name}; put that variable before `hearth run`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a variable of this process is nearly that of a setting, because the engine would start with the default.
+fn check_variables(setting_variables: &[String]) -> Result<(), BadRequest> {
+    let mut known_names: Vec<&str> = setting_variables.iter().map(String::as_str).collect();
     known_names.push(hearth_fabric::SOCKET_DIR_VARIABLE);
 
     for (name, _) in std::env::vars_os() {
@@ -118,21 +148,27 @@ fn check_variables() -> Result<(), BadRequest> {
         if !name.starts_with("HEARTH_") || known_names.contains(&&*name) {
             continue;
         }
-        let distances = known_names.iter().map(|known| (strsim::damerau_levenshtein(&name, known), known));
-        if let Some((distance, known)) = distances.min()
-            && distance <= ((known.len() - "HEARTH_".len()) / LETTERS_PER_TYPO).max(1)
-        {
+        if let Some(known) = intended_name(&name, &known_names) {
             return Err(BadRequest(format!(
                 "the variable {name} is not a setting; rename it to {known}, or unset it"
             )));
         }
-        if let Some(known) =
-            known_names.iter().find(|known| name.starts_with(**known) || known.starts_with(&*name))
-        {
-            eprintln!("hearth: warning: the engine ignores the variable {name}; the setting is {known}");
-        }
     }
     Ok(())
+}
+
+/// Returns the variable among `known_names` of which `name` is a misspelt, shorter or longer form.
+fn intended_name<'a>(name: &str, known_names: &[&'a str]) -> Option<&'a str> {
+    let distances = known_names.iter().map(|known| (strsim::damerau_levenshtein(name, known), *known));
+    let (distance, closest) = distances.min()?;
+    if distance <= ((closest.len() - "HEARTH_".len()) / LETTERS_PER_TYPO).max(1) {
+        return Some(closest);
+    }
+    // Kubernetes sets such variables for each Service, whose name may be that of a setting, such as `hearth-lmcache`.
+    if name.contains("_SERVICE_") || name.contains("_PORT") {
+        return None;
+    }
+    known_names.iter().copied().find(|known| name.starts_with(known) || known.starts_with(name))
 }
 
 /// Returns the variables that must change for the engine. If a variable lists its plugins, the list needs that of Hearth,

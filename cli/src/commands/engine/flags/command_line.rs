@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::Adapter;
+use crate::exit::BadRequest;
 
 /// The arguments of an engine.
 #[derive(Debug, Default)]
@@ -22,6 +23,8 @@ pub(crate) struct CommandLine {
     trailing_words: Vec<String>,
     /// The flags that the file of the user's `--config` sets, each with its value if that is a text.
     file_flags: BTreeMap<String, Option<String>>,
+    /// The flags that Hearth forbids or merges, and would overlook under a shorter name.
+    checked_flags: Vec<&'static str>,
 }
 
 /// The reason why an engine cannot start with Hearth. The user must fix the command.
@@ -37,10 +40,16 @@ pub(super) enum FlagError {
     Contradiction { found: String, fix: String },
     #[error("the engine's --{flag} is invalid: {problem}")]
     Invalid { flag: &'static str, problem: String },
-    #[error("Hearth cannot merge its flags with {flag} in the file of --config; move it to the command line")]
+    #[error(
+        "Hearth cannot merge its flags with {flag} in the engine's file of flags; move it to the command line"
+    )]
     InConfigFile { flag: &'static str },
-    #[error("the engine may read --{found} as --{flag}, which Hearth sets too; write its name in full")]
+    #[error("the engine may read --{found} as --{flag}, which concerns Hearth; write its name in full")]
     Abbreviated { found: String, flag: &'static str },
+    #[error(
+        "LMCache's server shares nothing without --revision; choose a name for the weights and settings of its engines"
+    )]
+    NoRevision,
     #[error("--kv-events-port {port} leaves no port above it for the replay of events; choose a lower one")]
     NoReplayPort { port: u16 },
 }
@@ -63,14 +72,37 @@ struct FlagUse {
 }
 
 impl CommandLine {
-    /// Takes the arguments that follow the engine's program, and reads the file that their `--config` names.
-    pub(crate) fn new(mut own_words: Vec<String>) -> Self {
+    /// Takes the arguments that follow the engine's program, and reads the file of flags that they name.
+    ///
+    /// # Errors
+    /// That file has no valid flags. The engine may still accept it, and the flags of Hearth would then replace its values.
+    pub(crate) fn new(mut own_words: Vec<String>) -> Result<Self, BadRequest> {
         let flags_end = own_words.iter().position(|word| word == "--").unwrap_or(own_words.len());
         let trailing_words = own_words.split_off(flags_end);
         let mut command = Self { own_words, trailing_words, ..Self::default() };
+
+        let Some((path, section)) = command.config_file() else { return Ok(command) };
         // The engine reports a file that cannot be read.
-        command.file_flags = command.value("config").and_then(|path| read_flags(&path)).unwrap_or_default();
-        command
+        let Ok(text) = std::fs::read_to_string(&path) else { return Ok(command) };
+        command.file_flags = parse_flags(&text, section.as_deref()).map_err(|problem| {
+            BadRequest(format!(
+                "cannot read the engine's flags in {path}: {problem}; correct the file, or move them to the command line"
+            ))
+        })?;
+        Ok(command)
+    }
+
+    /// Returns the path of the engine's YAML file of flags. Dynamo's worker for SGLang can use one section of a file.
+    ///
+    /// *Source*: `dynamo.sglang` 1.6.1.
+    fn config_file(&self) -> Option<(String, Option<String>)> {
+        let setting = |flag, variable| self.value(flag).or_else(|| std::env::var(variable).ok());
+        let path = setting("disagg-config", "DYN_SGL_DISAGG_CONFIG");
+        let section = setting("disagg-config-key", "DYN_SGL_DISAGG_CONFIG_KEY");
+        match (path, section) {
+            (Some(path), Some(section)) => Some((path, Some(section))),
+            _ => Some((self.value("config")?, None)),
+        }
     }
 
     /// Returns the flags that Hearth has added, each with its value. A flag without a value has `true`.
@@ -95,11 +127,11 @@ impl CommandLine {
         words
     }
 
-    /// Fails if the user has abbreviated a flag that Hearth has added. The engines accept that, and would use only Hearth's value.
+    /// Fails if the user has abbreviated a flag that Hearth adds, merges or forbids. The engines accept abbreviations.
     pub(super) fn check_abbreviations(&self) -> Result<(), FlagError> {
         for own_flag in self.own_words.iter().filter_map(|word| word.strip_prefix("--")) {
             let found = own_flag.split(['=', '.']).next().unwrap_or_default().replace('_', "-");
-            for (flag, _) in &self.added_flags {
+            for flag in self.added_flags.iter().map(|(flag, _)| flag).chain(&self.checked_flags) {
                 if flag.starts_with(&found) && *flag != found {
                     return Err(FlagError::Abbreviated { found, flag });
                 }
@@ -134,7 +166,8 @@ impl CommandLine {
     }
 
     /// Fails with the text `fix` if the user has set a flag.
-    pub(super) fn forbid(&self, name: &'static str, fix: &str) -> Result<(), FlagError> {
+    pub(super) fn forbid(&mut self, name: &'static str, fix: &str) -> Result<(), FlagError> {
+        self.checked_flags.push(name);
         if self.has(name) { Err(FlagError::contradiction(format!("--{name}"), fix)) } else { Ok(()) }
     }
 
@@ -196,6 +229,7 @@ impl CommandLine {
     }
 
     fn take_uses(&mut self, name: &'static str) -> Result<Vec<FlagUse>, FlagError> {
+        self.checked_flags.push(name);
         if self.file_flags.contains_key(name) {
             // The merged flag on the command line would replace the value in the file in silence.
             return Err(FlagError::InConfigFile { flag: name });
@@ -232,20 +266,29 @@ impl CommandLine {
     }
 }
 
-/// Returns the flags in an engine's YAML file, whose keys are their names. `None` if it is no such file.
-fn read_flags(path: &str) -> Option<BTreeMap<String, Option<String>>> {
-    let documents = YamlLoader::load_from_str(&std::fs::read_to_string(path).ok()?).ok()?;
+/// Returns the flags in an engine's YAML file or in one `section` of it, whose keys are their names. The error is the
+/// problem with the text.
+fn parse_flags(text: &str, section: Option<&str>) -> Result<BTreeMap<String, Option<String>>, String> {
+    let documents = YamlLoader::load_from_str(text).map_err(|error| error.to_string())?;
     let mut flags = BTreeMap::new();
-    for (key, value) in documents.first()?.as_hash()? {
-        let name = key.as_str()?.replace('_', "-");
+    let Some(document) = documents.first() else { return Ok(flags) };
+    let mapping = section.map_or(document, |section| &document[section]);
+    for (key, value) in mapping.as_hash().ok_or("they are not a mapping")? {
+        // The key may have inner keys after a dot. `<<` would include the flags of another mapping.
+        let key = key.as_str().filter(|key| *key != "<<").ok_or("a key is not the name of a flag")?;
+        let name = key.split('.').next().unwrap_or_default().replace('_', "-");
         match value {
             Yaml::Boolean(false) => flags.insert(format!("no-{name}"), None),
+            // The engines read YAML 1.1, which has further words for false.
+            Yaml::String(text) if ["no", "off"].contains(&&*text.to_lowercase()) => {
+                flags.insert(format!("no-{name}"), None)
+            }
             Yaml::Integer(number) => flags.insert(name, Some(number.to_string())),
             Yaml::String(text) | Yaml::Real(text) => flags.insert(name, Some(text.clone())),
             _ => flags.insert(name, None),
         };
     }
-    Some(flags)
+    Ok(flags)
 }
 
 /// Replaces the sizes that vLLM accepts in JSON by numbers: `1k` is 1,000, and `1K` is 1,024.

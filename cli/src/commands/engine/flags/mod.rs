@@ -76,6 +76,9 @@ fn add_lmcache_flags(
     cluster: &ClusterAccess,
     command: &mut CommandLine,
 ) -> Result<(), FlagError> {
+    if settings.revision.is_none() {
+        return Err(FlagError::NoRevision);
+    }
     let adapter = json!({
         "type": "plugin",
         "module_path": "hearth.lmcache",
@@ -119,7 +122,7 @@ impl Adapter {
         let switches: [(&str, bool, &[Adapter]); 6] = [
             ("host_memory", settings.host_memory.is_some(), &[VllmTier]),
             ("lmcache", settings.lmcache.is_some(), &[VllmWithLmcache]),
-            ("role", settings.role.is_some(), &[VllmConnector]),
+            ("role", settings.role.is_some(), &[VllmConnector, VllmTier]),
             ("linker", settings.linker, &[SglangLinker]),
             ("priority", settings.priority, ENGINES),
             ("kv_events_port", settings.kv_events_port.is_some(), ENGINES),
@@ -130,7 +133,7 @@ impl Adapter {
             }
         }
 
-        let values: [(&str, Value, &[Adapter]); 14] = [
+        let values: [(&str, Value, &[Adapter]); 16] = [
             ("revision", json!(settings.revision), CLIENTS),
             ("lookup_timeout_ms", json!(settings.lookup_timeout_ms), CLIENTS),
             ("load_timeout_ms", json!(settings.load_timeout_ms), CLIENTS),
@@ -142,6 +145,8 @@ impl Adapter {
             ("staging_bytes", json!(settings.staging_bytes), ON_DEVICES),
             ("gpu_transport", json!(settings.gpu_transport), ON_DEVICES),
             ("ring_bytes", json!(settings.ring_bytes), ON_DEVICES),
+            ("enable_kv_events", json!(settings.enable_kv_events.then_some(true)), &[VllmTier]),
+            ("locality", json!(settings.locality), &[VllmTier]),
             ("prefetch_threshold", json!(settings.prefetch_threshold), &[SglangHiCache]),
             ("prefetch_timeout_base", json!(settings.prefetch_timeout_base), &[SglangHiCache]),
             (
@@ -189,7 +194,10 @@ impl fmt::Display for Adapter {
 /// Returns the value of `--kv-events-config` that vLLM and SGLang have in common; `None` without `--kv-events-port`.
 ///
 /// *Source*: `KVEventsConfig` of vLLM 0.32 and SGLang 0.5.23.
-fn kv_events_config(settings: &EngineSettings, command: &CommandLine) -> Result<Option<Value>, FlagError> {
+fn kv_events_config(
+    settings: &EngineSettings,
+    command: &mut CommandLine,
+) -> Result<Option<Value>, FlagError> {
     let Some(port) = settings.kv_events_port else { return Ok(None) };
     command.forbid("kv-events-config", "--kv-events-port sets that flag; remove one of them")?;
     let replay_port = port.checked_add(REPLAY_PORT_OFFSET).ok_or(FlagError::NoReplayPort { port })?;

@@ -12,6 +12,14 @@ const PAGE_TOKENS: u32 = 64;
 const PREFETCH_BASE_SECONDS: f64 = 0.1;
 /// The time for each 1,024 tokens that SGLang adds to [`PREFETCH_BASE_SECONDS`].
 const PREFETCH_SECONDS_PER_1024_TOKENS: f64 = 0.1;
+/// The flags that select a store, or a cache that has none.
+const OTHER_STORE_FLAGS: [&str; 5] = [
+    "enable-lmcache",
+    "enable-flexkv",
+    "radix-cache-backend",
+    "hicache-storage-backend",
+    "unified-cache-external-linker-backend",
+];
 const OTHER_STORE_FIX: &str = "SGLang has one store, and `hearth run` selects Hearth; remove the flag";
 
 /// Adds the flags with which `sglang serve` uses Hearth.
@@ -20,7 +28,7 @@ pub(super) fn add_flags(
     cluster: &ClusterAccess,
     command: &mut CommandLine,
 ) -> Result<(), FlagError> {
-    for flag in ["enable-lmcache", "hicache-storage-backend", "unified-cache-external-linker-backend"] {
+    for flag in OTHER_STORE_FLAGS {
         command.forbid(flag, OTHER_STORE_FIX)?;
     }
     // Prefill and decode engines need the same page size.

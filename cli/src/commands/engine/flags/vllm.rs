@@ -71,7 +71,11 @@ fn add_flags_for_role(
     let adapter = connectors.adapter();
     let options = adapter.options(settings, cluster)?;
     command.add(TRANSFER_FLAG, connectors.into_config(options, role)?);
-    if adapter != Adapter::VllmWithLmcache {
+    if adapter == Adapter::VllmWithLmcache {
+        let fix = "an LMCache server would give its chunks to other prompts; remove the flag, or use Hearth without LMCache";
+        command.forbid("enable-lora", fix)?;
+        command.forbid("enable-prompt-embeds", fix)?;
+    } else {
         command
             .forbid("no-enable-prefix-caching", "Hearth needs the hashes of that cache; remove the flag")?;
         // vLLM's default depends on Python's pickle format.
@@ -276,6 +280,9 @@ fn with_hearth_tier(mut offloading: Value, mut options: Map<String, Value>) -> R
     options.insert("type".into(), json!("HearthTier"));
     options.insert("module_path".into(), json!(PACKAGE));
     match &mut own_options["secondary_tiers"] {
+        Value::Array(tiers) if tiers.iter().any(|tier| tier["type"] == "HearthTier") => {
+            return Err(contradiction("HearthTier", "`hearth run` adds that tier itself; remove yours"));
+        }
         Value::Array(tiers) => tiers.push(Value::Object(options)),
         tiers @ Value::Null => *tiers = json!([options]),
         _ => return Err(invalid("secondary_tiers is not a list")),
