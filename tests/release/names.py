@@ -16,6 +16,11 @@ def current_names() -> set[str]:
         names.add(f"hearthd {flag} {variable}")
     for setting in find_rows("engine-settings.md", r"`(\w+)` "):
         names.add(f"engine {setting}")
+    help_of_run = (ROOT / "docs/reference/cli.md").read_text().partition("\n## hearth run\n")[2].partition("\n## ")[0]
+    for flag in re.findall(r"^ +(?:-\w, )?(--[\w-]+)(?: \[?<|  |$)", help_of_run, re.MULTILINE):
+        names.add(f"hearth run {flag}")
+    for variable in re.findall(r"\[env:\s+(\w+)=", help_of_run):
+        names.add(f"hearth run {variable}")
     for metric, metric_type in find_rows("metrics.md", r"`(hearth_\w+)` \| (\w+)"):
         names.add(f"metric {metric} {metric_type}")
 
