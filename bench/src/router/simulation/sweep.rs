@@ -85,7 +85,7 @@ impl LoadSweep {
                 .into(),
             "Round robin has no store. Times count from the arrival at the gateway.".into(),
         ];
-        plot::render_page("Simulated fleet: throughput against the first token", &lines, &self.panels)
+        plot::render_page("Simulated fleet: throughput against TTFT", &lines, &self.panels)
     }
 
     /// Runs `fleet` at each of the [`LOADS`], and returns the results in that order. Also adds each run to `runs`, and
@@ -180,7 +180,7 @@ impl LoadSweep {
         }
         self.panels.push(Panel {
             title,
-            x_label: "first token, p90 (s)",
+            x_label: "TTFT, p90 (s)",
             y_label: "1,000 tokens/s per GPU",
             x_scale: Scale::Logarithmic(10.0),
             legend: SeriesLabelPosition::UpperRight,
