@@ -257,7 +257,9 @@ class HintScenarios(ABC):
     def test_an_ended_session_is_evicted_first_except_for_its_instructions(self, site: Site):
         instructions = {"role": "system", "content": text(600)}
         control = site.store([instructions, *user(text(1_024))])
-        ended = site.store([instructions, *user(text(1_024))], headers={"x-dynamo-session-final": "true"})
+        # The prompt is stored before the last request, because the full tiers may evict it as soon as it is demoted.
+        ended = site.store([instructions, *user(text(1_024))])
+        site.ask(ended, "first", headers={"x-dynamo-session-final": "true"})
         self._check_evicted_first(site, ended, control, kept_tokens=512)
 
     def _check_evicted_first(self, site: Site, demoted: Messages, control: Messages, kept_tokens: int) -> None:

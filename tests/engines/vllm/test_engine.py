@@ -140,7 +140,9 @@ def test_routers_measure_how_fast_an_engine_loads(later, cluster: list[Node]):
     later.other.serve(stored)
     until(lambda: "hearth_router_loaded_bytes_total" in "".join(map(read_metrics, cluster)))
     workers = cluster[0].lookup(later.other.model, stored)["workers"]
-    assert [(worker["instance"], worker["stored_blocks"] * BLOCK_TOKENS) for worker in workers] == [(INSTANCE, len(stored))]
+    stored_by_name = {worker["instance"]: worker["stored_blocks"] * BLOCK_TOKENS for worker in workers}
+    assert len(stored_by_name) == 3, "the other two engines have generated names"
+    assert stored_by_name[INSTANCE] == len(stored)
 
 
 def read_metrics(node: Node) -> str:
