@@ -37,6 +37,15 @@ def select_runner_without_triton() -> None:
     CpuPlatform.uses_standalone_cpu_model_runner = staticmethod(lambda: True)
 
 
+def keep_linear_weights() -> None:
+    """Leaves the weights of linear layers in place, as on a GPU. vLLM cannot reload those that it has packed for a CPU."""
+
+    def use_plain_weights(layer: torch.nn.Module, **_: object) -> None:
+        layer.cpu_linear = torch.nn.functional.linear
+
+    patch("vllm.model_executor.layers.utils.dispatch_cpu_unquantized_gemm", use_plain_weights).start()
+
+
 def kernel(function: Callable[..., object]) -> None:
     """Replaces vLLM's kernel with the name of `function`."""
     patch(f"vllm._cpu_ops.{function.__name__}", function).start()
@@ -49,6 +58,7 @@ def spans(rows: Tensor, starts: Tensor) -> Iterator[tuple[int, int, int]]:
 
 load_kernels()
 select_runner_without_triton()
+keep_linear_weights()
 
 
 @kernel
