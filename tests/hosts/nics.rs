@@ -117,6 +117,7 @@ async fn copies_between_nodes_use_two_rails_and_the_service_level() {
         let chain = chain(seed, BLOCKS);
         let client =
             cluster.put_on(0, &chain, BLOCK_BYTES, AckLevel::Host).await.expect("the chain is stored");
+        cluster.wait_visible(&client, &chain).await.expect("the node announces the chain");
         let results = client.prefetch(&chain, PrefetchTarget { node, tier: Tier::Host }, Some(TIMEOUT)).await;
         assert_eq!(results.expect("the request is valid"), [PrefetchResult::Ready; BLOCKS]);
         if nics_of("node-1", is_sending).len() == 2 {

@@ -275,6 +275,7 @@ lab! {
         let copy = async || {
             let (chain, before) = (chain(seeds.replace(seeds.get() + 1), BLOCKS), metric(&cluster, 1, RDMA_PUT_BYTES).await);
             let client = cluster.put_on(0, &chain, BLOCK, AckLevel::Host).await.expect("stored");
+            cluster.wait_visible(&client, &chain).await.expect("the node announces the chain");
             let target = PrefetchTarget { node, tier: Tier::Host };
             let results = client.prefetch(&chain, target, Some(CALL_TIMEOUT)).await.expect("a valid request");
             assert_eq!(results, [PrefetchResult::Ready; BLOCKS]);
