@@ -225,8 +225,8 @@ test-deploy: deploy-environment
 test-dist: deploy-environment dist-environment test-dist-release
 	export DIST="$(CURDIR)/dist" && $(DEPLOY_TESTS) test_artifacts.py
 
-# qemu-user cannot map an arena of 1 TiB or install a seccomp filter, and the host's C compiler writes the stub for the host.
-NOT_EMULATED := a_large_node_starts the_fake_driver_charges without_io_uring:: a_stub_without_a_driver
+# qemu-user cannot map an arena of 1 TiB or install a seccomp filter.
+NOT_EMULATED := a_large_node_starts the_fake_driver_charges without_io_uring::
 
 # Tests the crates that depend on the processor, as a release compiles them for arm64. An emulator runs them on other hosts.
 test-arm64:

@@ -22,7 +22,10 @@ fn folder_with_library(source: &str) -> TempDir {
     let folder = TempDir::new().expect("there is a temporary folder");
     std::fs::write(folder.path().join("stub.c"), source).expect("the folder is writable");
     let arguments = ["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "stub.c", "-o", "libcuda.so"];
-    let compiled = Command::new("cc").args(arguments).current_dir(folder.path()).status();
+    // A build for another architecture names its compiler in this variable.
+    let variable = format!("CC_{}_unknown_linux_gnu", std::env::consts::ARCH);
+    let compiler = std::env::var_os(variable).unwrap_or_else(|| "cc".into());
+    let compiled = Command::new(compiler).args(arguments).current_dir(folder.path()).status();
     assert!(compiled.expect("a C compiler is installed").success());
     folder
 }
