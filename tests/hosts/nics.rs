@@ -102,7 +102,9 @@ async fn copies_between_nodes_use_two_rails_and_the_service_level() {
     let hosts = [1, 2]
         .map(|number| fabric.add_host(&format!("node-{number}"), HostKind::H100InfiniBand.describe(number)));
     let options = ClusterOptions { nodes: 2, ..ClusterOptions::default() };
-    let node = |index: usize| node_on(&hosts[index], &["--rdma-service-level", "3"]);
+    // A prefetch follows each put, and a busy machine may announce the blocks later than a put waits by default.
+    let flags = ["--rdma-service-level", "3", "--announce-timeout-ms=60000"];
+    let node = |index: usize| node_on(&hosts[index], &flags);
     let cluster = TestCluster::start_each(options, node).await.expect("the nodes start");
     let node = Some(NodeId(cluster.node_id(1).await.expect("the node answers")));
     let nics_of = |host: &str, is_wanted: fn(NicActivity) -> bool| -> BTreeSet<String> {
@@ -117,7 +119,6 @@ async fn copies_between_nodes_use_two_rails_and_the_service_level() {
         let chain = chain(seed, BLOCKS);
         let client =
             cluster.put_on(0, &chain, BLOCK_BYTES, AckLevel::Host).await.expect("the chain is stored");
-        cluster.wait_visible(&client, &chain).await.expect("the node announces the chain");
         let results = client.prefetch(&chain, PrefetchTarget { node, tier: Tier::Host }, Some(TIMEOUT)).await;
         assert_eq!(results.expect("the request is valid"), [PrefetchResult::Ready; BLOCKS]);
         if nics_of("node-1", is_sending).len() == 2 {

@@ -260,11 +260,11 @@ lab! {
     }
 
     async fn nodes_copy_blocks_over_all_rails_without_registrations() {
-        let node = |index| NodeOptions {
+        let rails = ["10.8.0.1:7403,10.9.0.1:7403", NODE_RAILS];
+        // A prefetch follows each put, and the emulator may announce the blocks later than a put waits by default.
+        let node = |index: usize| NodeOptions {
             host_capacity: "128MiB".into(),
-            extra: ["--insecure", "--rdma-listen", ["10.8.0.1:7403,10.9.0.1:7403", NODE_RAILS][index]]
-                .map(str::to_owned)
-                .into(),
+            extra: ["--insecure", "--announce-timeout-ms=60000", "--rdma-listen", rails[index]].map(str::to_owned).into(),
             ..NodeOptions::production()
         };
         let options = ClusterOptions { nodes: 2, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
@@ -275,7 +275,6 @@ lab! {
         let copy = async || {
             let (chain, before) = (chain(seeds.replace(seeds.get() + 1), BLOCKS), metric(&cluster, 1, RDMA_PUT_BYTES).await);
             let client = cluster.put_on(0, &chain, BLOCK, AckLevel::Host).await.expect("stored");
-            cluster.wait_visible(&client, &chain).await.expect("the node announces the chain");
             let target = PrefetchTarget { node, tier: Tier::Host };
             let results = client.prefetch(&chain, target, Some(CALL_TIMEOUT)).await.expect("a valid request");
             assert_eq!(results, [PrefetchResult::Ready; BLOCKS]);

@@ -267,15 +267,6 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits until `client` finds all blocks of a chain, without using them. A put returns before its blocks are announced.
-    ///
-    /// # Errors
-    /// The cluster's timeout has passed.
-    pub async fn wait_visible(&self, client: &Client, chain: &Chain) -> anyhow::Result<()> {
-        let is_visible = async || client.locate(chain, None).await.held_prefix() == chain.len();
-        Self::wait_until("the client finds all blocks", self.timeout, is_visible).await
-    }
-
     /// Waits until the node that answers `client` lists all nodes of the cluster as up.
     ///
     /// # Errors
