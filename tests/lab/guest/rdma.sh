@@ -10,6 +10,11 @@ shift
 failed=0
 # One test at a time, because they share the cable and two emulated processors.
 for binary in "$@"; do
+  # A binary succeeds if it has no such test.
+  if [[ "$("$binary" --ignored --list)" != *": test"* ]]; then
+    echo "lab: $binary has no ignored test" >&2
+    failed=1
+  fi
   "$binary" "$filter" --ignored --test-threads 1 || failed=1
 done
 exit $failed
