@@ -4,7 +4,6 @@ import json
 import os
 import socket
 import subprocess
-import urllib.request
 from contextlib import closing
 from dataclasses import asdict
 
@@ -84,8 +83,7 @@ def test_the_problems_of_workers_belong_to_their_engine(node, report):
         "engine_off": "off rank 2 of model m (cause); fix",
     }
     assert "1 sharing, 1 alone, 1 off" in run(node, "status")
-    with urllib.request.urlopen(f"http://{node.http}/metrics") as response:
-        metrics = response.read().decode().splitlines()
+    metrics = node.read_metrics()
     assert 'hearth_router_engines{state="off"} 1' in metrics
     assert 'hearth_finding{code="engine_off",level="warning"} 1' in metrics
 

@@ -130,11 +130,15 @@ class Node:
         with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
             return {model["name"]: model for model in json.load(response)["models"]}
 
-    def count_lookups(self, index: str = "directory") -> int:
-        """Returns how many lookups of blocks the node has answered. Those of puts have the `index` "put"."""
+    def read_metrics(self) -> list[str]:
+        """Returns the lines of `/metrics`, which include everything that has happened before the call."""
         time.sleep(METRICS_AGE_SECONDS_MAX)
         with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=30) as response:
-            lines = response.read().decode().splitlines()
+            return response.read().decode().splitlines()
+
+    def count_lookups(self, index: str = "directory") -> int:
+        """Returns how many lookups of blocks the node has answered. Those of puts have the `index` "put"."""
+        lines = self.read_metrics()
         return sum(int(line.split()[-1]) for line in lines if line.startswith(f'hearth_lookup_seconds_count{{index="{index}"'))
 
     def findings(self) -> dict[str, str]:
