@@ -112,10 +112,10 @@ groups:
           summary: "A drive of {{ $labels.instance }}, or a part of one, is out of service."
           runbook_url: docs/operations/troubleshooting.md#hearthdiskerrors
       - alert: HearthCorruptBlocks
-        expr: hearth_finding{code="blocks_corrupt"} == 1
+        expr: hearth_finding{code=~"blocks_corrupt|blocks_discarded"} == 1
         labels: { severity: warning }
         annotations:
-          summary: "Blocks of {{ $labels.instance }} failed their checksum."
+          summary: "Blocks of {{ $labels.instance }} failed their checksum, or their index was damaged."
           runbook_url: docs/operations/troubleshooting.md#hearthcorruptblocks
       - alert: HearthDiskFull
         expr: max_over_time(hearth_finding{code="disk_full"}[15m]) == 1

@@ -15,7 +15,7 @@
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
 //! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
 //! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
-//! | `metadata/` | `metadata`, `directory`, `processes` | throughput, latency and memory of the metadata plane |
+//! | `processes.rs` | `processes` | start, idle cost and recovery of a hundred real nodes |
 //! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
 //! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
 //! | `measure/` | | processor time, memory and traces, for all benchmarks |
@@ -23,10 +23,10 @@
 mod demo;
 mod fabric;
 mod measure;
-mod metadata;
 mod policy;
 #[cfg(feature = "sim")]
 mod pool;
+mod processes;
 mod router;
 mod store;
 
@@ -60,12 +60,8 @@ enum Command {
     Replay(Box<demo::ReplayClusterArgs>),
     /// Transfers between a node and an engine, compared with bare copies.
     Fabric(fabric::FabricArgs),
-    /// Memory, snapshot and restart of a directory with ten million blocks, each with three replicas.
-    Directory(metadata::DirectoryArgs),
     /// Lookups and updates of the router's prefix index.
     RouterIndex(index::IndexArgs),
-    /// Rate and latency of metadata changes on three nodes, and latency of lookups.
-    Metadata(metadata::MetadataArgs),
     /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
     Policy(policy::PolicyArgs),
     /// Hit rate and read rate of several nodes, compared with one node of their capacity and with separate caches.
@@ -80,7 +76,7 @@ enum Command {
         options: Vec<OsString>,
     },
     /// Start, idle cost and recovery of a hundred hearthd processes, compared with ten.
-    Processes(metadata::processes::ProcessesArgs),
+    Processes(processes::ProcessesArgs),
     /// Fills a node, kills it, and reads every block back after recovery.
     Recovery(recovery::RecoveryArgs),
     /// The router with a simulated fleet, compared with round robin, sticky sessions, prefix
@@ -95,9 +91,6 @@ enum Command {
     },
     /// Gets from NVMe and durable puts, compared with fio.
     Store(Box<store::StoreArgs>),
-    /// The node that `metadata` starts three times.
-    #[command(hide = true)]
-    MetadataNode(metadata::MetadataNodeArgs),
     /// The bare TCP sender that `fabric` starts as its peer.
     #[command(hide = true)]
     TcpPeer(fabric::tcp_peer::TcpPeerArgs),
@@ -216,10 +209,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Demo(args) => demo::run_demo(*args).await,
         Command::Replay(args) => demo::run(*args).await,
         Command::Fabric(args) => fabric::run(args).await,
-        Command::Directory(args) => metadata::run_directory(args).await,
         Command::RouterIndex(args) => index::run(args).await,
-        Command::Metadata(args) => metadata::run(args).await,
-        Command::MetadataNode(args) => metadata::run_node(args).await,
         Command::Policy(args) => policy::run(args).await,
         #[cfg(feature = "sim")]
         Command::Pool(args) => pool::run(args).await,
@@ -228,7 +218,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
             let error = simulation_command("hearth-bench-pool")?.arg("pool").args(options).exec();
             Err(error).context("cannot start hearth-bench-pool")
         }
-        Command::Processes(args) => metadata::processes::run(args).await,
+        Command::Processes(args) => processes::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
         Command::Scale { options } => exec_scale(&options),
         Command::RouterSimulation(args) => simulation::run(args).await,

@@ -4,6 +4,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`settings`] | flags, environment and settings file, merged |
+//! | [`variables`] | the warning about environment variables that are not settings |
 //! | [`http`] | a server that limits the connections, memory and time of its callers |
 //! | [`telemetry`] | the log, and the export of traces and metrics |
 //! | [`open_files`] | the limit of open files |
@@ -12,3 +13,4 @@ pub mod http;
 pub mod open_files;
 pub mod settings;
 pub mod telemetry;
+pub mod variables;

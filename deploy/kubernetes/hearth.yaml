@@ -10,7 +10,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: hearth}
@@ -35,7 +35,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   maxUnavailable: 1
   selector:
@@ -52,7 +52,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 automountServiceAccountToken: false
 ---
 # Source: hearth/templates/config.yaml
@@ -64,7 +64,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 data:
   hearthd.toml: |
     # The value `settings` of the chart.
@@ -181,7 +181,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 data:
   HEARTH_ADDR: hearth-local.hearth.svc.cluster.local:7400,hearth-voter-0.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-1.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-2.hearth-voters.hearth.svc.cluster.local:7400
   HEARTH_SOCKET_DIR: "/run/hearth"
@@ -197,7 +197,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   internalTrafficPolicy: Local
   # Without a majority of the voters a node is not ready, but it serves its blocks.
@@ -219,7 +219,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   clusterIP: None
   # Nodes find each other before they are ready.
@@ -241,7 +241,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   minReadySeconds: 10
   updateStrategy:
@@ -257,7 +257,7 @@ spec:
       labels:
         app.kubernetes.io/name: hearth
         app.kubernetes.io/instance: "hearth"
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/component: storage
       annotations:
         checksum/settings: "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"
@@ -291,7 +291,7 @@ spec:
       initContainers:
         # fsGroup does not apply to hostPaths.
         - name: chown
-          image: "hearth:0.1.0"
+          image: "hearth:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [chown, "65532:65532", /var/lib/hearth, /run/hearth]
           securityContext:
@@ -308,7 +308,7 @@ spec:
             - {name: socket, mountPath: /run/hearth}
       containers:
         - name: hearthd
-          image: "hearth:0.1.0"
+          image: "hearth:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [sh, /etc/hearth/config/start.sh]
           env:
@@ -391,7 +391,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   serviceName: hearth-voters
   # A group of Hearth has three voters.
@@ -407,7 +407,7 @@ spec:
       labels:
         app.kubernetes.io/name: hearth
         app.kubernetes.io/instance: "hearth"
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/component: voter
       annotations:
         checksum/settings: "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"
@@ -426,7 +426,7 @@ spec:
       terminationGracePeriodSeconds: 35
       containers:
         - name: hearthd
-          image: "hearth:0.1.0"
+          image: "hearth:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [sh, /etc/hearth/config/start.sh]
           env:
@@ -523,7 +523,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   secretName: hearth-authority
   isCA: true
@@ -542,7 +542,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   secretName: hearth-engine-default
   commonName: hearth-engine-default
@@ -561,7 +561,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   secretName: hearth-node
   commonName: hearth-node
@@ -581,7 +581,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   secretName: hearth-operator
   commonName: hearth-operator
@@ -600,7 +600,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   secretName: hearth-reader
   commonName: hearth-reader
@@ -619,7 +619,7 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   selfSigned: {}
 ---
@@ -632,6 +632,6 @@ metadata:
   labels:
     app.kubernetes.io/name: hearth
     app.kubernetes.io/instance: "hearth"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   ca: {secretName: hearth-authority}

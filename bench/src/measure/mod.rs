@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-pub(crate) use self::process::{process_cpu_s, process_cpu_ticks, process_resident_bytes};
+pub(crate) use self::process::{process_cpu_s, process_resident_bytes};
 
 /// Bytes, time and processor time of one measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -36,10 +36,6 @@ pub(crate) struct Stopwatch {
 impl Stopwatch {
     pub(crate) fn start() -> Self {
         Self { started: Instant::now(), cpu: cpu_time() }
-    }
-
-    pub(crate) fn elapsed(&self) -> Duration {
-        self.started.elapsed()
     }
 
     /// Returns the times since the start, as a sample of a transfer of `bytes`. A caller that needs only the times
@@ -118,7 +114,10 @@ mod tests {
         let clock = Stopwatch::start();
         // On a busy machine, the process may not run for a while.
         while cpu_time() < clock.cpu + Duration::from_millis(5) {
-            assert!(clock.elapsed() < Duration::from_secs(60), "the processor time does not increase");
+            assert!(
+                clock.started.elapsed() < Duration::from_secs(60),
+                "the processor time does not increase"
+            );
         }
         let sample = clock.stop(1);
         assert!(sample.cpu >= Duration::from_millis(5) && !sample.elapsed.is_zero());

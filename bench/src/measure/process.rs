@@ -9,7 +9,7 @@ pub(crate) fn process_cpu_s(id: u32) -> anyhow::Result<f64> {
 }
 
 /// Returns the processor time of a process in clock ticks of the kernel.
-pub(crate) fn process_cpu_ticks(id: u32) -> anyhow::Result<u64> {
+fn process_cpu_ticks(id: u32) -> anyhow::Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat"))?;
     parse_cpu_ticks(&stat)
 }

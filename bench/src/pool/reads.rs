@@ -76,6 +76,7 @@ impl LimitedCluster {
         let config = ClientConfig {
             socket_dir: None,
             deadline: TIMEOUT,
+            connect_timeout: TIMEOUT,
             ..ClientConfig::new(self.cluster.seeds(home))
         };
         Ok(Client::connect(config).await?)

@@ -13,6 +13,7 @@ use hearth_daemon::http::{HttpServer, OwnHosts, ServedProtocol};
 use hearth_daemon::open_files::raise_open_file_limit;
 use hearth_daemon::settings::SettingSources;
 use hearth_daemon::telemetry::{self, Telemetry};
+use hearth_daemon::variables::{GATEWAY_PREFIX, warn_of_unknown_variables};
 use hearth_tls::Tls;
 use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
@@ -59,6 +60,7 @@ pub async fn main() -> anyhow::Result<()> {
         SettingSources::parse(Settings::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
     let settings = Settings::read(&sources)?;
     let _telemetry = Telemetry::start("hearth-gateway", settings.log_format, &settings.log_level);
+    warn_of_unknown_variables(&Settings::command(), GATEWAY_PREFIX);
     raise_open_file_limit();
     let signals = Signals::new()?;
     ensure!(
@@ -193,7 +195,9 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
         }
     };
     let policy = settings.policy(settings.listen, &Policy::default())?;
-    let fleet = Arc::new(Fleet::new(hearth));
+    let router_timeout =
+        settings.router_timeout_ms.map(|timeout_ms| Duration::from_millis(timeout_ms.into()));
+    let fleet = Arc::new(Fleet::new(hearth, router_timeout));
     let gateway = Arc::new(Gateway::new(Arc::clone(&fleet), policy));
 
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));

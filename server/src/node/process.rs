@@ -8,6 +8,7 @@ use anyhow::Context;
 use hearth_daemon::open_files::raise_open_file_limit;
 use hearth_daemon::settings::SettingSources;
 use hearth_daemon::telemetry::{LogFormat, Telemetry};
+use hearth_daemon::variables::{HEARTH_PREFIX, warn_of_unknown_variables};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -53,6 +54,7 @@ pub fn main() -> ExitCode {
 /// Fails if the node cannot start, or if it stops without a request.
 fn run(config: Config) -> anyhow::Result<()> {
     let _telemetry = Telemetry::start("hearthd", config.log_format, &config.log_level);
+    warn_of_unknown_variables(&Config::command(), HEARTH_PREFIX);
     raise_open_file_limit();
     memory::permit_locking();
     memory::prefer_for_oom_kill();

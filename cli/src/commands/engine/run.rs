@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::CommandFactory;
+use hearth_daemon::variables::nearest_setting;
 use serde_json::json;
 
 use super::flags::{self, ClusterAccess, CommandLine, quote_for_shell};
@@ -15,9 +16,6 @@ use crate::output;
 
 /// The shells whose `-c` takes a whole command as one word, to which no flag can be added.
 const SHELLS: [&str; 4] = ["sh", "bash", "dash", "zsh"];
-/// A variable is a misspelt setting if it differs from one in at most one of this many letters. Other variables with the
-/// prefix pass, because the node, Kubernetes and the user's scripts set some.
-const LETTERS_PER_TYPO: usize = 4;
 
 /// Replaces this process by the engine, or prints its command. It calls no node, so the engine can start before the cluster.
 pub(crate) fn run_engine(
@@ -139,6 +137,7 @@ fn check_assignments(program_words: &[String], setting_variables: &[String]) -> 
 }
 
 /// Fails if a variable of this process is nearly that of a setting, because the engine would start with the default.
+/// Other variables with the prefix pass, because the node, Kubernetes and the user's scripts set some.
 fn check_variables(setting_variables: &[String]) -> Result<(), BadRequest> {
     let mut known_names: Vec<&str> = setting_variables.iter().map(String::as_str).collect();
     known_names.push(hearth_fabric::SOCKET_DIR_VARIABLE);
@@ -159,10 +158,8 @@ fn check_variables(setting_variables: &[String]) -> Result<(), BadRequest> {
 
 /// Returns the variable among `known_names` of which `name` is a misspelt, shorter or longer form.
 fn intended_name<'a>(name: &str, known_names: &[&'a str]) -> Option<&'a str> {
-    let distances = known_names.iter().map(|known| (strsim::damerau_levenshtein(name, known), *known));
-    let (distance, closest) = distances.min()?;
-    if distance <= ((closest.len() - "HEARTH_".len()) / LETTERS_PER_TYPO).max(1) {
-        return Some(closest);
+    if let Some(nearest) = nearest_setting(name, known_names) {
+        return Some(nearest);
     }
     // Kubernetes sets such variables for each Service, whose name may be that of a setting, such as `hearth-lmcache`.
     if name.contains("_SERVICE_") || name.contains("_PORT") {

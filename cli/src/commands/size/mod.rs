@@ -30,7 +30,7 @@ const PAGE_TOKENS: u32 = 16;
 const FILL_RATIO: f64 = 0.93;
 /// Memory for each block in the store of its node (ADR 37).
 const INDEX_BLOCK_BYTES: f64 = 121.0;
-/// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench directory`).
+/// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench scale`).
 const DIRECTORY_BLOCK_BYTES: f64 = 16.0;
 /// Memory on a directory node for each block if blocks have several replicas. Each block has its own replica nodes then,
 /// and shares no run with its neighbours.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use hearth_client::{Client, ClientConfig};
-use hearth_harness::blocks::{chain, get_until_found};
+use hearth_harness::blocks::{chain, get_when_listed};
 use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_proto::limits::{DIRECTORY_NODES_DEFAULT, RAFT_ELECTION_MS_MAX};
 use hearth_proto::v1::directory_client::DirectoryClient;
@@ -19,7 +19,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 
-use super::block_source::block_key;
 use crate::measure::{process_cpu_s, process_resident_bytes};
 use crate::{ReportArgs, Verdict};
 
@@ -32,7 +31,7 @@ const SMALL_NODES: usize = 10;
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 const BLOCK_BYTES: usize = 16 << 10;
 /// Keys of a prompt with 128,000 tokens.
-const PROMPT_BLOCKS: u64 = 500;
+const PROMPT_BLOCKS: usize = 500;
 /// Timeout of a client's connection and of its lookup. It is long, because all clients share the cores of this machine.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest pause of a client between two attempts, as in the client library.
@@ -149,7 +148,7 @@ async fn measure_outage(cluster: &mut TestCluster) -> anyhow::Result<OutageResul
     let mut lost_blocks = 0;
     for &index in &killed_indexes {
         let client = cluster.client(index).await?;
-        let read = get_until_found(&client, &blocks, BLOCK_BYTES).await?;
+        let read = get_when_listed(&client, &blocks, BLOCK_BYTES).await?;
         lost_blocks += read.misses.len();
     }
     Ok(OutageResult { detected_s, recovered_s, lost_blocks })
@@ -214,7 +213,7 @@ async fn measure_simultaneous_clients(
     // The limit of open files is raised, because each client has a socket in this process.
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
-    let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
+    let keys = chain(0, PROMPT_BLOCKS).keys().iter().map(|key| key.0.to_vec().into()).collect();
     let request = v1::LookupBlocksRequest { keys, ..Default::default() };
 
     let began = Instant::now();
