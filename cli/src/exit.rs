@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use hearth_client::{CallError, DiscoveryError, RequestError, RouteError, StatusError, TlsError};
 use hearth_cluster::{IdentityError, RecoverError};
 use hearth_proto::{Classified, ErrorKind, IdError};
+use hearth_server::formats::FormatError;
 
 /// The meaning of each exit status; clap itself exits with 2 on a bad command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +57,7 @@ impl ExitStatus {
                 || cause.is::<RequestError>()
                 || cause.is::<IdError>()
                 || cause.is::<IdentityError>()
+                || cause.is::<FormatError>()
                 || cause.is::<TlsError>()
             {
                 return Self::BadRequest;

@@ -17,14 +17,21 @@ use crate::raft::{GroupError, OpenError, StoredGroupsError};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A newer build wrote the folder: start that build.
-    #[error(
-        "the metadata folder has format {found}, this build knows up to {supported}; start a newer build"
-    )]
+    #[error("the metadata folder has format {found}, and this build reads up to format {supported}")]
     NewerFormat {
         /// The folder's format.
         found: u32,
         /// The newest format this build knows.
         supported: u32,
+    },
+    /// A build from before the first release wrote the folder.
+    #[error(
+        "the metadata folder has format {found} of an earlier build, and was not changed: keep a build from before commit \
+         7299152d, or empty the data folder"
+    )]
+    EarlierFormat {
+        /// The folder's format.
+        found: u32,
     },
     /// A newer build applied commands that this build does not know: start that build.
     #[error("the metadata folder needs a newer build: {detail}")]
@@ -79,6 +86,7 @@ impl From<OpenError> for StartError {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::NewerFormat { found, supported } => Self::NewerFormat { found, supported },
+            OpenError::EarlierFormat { found } => Self::EarlierFormat { found },
             OpenError::Damaged(detail) => Self::Damaged { detail },
             OpenError::OtherNode { found, expected } => {
                 Self::OtherNode { found: found.node, expected: expected.node }

@@ -64,12 +64,12 @@ mod state;
 mod tests;
 
 pub use blocks::{
-    BlockSource, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, PinResult, PinTarget, PurgePlan,
-    WatchResult,
+    BlockSource, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, EpochlessLayouts, PinResult, PinTarget,
+    PurgePlan, WatchResult,
 };
 #[cfg(feature = "sim")]
 pub use cluster::sim;
-pub use cluster::{Cluster, grpc_server};
+pub use cluster::{Cluster, check_metadata_format, grpc_server};
 pub use config::{ClusterConfig, DATA_FORMAT, DataDir, IdentityError, Member, NodeAddresses, NodeIdentity};
 pub use environment::planted_bugs;
 pub use error::{

@@ -84,13 +84,21 @@ impl BlockKey {
         let mut key = *hasher.finalize().as_bytes();
         // The tag replaces a part of the digest, so that a store can find the blocks of a layout by their keys alone.
         key[TAG_BYTES].copy_from_slice(layout.tag());
-        if layout.has_epoch() {
-            key[EPOCH_MARKER_BYTES].copy_from_slice(&EPOCH_MARKER);
-        } else if key[EPOCH_MARKER_BYTES] == EPOCH_MARKER {
-            // The digest has these bytes by chance, and a purge would take the key for that of an engine.
-            key[EPOCH_MARKER_BYTES].fill(0);
+        if !layout.has_epoch() {
+            return Self(key).without_epoch_marker();
         }
+        key[EPOCH_MARKER_BYTES].copy_from_slice(&EPOCH_MARKER);
         Self(key)
+    }
+
+    /// Clears the marker of an epoch, which the digest in a key without an epoch can contain by chance. A purge would
+    /// take such a key for that of an engine.
+    #[must_use]
+    pub fn without_epoch_marker(mut self) -> Self {
+        if self.0[EPOCH_MARKER_BYTES] == EPOCH_MARKER {
+            self.0[EPOCH_MARKER_BYTES].fill(0);
+        }
+        self
     }
 
     /// Returns the model tag and the purge epoch of an engine's key; `None` if its layout has no

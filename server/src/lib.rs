@@ -47,6 +47,7 @@
 mod callers;
 pub mod config;
 pub mod findings;
+pub mod formats;
 mod grpc;
 mod http;
 mod node;

@@ -26,10 +26,7 @@ pub enum OpenError {
         detail: String,
     },
     /// A newer version of Hearth wrote the folder.
-    #[error(
-        "the store at {dir} has format {found}, this version reads up to format {supported}: \
-         open it with a newer version of Hearth"
-    )]
+    #[error("the store at {dir} has format {found}, and this version reads up to format {supported}")]
     NewerFormat {
         /// The folder of the NVMe tier.
         dir: PathBuf,
@@ -38,10 +35,23 @@ pub enum OpenError {
         /// The newest format that this build reads.
         supported: u32,
     },
-    /// A build from before version 0.1.0 wrote the index or a slab. Nothing was changed.
+    /// The index has a format from before the first released one.
     #[error(
-        "{path} was written by an earlier build of Hearth, whose format this build does not read: empty the folder {dir}, and \
-         delete or wipe slabs outside of it; they hold nothing but cached blocks"
+        "the store at {dir} has format {found} of an earlier build, and was not changed: {remedy}. To start without its \
+         cached blocks, empty that folder, and delete or wipe slabs outside of it"
+    )]
+    EarlierFormat {
+        /// The folder of the NVMe tier.
+        dir: PathBuf,
+        /// The format found there.
+        found: u32,
+        /// The build that reads this format.
+        remedy: &'static str,
+    },
+    /// A build from before the formats were numbered anew wrote the index or a slab. Nothing was changed.
+    #[error(
+        "{path} was written by an earlier build of Hearth, and was not changed: keep a build from before commit 217a377a. \
+         To start without its cached blocks, empty the folder {dir}, and delete or wipe slabs outside of it"
     )]
     EarlierBuild {
         /// The folder of the index, or the file or device of the slab.
@@ -143,6 +153,7 @@ impl Classified for OpenError {
             Self::InUse { .. } => ErrorKind::Retry,
             Self::Device(error) => error.kind(),
             Self::NewerFormat { .. }
+            | Self::EarlierFormat { .. }
             | Self::EarlierBuild { .. }
             | Self::IndexDamaged { .. }
             | Self::Io { .. } => ErrorKind::Stop,

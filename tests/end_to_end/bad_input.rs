@@ -52,7 +52,7 @@ fn unknown_flags_and_keys_are_named_in_the_error() {
 }
 
 #[test]
-fn variables_override_the_file_but_not_flags_and_unknown_variables_are_ignored() {
+fn variables_override_the_file_but_not_flags_and_unknown_variables_are_no_error() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("hearth.toml");
     let text = "data_dir = '/file'\nzone = 'file'\nname = 'file'\nstorage_only = true\n";
@@ -79,6 +79,21 @@ fn variables_override_the_file_but_not_flags_and_unknown_variables_are_ignored()
             "shutdown_timeout_s = 20",
         ],
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unknown_variable_causes_a_warning_without_its_value() {
+    let environment = vec![
+        ("HEARTH_HOST_CAPACTY".to_owned(), "s3cret".to_owned()),
+        ("HEARTH_SERVICE_HOST".to_owned(), "127.0.0.1".to_owned()),
+    ];
+    let cluster = start_nodes_with(1, NodeOptions { environment, ..NodeOptions::default() }).await;
+    let log = cluster.nodes[0].read_log();
+    assert_contains_all(
+        &log,
+        &["HEARTH_HOST_CAPACTY is not a setting", "HEARTH_HOST_CAPACITY?", "CHANGELOG.md"],
+    );
+    assert!(!log.contains("s3cret") && !log.contains("HEARTH_SERVICE_HOST"), "{log}");
 }
 
 #[test]
@@ -207,7 +222,7 @@ async fn a_foreign_data_folder_is_refused_and_stays_intact() {
     let text = std::fs::read_to_string(&identity).expect("the identity is there");
     std::fs::write(&identity, text.replace("\"folder_format\": 1", "\"folder_format\": 7"))
         .expect("writable");
-    assert_contains_all(&run_refused(&data_dir, &[]), &["format 7", "newer hearthd"]);
+    assert_contains_all(&run_refused(&data_dir, &[]), &["format 7", "use a later build"]);
     // Earlier builds also had a format 1, under another name.
     std::fs::write(&identity, text.replace("folder_format", "format")).expect("writable");
     assert_contains_all(&run_refused(&data_dir, &[]), &["earlier build", "empty the folder"]);

@@ -8,6 +8,7 @@ mod cli;
 mod cluster;
 mod demo;
 mod examples;
+mod formats;
 mod router;
 mod storage;
 mod support;

@@ -63,6 +63,16 @@ pub(crate) async fn wait_visible(client: &Client, chain: &Chain) {
     wait_until("the client finds all blocks", async || is_visible(client, chain).await).await;
 }
 
+/// Waits until the client finds a replica of every block of a chain on a node other than `node_id`. The directory lists
+/// the replicas of a killed or removed node for some time, and may list their copies later.
+pub(crate) async fn wait_visible_outside(client: &Client, chain: &Chain, node_id: u64) {
+    wait_until(&format!("the client finds all blocks outside node {node_id}"), async || {
+        let located = client.locate(chain, None).await;
+        located.replicas().iter().all(|replicas| replicas.iter().any(|replica| replica.node.0 != node_id))
+    })
+    .await;
+}
+
 /// The result of a run of the program `hearth`.
 pub(crate) struct CommandOutput {
     /// The exit status; `None` if a signal ended the program.

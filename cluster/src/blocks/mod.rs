@@ -3,6 +3,7 @@
 
 mod announcements;
 mod claims;
+mod epochless;
 mod lookups;
 mod pin_sync;
 mod purge_plan;
@@ -12,6 +13,7 @@ mod tenancy;
 pub(crate) use announcements::Announcer;
 pub(crate) use claims::ClaimCalls;
 pub use claims::{ClaimGrant, ClaimResult, ClaimState, WatchResult};
+pub use epochless::EpochlessLayouts;
 pub(crate) use lookups::Lookups;
 pub(crate) use pin_sync::PinSync;
 pub use pin_sync::PinTarget;

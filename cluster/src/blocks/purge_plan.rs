@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hearth_proto::{BlockId, GroupId, NamespaceId, v1};
+use parking_lot::Mutex;
 
+use super::EpochlessLayouts;
 use crate::config::ClusterConfig;
 use crate::node::{ControlState, Leaders, NodeParts};
 use crate::state::PurgeEpochs;
@@ -15,6 +17,8 @@ use crate::state::PurgeEpochs;
 pub struct PurgePlan {
     /// The purges, oldest first.
     pub purges: Vec<v1::Purge>,
+    /// The layouts whose blocks the purge of a served model erases although they have no epoch.
+    pub epochless: Arc<EpochlessLayouts>,
     /// The ids of the namespaces that exist.
     namespace_ids: BTreeSet<u32>,
     /// The highest id that a namespace has ever had.
@@ -32,7 +36,7 @@ impl PurgePlan {
     fn selects(&self, purge: &v1::Purge, id: &BlockId) -> bool {
         if let Some(model) = &purge.model {
             let is_revoked = self.epochs.get(&id.namespace).is_some_and(|epochs| epochs.revokes(&id.key));
-            return is_revoked && model.namespace_id == id.namespace.0;
+            return (is_revoked && model.namespace_id == id.namespace.0) || self.epochless.selects(model, id);
         }
         if purge.is_for_deleted_namespaces() {
             return self.is_namespace_deleted(id);
@@ -56,6 +60,7 @@ pub(crate) struct Purges {
     leaders: Arc<Leaders>,
     /// The last purge whose blocks have left this node's store.
     removed_purge_id: AtomicU64,
+    epochless: Mutex<Arc<EpochlessLayouts>>,
 }
 
 impl Purges {
@@ -65,6 +70,7 @@ impl Purges {
             control: parts.control.clone(),
             leaders: parts.leaders.clone(),
             removed_purge_id: AtomicU64::new(0),
+            epochless: Mutex::default(),
         }
     }
 
@@ -79,10 +85,21 @@ impl Purges {
         }
         Some(PurgePlan {
             purges: purges.to_vec(),
+            epochless: Arc::clone(&self.epochless.lock()),
             namespace_ids: control.tenancy().namespaces().all().map(|spec| spec.namespace_id).collect(),
             last_namespace_id: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
             epochs: control.epochs().all(),
         })
+    }
+
+    /// Adds the registered layouts without an epoch to `known`, and uses the result for all later plans.
+    pub(crate) fn extend_epochless(&self, mut known: EpochlessLayouts) -> Arc<EpochlessLayouts> {
+        for record in self.control.read().layouts().all() {
+            known.add(record);
+        }
+        let layouts = Arc::new(known);
+        *self.epochless.lock() = Arc::clone(&layouts);
+        layouts
     }
 
     pub(crate) fn epochs(&self, namespace: NamespaceId) -> Arc<PurgeEpochs> {

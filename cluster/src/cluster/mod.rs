@@ -3,6 +3,7 @@
 //! The feature `sim` adds methods for the checkers of the simulation. They are in `sim/view.rs`.
 
 mod bootstrap;
+mod format;
 mod group_status;
 mod handover;
 mod member;
@@ -26,10 +27,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
+pub use self::format::check_metadata_format;
 use self::member::RunningMember;
 use self::router_choice::choose_router;
 pub use self::service::grpc_server;
-use crate::blocks::{BlockSource, ClaimGrant, ClaimResult, PinResult, PinTarget, PurgePlan, WatchResult};
+use crate::blocks::{
+    BlockSource, ClaimGrant, ClaimResult, EpochlessLayouts, PinResult, PinTarget, PurgePlan, WatchResult,
+};
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
 use crate::membership::ForeignMembers;
@@ -111,7 +115,8 @@ impl Cluster {
     ///
     /// # Errors
     /// [`StartError`] if a group has stopped, or stops during the write. Snapshots of the groups before it are written.
-    pub async fn write_snapshots(&self) -> Result<(), StartError> {
+    #[cfg(test)]
+    pub(crate) async fn write_snapshots(&self) -> Result<(), StartError> {
         for group in self.0.node.groups.all() {
             group.write_snapshot().await?;
         }
@@ -247,6 +252,12 @@ impl Cluster {
     /// revoked, and must not be served (INV-REVOKE).
     pub fn knows_earlier_purges(&self) -> bool {
         self.0.purges.has_caught_up()
+    }
+
+    /// Adds the registered layouts whose keys have no epoch to `known`, and returns the result. From now on, the purges of
+    /// served models select the blocks of these layouts too.
+    pub fn extend_epochless_layouts(&self, known: EpochlessLayouts) -> Arc<EpochlessLayouts> {
+        self.0.purges.extend_epochless(known)
     }
 
     /// The purge epochs of a namespace, according to this node's copy of the control state.

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 /// Format of the data folders that this program reads and writes.
 pub const DATA_FORMAT: u32 = 1;
 
+const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 const IDENTITY_FILE: &str = "identity.json";
 const LOCK_FILE: &str = "lock";
 
@@ -23,6 +24,9 @@ const LOCK_FILE: &str = "lock";
 pub struct NodeIdentity {
     /// Format of the data folder.
     pub folder_format: u32,
+    /// The version of Hearth that has last opened the folder. A build that cannot read the folder names that version.
+    #[serde(default)]
+    pub last_version: String,
     /// Random id, created with the folder. It makes join requests idempotent.
     pub node_uuid: String,
     /// Name of the node.
@@ -85,8 +89,7 @@ pub enum IdentityError {
     InUse { path: PathBuf },
     /// A newer program wrote the folder.
     #[error(
-        "the data folder {} has format {found}, but this hearthd reads formats up to {DATA_FORMAT}; \
-         start a newer hearthd (the folder was not changed)", path.display()
+        "the data folder {} has format {found}, but this hearthd reads formats up to {DATA_FORMAT}", path.display()
     )]
     NewerFormat {
         path: PathBuf,
@@ -95,9 +98,8 @@ pub enum IdentityError {
     },
     /// A build from before the first release wrote the folder.
     #[error(
-        "the data folder {} was written by an earlier build, whose format this hearthd does not read; empty the folder \
-         and any slabs of --nvme-slab, and start again, which loses the cached blocks and the settings of its cluster \
-         (the folder was not changed)",
+        "the data folder {} was written by an earlier build, and was not changed: keep a build from before commit 98b17ebd. \
+         To start without the cached blocks and the settings of its cluster, empty the folder and any slabs of --nvme-slab",
         path.display()
     )]
     EarlierBuild { path: PathBuf },
@@ -196,6 +198,10 @@ impl DataDir {
             is_unsaved = true;
         }
         identity.check_owner(root, name, cluster)?;
+        if identity.last_version != OWN_VERSION {
+            OWN_VERSION.clone_into(&mut identity.last_version);
+            is_unsaved = true;
+        }
 
         let dir = Self { root: root.to_owned(), identity, _lock: lock };
         if is_unsaved {
@@ -222,6 +228,14 @@ impl DataDir {
     pub fn check_format(root: &Path) -> Result<(), IdentityError> {
         read_identity(root)?;
         Ok(())
+    }
+
+    /// Returns the version of Hearth that has last opened a data folder of any format; `None` if the folder does not
+    /// record it.
+    pub fn last_version(root: &Path) -> Option<String> {
+        let identity: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(root.join(IDENTITY_FILE)).ok()?).ok()?;
+        identity["last_version"].as_str().map(str::to_owned)
     }
 
     /// The identity of the node.
@@ -354,6 +368,7 @@ impl NodeIdentity {
         let node_uuid = uuid::Uuid::new_v4().simple().to_string();
         Self {
             folder_format: DATA_FORMAT,
+            last_version: OWN_VERSION.into(),
             node_uuid,
             name,
             member: None,

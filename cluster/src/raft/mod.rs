@@ -27,6 +27,7 @@ pub(crate) use replicated_state::{LogPosition, MemberContact, Members, Replicate
 pub(crate) use service::forgeries;
 pub(crate) use service::{RaftService, check_epoch};
 pub use snapshot::RateLimiter;
+pub(crate) use snapshot::find_unsupported_snapshot;
 pub(crate) use state_machine::{ApplyEvents, ControlCopies, PinChanges};
 pub(crate) use stored_groups::{StoredGroups, StoredGroupsError};
 #[cfg(feature = "sim")]

@@ -62,6 +62,7 @@ pub(crate) const KINDS: &[FindingKind] = &[
     DRIVE_FAILED,
     EXTENTS_FAILED,
     BLOCKS_CORRUPT,
+    BLOCKS_DISCARDED,
     DISK_FULL,
     WRITES_DROPPED,
     DRIVE_WEAR,
@@ -201,6 +202,16 @@ pub(super) const BLOCKS_CORRUPT: FindingKind = FindingKind {
     title: "Blocks failed their checksum",
     fix: "check `dmesg` and `smartctl -a` there, and replace the drive if it is failing. Engines received \
           misses, not wrong data",
+};
+
+pub(super) const BLOCKS_DISCARDED: FindingKind = FindingKind {
+    code: "blocks_discarded",
+    check: "disk-errors",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Stored blocks were discarded at a start",
+    fix: "check `dmesg` and `smartctl -a` there, and then delete what was moved. Engines compute the lost blocks \
+          again",
 };
 
 pub(super) const DISK_FULL: FindingKind = FindingKind {

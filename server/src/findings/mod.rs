@@ -6,6 +6,7 @@
 //! | module | content |
 //! |---|---|
 //! | `catalog` | every kind of finding, with its level and its fix |
+//! | `discards` | the stored blocks that the node has lost at a start |
 //! | `engines` | pure functions from the reports of engines to findings |
 //! | `observer` | reads the facts from the parts of a running node |
 //! | `rules` | pure functions from these facts to findings |
@@ -13,6 +14,7 @@
 //! | `wear` | drive writes per day, from the history of the written bytes |
 
 mod catalog;
+mod discards;
 mod engines;
 mod observer;
 mod rdma;
@@ -28,7 +30,8 @@ use serde_json::{Value, json};
 #[cfg(test)]
 pub(crate) use self::catalog::KINDS;
 pub(crate) use self::catalog::{NOT_READY, ROUTER_SILENT};
-pub(crate) use self::observer::{NodeObserver, describe_metrics};
+pub(crate) use self::discards::Discards;
+pub(crate) use self::observer::{NodeObserver, StartFacts, describe_metrics};
 pub(crate) use self::rdma::RdmaUse;
 pub use self::summary::{StatusAnswer, summarize};
 pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;

@@ -14,6 +14,7 @@ use metrics::{describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use super::catalog::{FindingScope, KINDS};
+use super::discards::Discards;
 use super::engines;
 use super::rdma::RdmaUse;
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
@@ -38,9 +39,15 @@ pub(crate) struct NodeObserver {
     pool: Arc<Pool>,
     routing: Routing,
     write_budget_bytes: Option<u64>,
-    rdma_use: Arc<RdmaUse>,
+    start_facts: Arc<StartFacts>,
     started_at: Instant,
     samples: Mutex<RecentSamples>,
+}
+
+/// What a node has found when it started. Reading the present state of these facts blocks the thread.
+pub(crate) struct StartFacts {
+    pub(crate) rdma_use: RdmaUse,
+    pub(crate) discards: Discards,
 }
 
 /// The facts that need a history, or cannot be read without waiting.
@@ -54,6 +61,7 @@ struct RecentSamples {
     corrupted_at: Option<Instant>,
     disconnected_engines: Vec<String>,
     rdma_problems: Vec<String>,
+    discards: Vec<String>,
 }
 
 impl NodeObserver {
@@ -64,9 +72,13 @@ impl NodeObserver {
         pool: Arc<Pool>,
         routing: Routing,
         write_budget_bytes: Option<u64>,
-        rdma_use: RdmaUse,
+        start_facts: StartFacts,
     ) -> Self {
-        let samples = RecentSamples { rdma_problems: rdma_use.problems(), ..RecentSamples::default() };
+        let samples = RecentSamples {
+            rdma_problems: start_facts.rdma_use.problems(),
+            discards: start_facts.discards.facts(),
+            ..RecentSamples::default()
+        };
         Self {
             cluster,
             store,
@@ -74,7 +86,7 @@ impl NodeObserver {
             pool,
             routing,
             write_budget_bytes,
-            rdma_use: Arc::new(rdma_use),
+            start_facts: Arc::new(start_facts),
             started_at: Instant::now(),
             samples: Mutex::new(samples),
         }
@@ -86,9 +98,13 @@ impl NodeObserver {
         loop {
             let disconnected_engines = self.routing.disconnected_engines().await;
             self.record_sample(disconnected_engines);
-            let rdma_use = Arc::clone(&self.rdma_use);
-            if let Ok(problems) = tokio::task::spawn_blocking(move || rdma_use.problems()).await {
-                self.samples.lock().rdma_problems = problems;
+            let facts = Arc::clone(&self.start_facts);
+            let read =
+                tokio::task::spawn_blocking(move || (facts.rdma_use.problems(), facts.discards.facts()));
+            if let Ok((rdma_problems, discards)) = read.await {
+                let mut samples = self.samples.lock();
+                samples.rdma_problems = rdma_problems;
+                samples.discards = discards;
             }
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -179,6 +195,7 @@ impl NodeObserver {
         let corrupt_blocks = if is_corruption_recent { stats.corrupt_blocks } else { 0 };
         let disconnected_engines = samples.disconnected_engines.clone();
         let rdma_problems = samples.rdma_problems.clone();
+        let discards = samples.discards.clone();
         // The lock is released here, because `wear` below takes it too.
         drop(samples);
 
@@ -193,6 +210,7 @@ impl NodeObserver {
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
             failed_extents: stats.failed_extents,
             corrupt_blocks,
+            discards,
             last_minute: events_between(minute_ago, self.totals(&stats)),
             wear: self.wear(&stats),
             under_replicated_blocks: self.replication.under_replicated_blocks.value(),

@@ -32,6 +32,8 @@ pub(super) struct NodeFacts {
     pub(super) failed_extents: u64,
     /// Corrupt blocks since the start of the node, if one was found within the last hour.
     pub(super) corrupt_blocks: u64,
+    /// Each index or slab whose blocks the node has lost at a start.
+    pub(super) discards: Vec<String>,
     pub(super) last_minute: EventCounts,
     pub(super) wear: DriveWear,
     pub(super) under_replicated_blocks: u64,
@@ -88,6 +90,7 @@ impl NodeFacts {
             (catalog::DRIVE_FAILED, list(self.drive_faults.clone())),
             (catalog::EXTENTS_FAILED, count(self.failed_extents, "failed extents")),
             (catalog::BLOCKS_CORRUPT, count(self.corrupt_blocks, "corrupt blocks since the start")),
+            (catalog::BLOCKS_DISCARDED, list(self.discards.clone())),
             (catalog::DISK_FULL, count(growth_failures, "failed attempts to grow a slab in the last minute")),
             (catalog::WRITES_DROPPED, self.dropped_writes()),
             (catalog::DRIVE_WEAR, self.excessive_wear()),

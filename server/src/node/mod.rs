@@ -40,7 +40,8 @@ use self::listeners::{BlockListeners, Listeners};
 pub use self::memory::{MemoryPlan, MemoryShortage, SystemMemory};
 use self::store_adapters::{DirectoryCopies, StoreKeeper, StoreSource};
 use crate::config::Config;
-use crate::findings::{NodeObserver, RdmaUse};
+use crate::findings::{Discards, NodeObserver, RdmaUse, StartFacts};
+use crate::formats::{FormatError, check_formats};
 use crate::peers::OwnRails;
 use crate::pool::drain::PutAdmission;
 use crate::pool::purge::{DISK_TIER_FOLDER, Purger, read_mark};
@@ -69,6 +70,9 @@ pub enum NodeError {
     /// The data folder cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// This build does not read the format of the data folder.
+    #[error(transparent)]
+    Format(#[from] FormatError),
     /// The address is in use, or does not belong to this machine.
     #[error(
         "cannot listen on {address} ({setting}): {source}; stop the process that uses it, or choose another \
@@ -210,7 +214,7 @@ impl Node {
         let mark_path = data_dir.path("purged.json");
         let mark = read_mark(&mark_path)
             .map_err(|source| NodeError::PurgeRecord { path: mark_path.clone(), source })?;
-        let store = open_store(&config, &data_dir).await?;
+        let (store, discards) = open_store(&config, &data_dir).await?;
         let (_, arena_range) = store.arena();
         let own_rails =
             listeners.blocks.register_rdma(&config, &data_plane, arena_range, &mut addresses).await;
@@ -221,6 +225,8 @@ impl Node {
         let cluster = open_cluster(&config, &mut data_dir, member, addresses.clone(), tls).await?;
         let purger = Purger::open(cluster.clone(), store.clone(), mark_path, mark, member).await?;
         let pool = create_pool(&config, &cluster, &store, own_rails.clone());
+        let rdma_problems = std::mem::take(&mut listeners.blocks.rdma_problems.0);
+        let rdma_use = RdmaUse::new(&config, rdma_problems, addresses.rdma.as_deref());
         let observer = Arc::new(NodeObserver::new(
             cluster.clone(),
             store.clone(),
@@ -228,11 +234,7 @@ impl Node {
             Arc::clone(&pool),
             frontend.routing.clone(),
             config.write_budget_bytes,
-            RdmaUse::new(
-                &config,
-                std::mem::take(&mut listeners.blocks.rdma_problems.0),
-                addresses.rdma.as_deref(),
-            ),
+            StartFacts { rdma_use, discards },
         ));
         frontend.health.set_open(&store, &cluster, pool.counters(), &pool, &observer);
         frontend.access.set_cluster(&cluster);
@@ -449,10 +451,12 @@ fn read_certificates(config: &Config) -> Result<Option<Tls>, NodeError> {
     }
 }
 
-/// Opens the data folder, and checks that it belongs to the node and the cluster that the settings name.
+/// Opens the data folder, and checks that this build reads it, and that it belongs to the node and the cluster that the
+/// settings name.
 fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<DataDir, NodeError> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let default_name = format!("{host}-{}", endpoints.control.port());
+    check_formats(config)?;
     let data_dir = DataDir::open(&config.data_dir, config.name.as_deref(), &default_name, config.cluster_id)?;
     if let Some(name) = &config.cluster_name {
         data_dir.check_cluster_name(name)?;
@@ -556,7 +560,7 @@ fn listener_failed(service: &'static str, problem: &impl ToString) -> NodeError 
 }
 
 /// Checks that the host has the memory for the node, and opens the block store.
-async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeError> {
+async fn open_store(config: &Config, data_dir: &DataDir) -> Result<(Store, Discards), NodeError> {
     MemoryPlan::of(config).check().await?;
 
     let nvme = if config.nvme_capacity_bytes > 0 {
@@ -587,7 +591,7 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
         elapsed_us = recovery.elapsed.as_micros() as u64,
         "block store open"
     );
-    Ok(store)
+    Ok((store, Discards::new(&recovery)))
 }
 
 /// Bootstraps the cluster, or confirms that this has happened. After a restart, the first node waits here for

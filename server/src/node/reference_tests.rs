@@ -47,7 +47,8 @@ fn configuration_page_is_current() {
             "# Configuration\n\nSettings of `hearthd`. Flags take precedence over environment variables, the file \
              of `--config` and the defaults, in this order. The keys of the file are the names of the flags, with \
              underscores: `data_dir = \"/data\"`. A SIZE is a number of bytes, or has a unit such as `64GiB`. \
-             Unknown flags and keys are refused. Unknown variables are ignored, because clients use the prefix `HEARTH_` too.\n\n\
+             Unknown flags and keys are refused. A variable with the prefix `HEARTH_` that no part of Hearth reads \
+             causes a warning at the start.\n\n\
              {settings}"
         ),
     );

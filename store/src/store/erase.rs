@@ -19,6 +19,7 @@ use super::Store;
 use crate::arena::space::{ScrubStep, SpaceMap};
 use crate::error::GetError;
 use crate::index::{BlockVersion, EvictionReason, IndexEntry, NvmeReplica};
+use crate::nvme::damaged;
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
 use crate::tiers::nvme::write::WriterMessage;
@@ -454,14 +455,10 @@ fn changed_sectors(space: &Mutex<SpaceMap>, listed_round: &mut u64) -> UnerasedS
 
 /// Overwrites and deletes the former slabs at `path` that were renamed because they were damaged.
 fn erase_damaged_copies(core: &Core, path: &Path) -> io::Result<()> {
-    let prefix = format!("{}.damaged-", path.file_name().unwrap_or_default().display());
-    let folder = path.with_file_name(".");
-    for entry in std::fs::read_dir(folder)?.flatten() {
-        if entry.file_name().to_string_lossy().starts_with(&prefix) {
-            let file = SlabFile::open(&entry.path()).map_err(io::Error::other)?;
-            erase_file(core, &file)?;
-            std::fs::remove_file(entry.path())?;
-        }
+    for copy in damaged::copies_of(path)? {
+        let file = SlabFile::open(&copy).map_err(io::Error::other)?;
+        erase_file(core, &file)?;
+        std::fs::remove_file(copy)?;
     }
     Ok(())
 }

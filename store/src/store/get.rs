@@ -402,7 +402,7 @@ fn check_record(record: &StoredRecord, slot: &mut SlotMut) -> RecordCheck {
     let crc32 = record.crc32;
     planted_bug!(GenerationNotChecked => let generation = footer.generation);
     planted_bug!(GenerationNotChecked => let crc32 = footer.payload_crc);
-    if footer.id != id || footer.generation != generation {
+    if !footer.is_of(&id) || footer.generation != generation {
         return RecordCheck::Stale;
     }
     if footer.payload_len != record.payload_len || footer.payload_crc != crc32 {

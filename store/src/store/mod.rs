@@ -85,6 +85,15 @@ impl Store {
         Ok((Self::new(core, threads), report))
     }
 
+    /// Checks that this build reads the formats of an NVMe tier. Changes no file and takes no lock. Every other problem
+    /// is left to [`Self::open`].
+    ///
+    /// # Errors
+    /// [`OpenError::NewerFormat`], [`OpenError::EarlierFormat`] or [`OpenError::EarlierBuild`].
+    pub fn check_formats(nvme: &NvmeConfig) -> Result<(), OpenError> {
+        recovery::open::check_formats(nvme)
+    }
+
     /// Opens a store in memory whose random decisions follow from `seed`, for simulations. It has `blocks` sectors.
     ///
     /// # Errors

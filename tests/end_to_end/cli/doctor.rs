@@ -102,7 +102,8 @@ fn a_host_is_checked_without_a_node_and_stays_unchanged() {
 fn a_data_folder_that_hearthd_refuses_is_an_error() {
     for (file, content, advice) in [
         ("identity.json", r#"{"format": 4}"#, "earlier build"),
-        ("identity.json", r#"{"folder_format": 7}"#, "start a newer hearthd"),
+        ("identity.json", r#"{"folder_format": 7}"#, "use a later build"),
+        ("identity.json", r#"{"folder_format": 7, "last_version": "9.1.0"}"#, "use Hearth 9.1.0"),
         ("meta/rocksdb/CURRENT", "MANIFEST-000004", "empty the folder"),
     ] {
         let folder = tempfile::tempdir().expect("a temporary folder");

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearth_client::Tls;
 use hearth_cluster::{DataDir, Survivor};
+use hearth_server::formats::check_membership_formats;
 use serde_json::json;
 
 use crate::args::{OutputFormat, RecoverArgs};
@@ -21,6 +22,7 @@ pub(crate) async fn recover(
 ) -> anyhow::Result<ExitStatus> {
     check_owner(&args.data_dir)?;
     let tls = tls_dir.map(Tls::read).transpose()?;
+    check_membership_formats(&args.data_dir)?;
     let data_dir = DataDir::open_existing(&args.data_dir)?;
     let survivor = Survivor::open(data_dir, &args.join, tls.as_ref()).await?;
 

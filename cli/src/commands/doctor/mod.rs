@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearth_client::{ClientConfig, DiscoveryError, Tls};
-use hearth_cluster::DataDir;
 use hearth_server::config::Config;
+use hearth_server::formats::check_formats;
 use serde_json::json;
 
 use self::certificates::{CertificateFacts, CertificateUser};
@@ -156,9 +156,7 @@ impl Examination {
 
     /// Checks that this version of `hearthd` can read the format of the data folder.
     async fn check_data_folder(&mut self, config: &Arc<Config>) {
-        let checked = self
-            .gather_with_config("data-folder", config, |config| DataDir::check_format(&config.data_dir))
-            .await;
+        let checked = self.gather_with_config("data-folder", config, check_formats).await;
         if let Some(Err(error)) = checked {
             let fix =
                 "hearthd does not start with this folder: follow the advice above, or use another --data-dir";

@@ -49,6 +49,7 @@ const RAFT_APPEND_ENTRIES_MAX: u64 = 256;
 /// Largest number of log entries by which a learner may lag behind the leader and still become a voter.
 const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
 /// Longest wait before a snapshot is requested again. A request has no effect while another snapshot is being written.
+#[cfg(test)]
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a caller that waits for another leader checks whether a stopped group runs again. A restarted group
 /// publishes its metrics in a new channel, so the old one cannot report the restart.
@@ -593,6 +594,7 @@ impl Group {
     ///
     /// # Cancel safety
     /// Dropping the future does not stop the write.
+    #[cfg(test)]
     pub(crate) async fn write_snapshot(&self) -> Result<(), GroupError> {
         let index = self.applied_index();
         let mut metrics = self.raft().metrics();
@@ -740,6 +742,7 @@ fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<MemberContact> {
 }
 
 /// Whether the group still runs, and has no snapshot yet that includes the entry at `index`.
+#[cfg(test)]
 fn is_snapshot_pending(metrics: &RaftMetrics<TypeConfig>, index: u64) -> bool {
     let has_snapshot = metrics.snapshot.is_some_and(|snapshot| snapshot.index >= index);
     metrics.running_state.is_ok() && !has_snapshot

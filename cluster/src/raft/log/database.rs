@@ -40,6 +40,8 @@ pub(crate) struct Identity {
 pub(crate) enum OpenError {
     #[error("the metadata folder has format {found}, this build knows up to {supported}")]
     NewerFormat { found: u32, supported: u32 },
+    #[error("the metadata folder has format {found} of an earlier build")]
+    EarlierFormat { found: u32 },
     #[error("the metadata folder is damaged: {0}")]
     Damaged(String),
     #[error("the metadata folder belongs to node {}, not to node {}", found.node, expected.node)]
@@ -99,6 +101,22 @@ impl Database {
         database.check_identity(identity)?;
         database.witness = Some(SyncWitness::open(dir, database.db()).map_err(witness_error)?);
         Ok(database)
+    }
+
+    /// Checks that this build reads the format of the folder. Changes no file and takes no lock. A database that is missing
+    /// or cannot be read passes, because [`Self::open`] distinguishes these cases.
+    pub(crate) fn check_format(dir: &Path) -> Result<(), OpenError> {
+        let path = dir.join("rocksdb");
+        // Even a read-only open creates a missing folder.
+        if !path.exists() {
+            return Ok(());
+        }
+        let Ok(db) = DB::open_for_read_only(&Options::default(), path, false) else { return Ok(()) };
+        let Ok(Some(record)) = db.get(IDENTITY_KEY) else { return Ok(()) };
+        match decode_identity(&record) {
+            Err(error @ (OpenError::NewerFormat { .. } | OpenError::EarlierFormat { .. })) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Makes all earlier writes durable. Blocks the thread.
@@ -243,7 +261,7 @@ fn decode_identity(record: &[u8]) -> Result<Identity, OpenError> {
         return Err(OpenError::NewerFormat { found: format, supported: FORMAT });
     }
     if format < FORMAT {
-        return Err(OpenError::Damaged(format!("it has format {format}, which this build no longer reads")));
+        return Err(OpenError::EarlierFormat { found: format });
     }
 
     let (node, rest) = rest.split_first_chunk::<8>().ok_or_else(unreadable_identity)?;
@@ -337,7 +355,11 @@ mod tests {
         let error = open_with(&newer).unwrap_err();
         assert!(matches!(error, OpenError::NewerFormat { found: 3, supported: 2 }), "{error}");
         assert!(error.to_string().contains("format 3") && error.to_string().contains("up to 2"), "{error}");
-        for at in [0, 8, 12, 20, IDENTITY_BYTES - 1] {
+        let mut earlier = bytes.clone();
+        earlier[8] = 1;
+        let error = open_with(&earlier).unwrap_err();
+        assert!(matches!(error, OpenError::EarlierFormat { found: 1 }), "{error}");
+        for at in [0, 12, 20, IDENTITY_BYTES - 1] {
             let mut bad = bytes.clone();
             bad[at] ^= 2;
             let error = open_with(&bad).unwrap_err();

@@ -61,6 +61,21 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
+    /// Whether the last four bytes of the file are the CRC-32 of all others.
+    fn has_valid_checksum(&self) -> io::Result<bool> {
+        let Some(checked_bytes) = self.size_bytes.checked_sub(4) else { return Ok(false) };
+        let mut crc = crc32fast::Hasher::new();
+        let mut buffer = vec![0; FILE_BUFFER_BYTES];
+        for offset in (0..checked_bytes).step_by(FILE_BUFFER_BYTES) {
+            let chunk = &mut buffer[..(checked_bytes - offset).min(FILE_BUFFER_BYTES as u64) as usize];
+            self.file.read_exact_at(chunk, offset)?;
+            crc.update(chunk);
+        }
+        let mut stored_crc = [0; 4];
+        self.file.read_exact_at(&mut stored_crc, checked_bytes)?;
+        Ok(crc.finalize() == u32::from_le_bytes(stored_crc))
+    }
+
     /// Opens a file that was written completely.
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
         let file = File::open(&path)?;
@@ -278,7 +293,12 @@ impl SnapshotReader {
         }
         let format = reader.read_u32()?;
         if format != FORMAT {
-            return Err(damaged(&format!("it has format {format}, this build knows {FORMAT}")));
+            // Every format ends with this checksum, so that damage is not mistaken for another format.
+            if !file.has_valid_checksum()? {
+                return Err(damaged("its format number is wrong"));
+            }
+            let detail = format!("the snapshot has format {format}, this build knows {FORMAT}");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
         let stored_group = reader.read_u32()?;
         if stored_group != group.0 {
@@ -355,6 +375,17 @@ impl SnapshotReader {
         self.crc.update(&bytes);
         Ok(bytes)
     }
+}
+
+/// Returns why only a newer build can use one of the snapshots in `dir`; `None` if no snapshot needs one. Changes nothing.
+pub(crate) fn find_unsupported_snapshot(dir: &Path) -> Option<String> {
+    std::fs::read_dir(dir).ok()?.flatten().find_map(|entry| {
+        let name = entry.file_name().into_string().ok()?;
+        let (group, _) = name.strip_suffix(".snap")?.split_once('-')?;
+        let file = SnapshotFile::open(entry.path()).ok()?;
+        let error = SnapshotReader::open(&file, GroupId(group.parse().ok()?)).err()?;
+        (error.kind() == io::ErrorKind::Unsupported).then(|| format!("group {group}: {error}"))
+    })
 }
 
 /// The length of a key, a value or the metadata. Fails for a length that a reader would treat as damage.

@@ -34,6 +34,10 @@ impl Layouts {
         self.0.get(&(namespace, *id))
     }
 
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<v1::LayoutRecord>> {
+        self.0.values()
+    }
+
     pub(crate) fn of_namespace(
         &self,
         namespace: NamespaceId,

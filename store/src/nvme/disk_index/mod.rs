@@ -1,6 +1,7 @@
 //! The index on disk, as the store uses it: a set of entries that changes in atomic batches. Every batch is
 //! durable when its commit returns. The store uses RocksDB, the simulation replaces it.
 
+mod format_4;
 mod rocks_db;
 
 use std::io;

@@ -8,12 +8,16 @@ use hearth_rocksdb::{
     IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
-use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata, SavedClock};
+use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata, SavedClock, format_4};
 use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
-/// The format of folder, index and records that this build reads and writes.
+/// The format of folder, index and records that this build writes.
 const FORMAT: u32 = 5;
+/// The earliest released format, which this build migrates.
+const FORMAT_MIN: u32 = 4;
+/// The format during the migration from format 4. Earlier builds take it for a later format, and refuse the index.
+const MIGRATING_FROM_4: u32 = 405;
 const INDEX_FOLDER: &str = "index.db";
 /// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
 /// without opening it, which would change its files.
@@ -52,20 +56,76 @@ pub(crate) struct CreateOptions {
 }
 
 impl RocksDiskIndex {
-    /// Opens the index in `dir`, or creates it.
+    /// Opens the index in `dir`, or creates it. An index of format 4 is migrated first.
     pub(crate) fn open(dir: &Path, create_options: CreateOptions) -> Result<Self, OpenError> {
-        let path = dir.join(EARLIER_BUILD_FOLDER);
-        if path.exists() {
-            return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
-        }
+        let mut log_progress = |entries| tracing::debug!(entries, "the migration of the index continues");
+        Self::open_with_progress(dir, create_options, &mut log_progress)
+    }
 
+    /// Opens the index in `dir`, and calls `progress` with the number of converted entries during a migration.
+    pub(super) fn open_with_progress(
+        dir: &Path,
+        create_options: CreateOptions,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Self, OpenError> {
+        refuse_earlier_folder(dir)?;
         let db = Self::open_database(dir)?;
         let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf() };
-        match disk_index.read_u64(FORMAT_KEY)? {
-            Some(format) => disk_index.check_format(format, create_options.extent_bytes)?,
-            None => disk_index.initialize(&create_options)?,
+        let Some(format) = disk_index.read_format()? else {
+            disk_index.initialize(&create_options)?;
+            return Ok(disk_index);
+        };
+        refuse_unknown_format(dir, format)?;
+        disk_index.check_extent_size(create_options.extent_bytes)?;
+        if format != FORMAT {
+            disk_index.migrate_from_4(progress)?;
         }
         Ok(disk_index)
+    }
+
+    /// Checks that this build reads the format of the index in `dir`. Changes no file and takes no lock. An index that is
+    /// missing or cannot be read passes, because [`Self::open`] distinguishes these cases.
+    pub(crate) fn check_format(dir: &Path) -> Result<(), OpenError> {
+        refuse_earlier_folder(dir)?;
+        // Even a read-only open creates a missing folder.
+        if !Self::exists(dir) {
+            return Ok(());
+        }
+        let mut options = database_options();
+        options.create_if_missing(false);
+        let Ok(db) = DB::open_for_read_only(&options, dir.join(INDEX_FOLDER), false) else { return Ok(()) };
+        let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf() };
+        match disk_index.read_format() {
+            Ok(Some(format)) => refuse_unknown_format(dir, format),
+            Ok(None) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether `dir` has an index, which may be damaged.
+    pub(crate) fn exists(dir: &Path) -> bool {
+        dir.join(INDEX_FOLDER).join("CURRENT").exists()
+    }
+
+    /// Converts an index of format 4, or continues a conversion that was interrupted.
+    fn migrate_from_4(&self, progress: &mut dyn FnMut(u64)) -> Result<(), OpenError> {
+        let next_generation = self.metadata()?.generation;
+        tracing::info!(dir = %self.dir.display(), "migrating the index of blocks from format 4 to {FORMAT}");
+        self.write_format(MIGRATING_FROM_4)?;
+        let entries = format_4::convert_entries(self.db(), self.family(BLOCKS), next_generation, progress)
+            .map_err(|error| open_error(&self.dir, &error))?;
+        // RocksDB syncs its earlier logs too, so the converted entries are durable before the format.
+        self.write_format(FORMAT)?;
+        tracing::info!(entries, "the index of blocks is migrated");
+        Ok(())
+    }
+
+    fn read_format(&self) -> Result<Option<u32>, OpenError> {
+        Ok(self.read_u64(FORMAT_KEY)?.map(|format| u32::try_from(format).unwrap_or(u32::MAX)))
+    }
+
+    fn write_format(&self, format: u32) -> Result<(), OpenError> {
+        let written = self.db().put_opt(FORMAT_KEY, u64::from(format).to_le_bytes(), &synced());
+        written.map_err(|error| open_error(&self.dir, &error))
     }
 
     /// Opens or creates the database with all its column families.
@@ -74,8 +134,7 @@ impl RocksDiskIndex {
         let options = database_options();
 
         // Column families of newer versions are opened too, so that the error can name the newer format.
-        let database_exists = path.join("CURRENT").exists();
-        let mut names = if database_exists {
+        let mut names = if Self::exists(dir) {
             DB::list_cf(&options, &path).map_err(|error| open_error(dir, &error))?
         } else {
             Vec::new()
@@ -105,12 +164,9 @@ impl RocksDiskIndex {
         Ok(())
     }
 
-    /// Renames the folder of a damaged index, so that a new index can be created in its place. Returns the new path,
-    /// whose name ends with `unix_ms`.
-    pub(crate) fn set_aside(dir: &Path, unix_ms: u64) -> io::Result<PathBuf> {
-        let aside = dir.join(format!("{INDEX_FOLDER}.damaged-{unix_ms}"));
-        std::fs::rename(dir.join(INDEX_FOLDER), &aside)?;
-        Ok(aside)
+    /// Returns the folder of the index in `dir`.
+    pub(crate) fn path_in(dir: &Path) -> PathBuf {
+        dir.join(INDEX_FOLDER)
     }
 
     /// Writes the format number, the store id, the extent size and the first generation to a new database. The caller has
@@ -129,16 +185,8 @@ impl RocksDiskIndex {
         self.db().write_opt(batch, &synced()).map_err(|error| open_error(&self.dir, &error))
     }
 
-    /// Checks the format and the extent size of an existing index.
-    fn check_format(&self, format: u64, configured_extent_bytes: u64) -> Result<(), OpenError> {
-        let format = u32::try_from(format).unwrap_or(u32::MAX);
-        if format > FORMAT {
-            return Err(OpenError::NewerFormat { dir: self.dir.clone(), found: format, supported: FORMAT });
-        }
-        if format < FORMAT {
-            return Err(self.damaged("it has an earlier format"));
-        }
-
+    /// Checks the extent size of an existing index.
+    fn check_extent_size(&self, configured_extent_bytes: u64) -> Result<(), OpenError> {
         let Some(extent_bytes) = self.read_u64(EXTENT_BYTES_KEY)? else {
             return Err(self.damaged("it has no extent size"));
         };
@@ -259,6 +307,26 @@ impl DiskIndex for RocksDiskIndex {
     }
 }
 
+fn refuse_earlier_folder(dir: &Path) -> Result<(), OpenError> {
+    let path = dir.join(EARLIER_BUILD_FOLDER);
+    if path.exists() {
+        return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
+    }
+    Ok(())
+}
+
+/// Refuses a format that this build neither reads nor migrates. Such an index is intact, and is never discarded.
+fn refuse_unknown_format(dir: &Path, format: u32) -> Result<(), OpenError> {
+    let dir = dir.to_path_buf();
+    let remedy = match format {
+        FORMAT_MIN..=FORMAT | MIGRATING_FROM_4 => return Ok(()),
+        0..=2 => "keep a build from before commit 1e8191e3",
+        3 => "start the build of commit 79c798e2 once, which converts it to format 4",
+        _ => return Err(OpenError::NewerFormat { dir, found: format, supported: FORMAT }),
+    };
+    Err(OpenError::EarlierFormat { dir, found: format, remedy })
+}
+
 /// Returns the options of RocksDB for the index. They keep its memory, its logs and its open files small, because entries
 /// are read only when the store opens.
 fn database_options() -> Options {
@@ -294,7 +362,9 @@ fn open_error(dir: &Path, error: &hearth_rocksdb::Error) -> OpenError {
     let is_file_missing = detail.contains("No such file");
     match error.kind() {
         hearth_rocksdb::ErrorKind::IOError if is_locked => OpenError::InUse { dir, detail },
-        hearth_rocksdb::ErrorKind::IOError if !is_file_missing => OpenError::Io {
+        hearth_rocksdb::ErrorKind::IOError if is_file_missing => OpenError::IndexDamaged { dir, detail },
+        // A later version of RocksDB may have used a feature that this one does not support.
+        hearth_rocksdb::ErrorKind::IOError | hearth_rocksdb::ErrorKind::NotSupported => OpenError::Io {
             operation: format!("open the index at {}", dir.display()),
             source: io::Error::other(detail),
         },
@@ -354,16 +424,6 @@ mod tests {
         let unreadable = open(dir.path()).unwrap().blocks(&mut |entry| found.push(entry)).unwrap();
         found.sort_by_key(|entry| entry.sector);
         assert_eq!((found, unreadable), (vec![entry(1), entry(3)], 0));
-    }
-
-    #[test]
-    fn an_earlier_format_counts_as_damaged() {
-        let dir = tempfile::tempdir().unwrap();
-        let disk_index = open(dir.path()).unwrap();
-        disk_index.db().put(FORMAT_KEY, 2_u64.to_le_bytes()).unwrap();
-        drop(disk_index);
-        let error = open(dir.path()).err().unwrap();
-        assert!(matches!(error, OpenError::IndexDamaged { .. }), "{error}");
     }
 
     #[test]

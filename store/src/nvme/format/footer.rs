@@ -54,6 +54,13 @@ pub(crate) enum FooterError {
 }
 
 impl Footer {
+    /// Whether this is the footer of the block `id`. The migration from index format 4 has removed a chance marker from
+    /// some keys in the index, and has left their records unchanged.
+    pub(crate) fn is_of(&self, id: &BlockId) -> bool {
+        self.id.namespace == id.namespace
+            && [self.id.key, self.id.key.without_epoch_marker()].contains(&id.key)
+    }
+
     pub(crate) fn encode(&self) -> [u8; FOOTER_BYTES] {
         assert!(lengths_agree(self.codec, self.payload_len, self.stored_len), "{self:?} contradicts itself");
 

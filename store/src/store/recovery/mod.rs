@@ -51,6 +51,10 @@ pub struct RecoveryReport {
     pub reused_extents: u64,
     /// New path of an index that could not be read. The store started without its blocks.
     pub index_set_aside: Option<PathBuf>,
+    /// The paths of all indexes that were set aside and still exist, including those of earlier runs.
+    pub damaged_indexes: Vec<PathBuf>,
+    /// Whether the store had slabs, but its index was missing or damaged. The store started without their blocks.
+    pub is_index_lost: bool,
     /// New paths of damaged slab files. Their blocks are counted in `dropped`.
     pub slabs_set_aside: Vec<PathBuf>,
     /// How long opening took.

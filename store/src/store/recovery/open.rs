@@ -10,6 +10,7 @@ use super::slabs::{ConfiguredSlab, OpenedSlabs, ProbedSlabs, start_driver};
 use super::{AssembledStore, RecoveryReport, StoreParts, assemble, new_core};
 use crate::arena::Arena;
 use crate::error::OpenError;
+use crate::nvme::damaged;
 use crate::nvme::device::Device;
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::drive::Drive;
@@ -66,6 +67,15 @@ struct StartedSlab {
     drive: Arc<Drive>,
 }
 
+/// Refuses an index or a slab whose format this build does not read, and changes nothing.
+pub(crate) fn check_formats(nvme: &NvmeConfig) -> Result<(), OpenError> {
+    RocksDiskIndex::check_format(&nvme.dir)?;
+    match ProbedSlabs::probe(nvme) {
+        Err(error @ (OpenError::NewerFormat { .. } | OpenError::EarlierBuild { .. })) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Opens a store. Tests use `wrap_parts` to inject failures.
 ///
 /// An index that cannot be read is renamed, and the store starts without its blocks, which are only cached.
@@ -79,7 +89,7 @@ pub(crate) fn open(
 
     let mut opened = match (open_once(config, wrap_parts), &config.nvme) {
         (Err(OpenError::IndexDamaged { detail, .. }), Some(nvme)) => {
-            let damaged_index = RocksDiskIndex::set_aside(&nvme.dir, clock.unix_ms())
+            let damaged_index = damaged::set_aside(&RocksDiskIndex::path_in(&nvme.dir), clock.unix_ms())
                 .map_err(OpenError::io("rename the damaged index"))?;
             tracing::error!(
                 detail, damaged_index = %damaged_index.display(),
@@ -112,7 +122,11 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     std::fs::create_dir_all(dir).map_err(OpenError::io(format!("create the folder {}", dir.display())))?;
     let probed = ProbedSlabs::probe(nvme)?;
     // Nothing is written before the index has granted its lock.
-    let create_options = create_options(config, &clock, probed.store_id(dir))?;
+    let known_store = probed.store_id(dir);
+    let is_index_lost = known_store.is_some() && !RocksDiskIndex::exists(dir);
+    let damaged_indexes = damaged::copies_of(&RocksDiskIndex::path_in(dir))
+        .map_err(OpenError::io(format!("read the folder {}", dir.display())))?;
+    let create_options = create_options(config, &clock, known_store)?;
     let disk_index = RocksDiskIndex::open(dir, create_options)?;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
@@ -131,6 +145,8 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     match recover_and_start_threads(config, nvme, arena, parts, &started) {
         Ok(mut opened) => {
             opened.report.slabs_set_aside = set_aside;
+            opened.report.is_index_lost = is_index_lost;
+            opened.report.damaged_indexes = damaged_indexes;
             Ok(opened)
         }
         Err(error) => {

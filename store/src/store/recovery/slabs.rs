@@ -11,6 +11,7 @@ use std::sync::Arc;
 use hearth_proto::limits::{SLAB_DATA_OFFSET_BYTES, SUPERBLOCK_BYTES};
 
 use crate::error::{DeviceError, OpenError};
+use crate::nvme::damaged;
 use crate::nvme::device::{self, FileIdentity, SlabFile};
 use crate::nvme::disk_index::DiskIndexMetadata;
 use crate::nvme::drive::OpenSlab;
@@ -416,10 +417,7 @@ fn set_aside(path: &Path, unix_ms: u64) -> Result<Option<PathBuf>, OpenError> {
         return Ok(None);
     }
 
-    let mut new_path = path.as_os_str().to_owned();
-    new_path.push(format!(".damaged-{unix_ms}"));
-    std::fs::rename(path, &new_path).map_err(OpenError::io(operation))?;
-    Ok(Some(new_path.into()))
+    damaged::set_aside(path, unix_ms).map(Some).map_err(OpenError::io(operation))
 }
 
 /// Overwrites the start of a file or device, and syncs it.

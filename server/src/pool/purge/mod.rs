@@ -4,22 +4,25 @@
 //! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
+mod files;
+
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use hearth_cluster::{Cluster, Member, PurgePlan};
+use hearth_cluster::{Cluster, EpochlessLayouts, Member, PurgePlan};
 use hearth_fabric::BlockStatus;
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::{BlockId, NamespaceId, Tier, v1};
 use hearth_store::{EraseError, Scrub, Store};
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+pub(crate) use self::files::read_mark;
+use self::files::{EpochlessFile, PurgeMark, StoredMark, write_json};
 use super::expiry::{Expiry, rest_after};
 
 /// The folder of the disk tier within the data folder.
@@ -57,24 +60,6 @@ pub(crate) enum PutSender {
     Node,
 }
 
-/// The content of `purged.json`.
-#[derive(Clone, Copy, Default, Deserialize, Serialize)]
-pub(crate) struct PurgeMark {
-    /// Identifies the cluster that the blocks belong to.
-    formed_at_ms: u64,
-    /// The last purge whose blocks were removed.
-    removed_id: u64,
-    /// The last purge whose bytes were erased too.
-    erased_id: u64,
-}
-
-/// What a node finds in `purged.json` when it starts.
-pub(crate) enum StoredMark {
-    Missing,
-    Damaged(serde_json::Error),
-    Valid(PurgeMark),
-}
-
 /// The purges of one node.
 pub(crate) struct Purger {
     cluster: Cluster,
@@ -82,6 +67,7 @@ pub(crate) struct Purger {
     /// The file that records the mark.
     path: PathBuf,
     mark: watch::Sender<PurgeMark>,
+    epochless: Mutex<EpochlessFile>,
     /// All purges of the cluster.
     all_purges: RwLock<PurgePlan>,
     /// The purges whose removed blocks are not reported yet.
@@ -154,6 +140,7 @@ impl Purger {
             expiry: Expiry::new(cluster.clone(), store.clone()),
             cluster,
             store,
+            epochless: Mutex::new(EpochlessFile::read(path.with_file_name("epochless.json"))),
             path,
             mark: watch::Sender::new(own_mark.unwrap_or(empty_mark)),
             all_purges: RwLock::default(),
@@ -183,6 +170,7 @@ impl Purger {
             purger.blocking(|this| this.store.remove_all(|id| id.namespace != NamespaceId::DEFAULT)).await?;
             purger.save(|mark| mark.removed_id = FOREIGN_BLOCKS_PURGE_ID).await;
         }
+        purger.update_epochless().await;
         purger.cluster.record_removal(purger.mark.borrow().removed_id);
         Ok(purger)
     }
@@ -259,9 +247,16 @@ impl Purger {
     /// purged blocks from the store. Never returns.
     async fn remove_blocks(self: &Arc<Self>) {
         let mut latest_id = 0;
+        let mut has_caught_up = false;
         loop {
+            // No engine of this build registers a layout without an epoch, so the node then knows all of them.
+            if !has_caught_up && self.cluster.knows_earlier_purges() {
+                has_caught_up = true;
+                self.update_epochless().await;
+            }
             let has_new_purges = self.cluster.purge_plan(latest_id).is_some();
-            if has_new_purges && let Some(all_purges) = self.cluster.purge_plan(0) {
+            if has_new_purges && let Some(mut all_purges) = self.cluster.purge_plan(0) {
+                all_purges.epochless = self.update_epochless().await;
                 latest_id = all_purges.purges.last().map_or(0, |latest| latest.id);
                 let plan = all_purges.clone();
                 *self.all_purges.write() = all_purges;
@@ -269,6 +264,10 @@ impl Purger {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    async fn update_epochless(self: &Arc<Self>) -> Arc<EpochlessLayouts> {
+        self.blocking(|this| this.epochless.lock().update(&this.cluster)).await
     }
 
     /// Removes the blocks of the purges in `plan` that this node has not carried out yet, and records them as removed in
@@ -504,7 +503,7 @@ impl Purger {
     /// written while an earlier disk tier is not open, because that tier still has the purged blocks. Blocks the thread.
     fn record_mark(&self, mark: &PurgeMark) {
         if self.unopened_tier().is_none() {
-            let written = write_mark(&self.path, mark);
+            let written = write_json(&self.path, mark);
             if let Err(error) = written {
                 tracing::warn!(%error, "cannot record the finished purges");
             }
@@ -558,26 +557,4 @@ impl Purger {
     fn drive_bytes(&self) -> u64 {
         if self.store.has_nvme() { self.store.last_tier().capacity_bytes } else { 0 }
     }
-}
-
-/// Reads the mark in a file. Returns an error only if the file exists and its bytes cannot be read. Such a fault may be
-/// transient, so it must not count as damage, for which the node erases blocks.
-pub(crate) fn read_mark(path: &Path) -> std::io::Result<StoredMark> {
-    let bytes = match std::fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(StoredMark::Missing),
-        Err(error) => return Err(error),
-    };
-    match serde_json::from_slice(&bytes) {
-        Ok(mark) => Ok(StoredMark::Valid(mark)),
-        Err(error) => Ok(StoredMark::Damaged(error)),
-    }
-}
-
-/// Replaces the file of the mark atomically, so that a crash leaves the old mark or the new one.
-fn write_mark(path: &Path, mark: &PurgeMark) -> std::io::Result<()> {
-    let temporary = path.with_extension("new");
-    std::fs::write(&temporary, serde_json::to_vec(mark)?)?;
-    std::fs::File::open(&temporary)?.sync_all()?;
-    std::fs::rename(&temporary, path)
 }
