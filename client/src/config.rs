@@ -8,9 +8,15 @@ use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX};
 use hearth_proto::{ClusterId, NamespaceId};
 use hearth_tls::Tls;
 
+/// Time limit of one connection attempt, within the caller's deadline. A call with the default deadline then has time left for
+/// another node.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an extra TCP connection may be idle, and the pause after a failed attempt to open one. It can be short, because
 /// extra connections are opened in the background and no call waits for them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that one node has for a request without payloads, in a put with a long deadline. Such a request does not get slower
+/// with the size of the put, so a silent node need not cost more.
+const PUT_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Configuration of a [`Client`](crate::Client).
 #[derive(Debug, Clone)]
@@ -33,6 +39,13 @@ pub struct ClientConfig {
     /// How long an extra connection may be idle before it is closed. Tests shorten it.
     #[doc(hidden)]
     pub idle_timeout: Duration,
+    /// How long a call waits for a connection to the block service of a node. A new client waits a quarter of it for slower
+    /// seeds. Tests lengthen it for busy machines.
+    #[doc(hidden)]
+    pub connect_timeout: Duration,
+    /// How long one node may take for the lookup of a put, or to confirm stored blocks. Tests lengthen it for busy machines.
+    #[doc(hidden)]
+    pub put_query_timeout: Duration,
     /// Certificates for mutual TLS; `None` for a cluster without TLS. A certificate with the URI
     /// `hearth://namespace/NAME` has access to the blocks of that namespace only.
     pub tls: Option<Tls>,
@@ -50,6 +63,8 @@ impl ClientConfig {
             rdma: RdmaDevices::from_environment(),
             memory: TransferMemory::default(),
             idle_timeout: IDLE_TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT,
+            put_query_timeout: PUT_QUERY_TIMEOUT,
             tls: None,
         }
     }

@@ -71,6 +71,7 @@ def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog, 
         hits, seconds = timed(lambda: client.get_into(keys, buffers(4)))
         assert hits.statuses == ["unreachable"] * 4 and seconds < NOISE_SECONDS
     node.resume()
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(loads_all_blocks)
     until(lambda: all(loads_all_blocks() for _ in range(8)))
     assert not any(map(any, late)), "late blocks are not written to the buffers"
@@ -89,6 +90,7 @@ def test_a_killed_node_comes_back_with_its_blocks(node, blocks):
     assert hits.prefix == 0 and seconds < 1 + GRACE_SECONDS + NOISE_SECONDS
     node.start()
     got = buffers(4)
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(lambda: client.get_into(keys, got).prefix == 4)
     assert got == put
 

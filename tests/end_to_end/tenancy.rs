@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hearth_client::{CallError, Chain, ClaimGrant, ClaimStatus, Client, PrefillDecision, WatchResult};
-use hearth_harness::blocks::{chain, get_all, get_until_found, put_all};
+use hearth_harness::blocks::{chain, get_all, get_when_listed, put_all};
 use hearth_harness::{NodeOptions, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 use hearth_proto::limits::{REPLICAS_MAX, SECTOR_BYTES};
 use hearth_proto::v1::RefusalReason;
@@ -99,7 +99,7 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
         node.wait_ready(TIMEOUT).await.expect("all of them serve");
     }
     let reader = cluster.client((winner + 1) % 3).await.expect("the node answers");
-    let got = get_until_found(&reader, &missing, BLOCK).await.expect("all bytes are correct");
+    let got = get_when_listed(&reader, &missing, BLOCK).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), missing.len(), "{:?}", got.misses);
     assert_eq!(
         client.claims().release(&new_grant, None).await,

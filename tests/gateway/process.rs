@@ -50,6 +50,8 @@ async fn hints_and_traces_are_passed_on_and_sigterm_ends_no_request() {
     let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
         .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}")])
         .args(["--listen", &format!("127.0.0.1:{port}"), "--addr", &node.control_address()])
+        // On a busy machine, the gateway would abandon placements before they reach the node.
+        .arg("--router-timeout-ms=60000")
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", collector)
         .kill_on_drop(true)
         .spawn()
@@ -98,13 +100,12 @@ async fn hints_and_traces_are_passed_on_and_sigterm_ends_no_request() {
     assert!(metrics.contains("hearth_gateway_placements_total"), "{metrics}");
     let metrics = get(node.http_port, "/metrics").await.expect("metrics");
     assert!(metrics.contains("hearth_transferred_bytes_total"), "{metrics}");
-    // The node adds the span of the placement to a trace. On a busy machine, the gateway abandons some placements before
-    // they reach the node.
+    // The node adds the span of the placement to a trace.
     let short_trace = hearth_client::TraceParent { trace_id: hearth_client::new_trace().trace_id, ..trace };
     let short = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Short?" }] });
+    let request = client.post(&url).header("traceparent", short_trace.to_string()).json(&short);
+    request.send().await.expect("an answer");
     until(async || {
-        let request = client.post(&url).header("traceparent", short_trace.to_string()).json(&short);
-        request.send().await.expect("an answer");
         traces
             .lock()
             .iter()

@@ -87,6 +87,7 @@ fn client_config(cluster: &TestCluster, devices: &[[u8; 4]]) -> ClientConfig {
         socket_dir: None,
         rdma: RdmaDevices::Addresses(devices.iter().copied().map(Into::into).collect()),
         deadline: CALL_TIMEOUT,
+        connect_timeout: CALL_TIMEOUT,
         // Emulated processors take long between two calls, and tests count the registrations of new connections.
         idle_timeout: STARTUP_TIMEOUT,
         ..ClientConfig::new(cluster.seeds(0))
@@ -154,7 +155,11 @@ async fn nodes_and_clients_without_an_rdma_device_use_tcp() {
     let node = NodeOptions { extra, ..NodeOptions::production() };
     let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
     let cluster = TestCluster::start(options).await.expect("the node starts");
-    let config = ClientConfig { socket_dir: None, ..ClientConfig::new(cluster.seeds(0)) };
+    let config = ClientConfig {
+        socket_dir: None,
+        connect_timeout: CALL_TIMEOUT,
+        ..ClientConfig::new(cluster.seeds(0))
+    };
     let client = Client::connect(config).await.expect("the node answers");
     put_all(&client, &chain(1, BLOCKS), BLOCK, AckLevel::Host).await.expect("stored");
     let got = get(&client, 1).await;

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use hearth_harness::blocks::{chain_in, get_all};
+use hearth_harness::blocks::{chain_in, get_all, put_all};
 use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get_from};
 use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::v1::{ListPurgesRequest, StartPurgeRequest};
@@ -377,9 +377,13 @@ impl<'a> Injector<'a> {
     /// Puts blocks on all nodes, purges them while `node` is down, and verifies that they are gone after its restart.
     async fn purge(&mut self, node: usize) -> anyhow::Result<()> {
         let layout = LayoutId(self.rng.random());
-        let blocks = chain_in(layout, 0, 4);
+        // Each node gets its own chain, because a put leaves stored blocks on their node.
+        let mut chains = Vec::new();
         for index in 0..self.cluster.node_count() {
-            self.cluster.processes.put_on(index, &blocks, BLOCK_BYTES, AckLevel::Durable).await?;
+            let blocks = chain_in(layout, index as u64, 4);
+            let writer = self.cluster.processes.client(index).await?;
+            put_all(&writer, &blocks, BLOCK_BYTES, AckLevel::Durable).await?;
+            chains.push(blocks);
         }
 
         let survivor = (node + 1) % self.cluster.node_count();
@@ -401,8 +405,10 @@ impl<'a> Injector<'a> {
         let is_finished = async || are_purges_finished(channel.clone()).await;
         TestCluster::wait_until("all nodes have finished the purge", READY_TIMEOUT, is_finished).await?;
         let reader = self.cluster.processes.client(node).await?;
-        let got = get_all(&reader, &blocks, BLOCK_BYTES, TIMEOUT).await?;
-        ensure!(got.hits.is_empty(), "purged blocks are readable: {got:?}");
+        for blocks in &chains {
+            let got = get_all(&reader, blocks, BLOCK_BYTES, TIMEOUT).await?;
+            ensure!(got.hits.is_empty(), "purged blocks are readable: {got:?}");
+        }
         Ok(())
     }
 

@@ -143,7 +143,12 @@ impl TargetNode {
     /// certificate for `role`.
     pub(super) fn client_config(&self, role: &str) -> anyhow::Result<ClientConfig> {
         let defaults = ClientConfig::new([self.process.control_address()]);
-        Ok(ClientConfig { tls: self.certificate(role)?, socket_dir: None, ..defaults })
+        Ok(ClientConfig {
+            tls: self.certificate(role)?,
+            socket_dir: None,
+            connect_timeout: TIMEOUT,
+            ..defaults
+        })
     }
 
     /// Returns the address of a listener. A connection to a TCP port uses the certificate `tls`.

@@ -12,7 +12,7 @@ mod topology;
 
 pub(crate) use bandwidth::{Transfer, TransferLog};
 pub(crate) use connections::{ConnectionLease, TransferSpec, distribute};
-pub(crate) use node::{CONNECT_TIMEOUT, ControlPeer, DataPeer, connection_options, rdma_routes};
+pub(crate) use node::{ControlPeer, DataPeer, connection_options, rdma_routes};
 pub(crate) use recent_misses::RecentMisses;
 pub use service_health::NODE_HEALTH_TARGET;
 pub(crate) use speed::{AVOIDED_FACTOR, Distance, ReadSource, best_rate, choose_source};

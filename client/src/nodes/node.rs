@@ -24,14 +24,11 @@ use super::connections::{
 use super::rdma::Rails;
 use super::service_health::ServiceHealth;
 use super::speed::NodeSpeed;
-use crate::config::ClientConfig;
+use crate::config::{CONNECT_TIMEOUT, ClientConfig};
 use crate::health::{
     CallOutcome, FailureCause, LateBlock, LateBlocks, NodeFailure, NodeLabel, NodeService, had_time_to_answer,
 };
 
-/// Time limit of one connection attempt, within the caller's deadline. A call with the default deadline then has time left for
-/// another node.
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which calls over the network look for the node's socket on this host. Each look costs a task and a system call.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies
@@ -284,7 +281,7 @@ impl DataPeer {
         self.connections.lock().stripes(spec)
     }
 
-    /// Connects to a node that has no open connection, by `deadline` and within [`CONNECT_TIMEOUT`]. A failure pauses the
+    /// Connects to a node that has no open connection, by `deadline` and within the connect timeout. A failure pauses the
     /// node, unless the time was too short for an answer or another call has connected meanwhile.
     async fn first_connection(
         &self,
@@ -293,7 +290,7 @@ impl DataPeer {
         deadline: Instant,
     ) -> Result<ConnectionLease, NodeFailure> {
         let started = Instant::now();
-        let deadline = deadline.min(started + CONNECT_TIMEOUT);
+        let deadline = deadline.min(started + config.connect_timeout);
         let connect = self.connect_unless_connected(config, spec, deadline);
         let cause = match tokio::time::timeout_at(deadline.into(), connect).await {
             Ok(Ok(lease)) => return Ok(lease),

@@ -31,7 +31,7 @@ impl ClusterChoice {
         Self {
             topology: Arc::clone(topology),
             is_configured: config.cluster.is_some(),
-            seed_comparison: SeedComparison::default(),
+            seed_comparison: SeedComparison::new(config.connect_timeout),
         }
     }
 

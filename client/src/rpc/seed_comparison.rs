@@ -14,22 +14,22 @@ use hearth_proto::{ClusterLabel, v1};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use crate::config::CONNECT_TIMEOUT;
 use crate::health::{FailureCause, SeedCluster, SeedConflict};
-use crate::nodes::{CONNECT_TIMEOUT, ControlPeer};
+use crate::nodes::ControlPeer;
 
 /// How long a client waits for nodes to name their cluster: for the first seed of a comparison, and for a node of its old
 /// cluster before it follows a successor. The call may have to connect first.
 pub(super) const CLUSTER_ANSWER_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
-/// How long a comparison waits for the other seeds after the first one has answered. It is short, because the first calls of a
-/// client wait this long if a seed is silent.
-const OTHER_SEEDS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The verdict of a comparison, which several calls can await.
 type SharedVerdict = Shared<BoxFuture<'static, SeedVerdict>>;
 
 /// The latest comparison, which concurrent calls share.
-#[derive(Default)]
 pub(super) struct SeedComparison {
+    /// How long a comparison waits for the other seeds after the first one has answered. It is short, because the first calls
+    /// of a client wait this long if a seed is silent.
+    others_timeout: Duration,
     latest: Mutex<Option<SharedVerdict>>,
 }
 
@@ -50,6 +50,10 @@ pub(super) struct ClusterAnswer {
 }
 
 impl SeedComparison {
+    pub(super) fn new(connect_timeout: Duration) -> Self {
+        Self { others_timeout: connect_timeout / 4, latest: Mutex::default() }
+    }
+
     /// Returns a future of the verdict on whether all `seeds` belong to one cluster. The latest comparison is reused if
     /// no caller has received its verdict yet, or if it has found one cluster. Otherwise this starts a new comparison in
     /// a background task.
@@ -64,7 +68,7 @@ impl SeedComparison {
             }
         }
 
-        let task = tokio::spawn(compare(seeds.to_vec(), earlier_conflict));
+        let task = tokio::spawn(compare(seeds.to_vec(), earlier_conflict, self.others_timeout));
         let verdict = task.map(|joined| joined.unwrap_or(SeedVerdict::NoAnswer));
         let shared_verdict = verdict.boxed().shared();
         *latest = Some(shared_verdict.clone());
@@ -93,8 +97,12 @@ pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAns
 
 /// Asks all seeds for their cluster, and returns whether they agree. If they belong to two clusters, pauses all seeds, so
 /// that no call reaches either cluster. `earlier_conflict` is the conflict that the previous comparison has found.
-async fn compare(seeds: Vec<Arc<ControlPeer>>, earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
-    let answers = collect_answers(&seeds).await;
+async fn compare(
+    seeds: Vec<Arc<ControlPeer>>,
+    earlier_conflict: Option<Box<SeedConflict>>,
+    others_timeout: Duration,
+) -> SeedVerdict {
+    let answers = collect_answers(&seeds, others_timeout).await;
     let verdict = decide(&answers, earlier_conflict);
     if let SeedVerdict::TwoClusters(conflict) = &verdict {
         for seed in &seeds {
@@ -105,8 +113,8 @@ async fn compare(seeds: Vec<Arc<ControlPeer>>, earlier_conflict: Option<Box<Seed
 }
 
 /// Asks all seeds for their cluster at once, and returns the answers that arrive in time. After the first answer, the
-/// other seeds get only [`OTHER_SEEDS_TIMEOUT`]. If no seed answers, those whose call is still open are paused.
-async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
+/// other seeds get only `others_timeout`. If no seed answers, those whose call is still open are paused.
+async fn collect_answers(seeds: &[Arc<ControlPeer>], others_timeout: Duration) -> Vec<ClusterAnswer> {
     let mut until = Instant::now() + CLUSTER_ANSWER_TIMEOUT;
     let mut calls: FuturesUnordered<_> = seeds.iter().cloned().map(ask_for_cluster).collect();
     let mut silent = seeds.to_vec();
@@ -114,7 +122,7 @@ async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
     while let Ok(Some(result)) = timeout_at(until, calls.next()).await {
         match result {
             Ok(answer) => {
-                until = until.min(Instant::now() + OTHER_SEEDS_TIMEOUT);
+                until = until.min(Instant::now() + others_timeout);
                 answers.push(answer);
             }
             Err(failed) => silent.retain(|seed| !Arc::ptr_eq(seed, &failed)),

@@ -76,6 +76,8 @@ pub struct Fleet {
     /// The capacity of Hearth's nodes.
     pub capacity: StoreCapacity,
     hearth: Option<Client>,
+    /// Replaces the default time for which a request waits for the router.
+    router_timeout: Option<Duration>,
     models: RwLock<HashMap<String, Arc<ServedModel>>>,
     /// The placement of each model, by its name and that of its base. It stays as long as requests use it.
     placements: Mutex<HashMap<(String, String), Arc<Placement>>>,
@@ -128,11 +130,12 @@ struct CheckedModel {
 
 impl Fleet {
     /// Returns a fleet without engines. `hearth` is the client for Hearth's nodes; without it, requests are placed
-    /// without the router.
-    pub fn new(hearth: Option<Client>) -> Self {
+    /// without the router. `router_timeout` replaces the default time for which a request waits for the router.
+    pub fn new(hearth: Option<Client>, router_timeout: Option<Duration>) -> Self {
         Self {
             capacity: StoreCapacity::default(),
             hearth,
+            router_timeout,
             models: RwLock::default(),
             placements: Mutex::default(),
             engines: Mutex::default(),
@@ -329,7 +332,11 @@ impl Fleet {
         let mut placements = self.placements.lock();
         let placement = placements.entry((name.to_owned(), base.to_owned())).or_insert_with(|| {
             let adapter = if name == base { None } else { Some(name.to_owned()) };
-            Arc::new(Placement::new(base.to_owned(), adapter, self.hearth.clone()))
+            let placement = Placement::new(base.to_owned(), adapter, self.hearth.clone());
+            if let Some(timeout) = self.router_timeout {
+                placement.set_router_timeout(timeout);
+            }
+            Arc::new(placement)
         });
         Arc::clone(placement)
     }

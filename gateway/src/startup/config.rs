@@ -114,6 +114,9 @@ pub struct Settings {
     /// Events to log, such as `debug` or `info,hearth_gateway=debug`.
     #[arg(long, value_name = "LEVEL", env = "HEARTH_LOG", default_value = "info")]
     pub log_level: LogLevel,
+    /// Milliseconds for which a request waits for the router. Tests lengthen it, so that a busy machine changes no placement.
+    #[arg(long, value_name = "MS", hide = true, help_heading = FIXED)]
+    pub router_timeout_ms: Option<u32>,
     /// The tenants by name.
     #[arg(skip)]
     pub tenants: BTreeMap<String, TenantSettings>,

@@ -69,9 +69,10 @@ def test_a_client_logs_its_cluster_and_its_path_once(node, caplog, monkeypatch, 
     status = json.loads(run_hearth(node, "status", "-o", "json").stdout)
     cluster = f"{status['cluster_id']} ({status['cluster_name']})"
     with hearth.Client(node.addr) as client:
-        until(lambda: all(client.put_from(KEYS, BLOCKS)))
+        assert all(client.put_from(KEYS, BLOCKS, deadline_ms=30_000))
         node.kill()
         node.start()
+        # Waits until the client has reconnected.
         until(lambda: all(client.put_from(KEYS, BLOCKS)))
         # Events are logged in order, so this line follows all lines about connections.
         node.kill()
@@ -138,7 +139,7 @@ def test_a_node_of_another_build_is_named(walled_node, caplog):
 def test_a_failed_node_is_logged_although_another_one_serves(node, caplog):
     dead = f"127.0.0.1:{free_port()}"
     with hearth.Client([dead, node.addr]) as client:
-        until(lambda: all(client.put_from(KEYS, BLOCKS)))
+        assert all(client.put_from(KEYS, BLOCKS, deadline_ms=30_000))
         assert wait_for_line(caplog, f"cannot use {dead}: connection refused").levelname == "WARNING"
 
 

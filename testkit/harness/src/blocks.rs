@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use hearth_client::{
-    BlockBuf, Chain, Client, GetOptions, GetResult, MissReason, NotStoredReason, PutBlock, PutOptions,
-    PutResult, TransportKind,
+    BlockBuf, Chain, Client, GetOptions, GetResult, MissReason, PutBlock, PutOptions, PutResult,
+    TransportKind,
 };
 use hearth_proto::{AckLevel, BlockKey, LayoutId, NodeId, PrefixHash, Tier};
 
@@ -48,8 +48,8 @@ pub fn blocks(chain: &Chain, len: usize) -> Vec<PutBlock> {
     blocks
 }
 
-/// Puts every block of a chain with `len` bytes, and returns the nodes that store them. Repeats the put for up to `TIMEOUT`
-/// while a block has no answer, because nodes on a busy machine may accept connections too late.
+/// Puts every block of a chain with `len` bytes, and returns the nodes that store them. The put is sent once. On a busy
+/// machine, it needs a client with the timeouts of [`client_config`](crate::client_config).
 ///
 /// # Errors
 /// A block is not stored.
@@ -60,30 +60,19 @@ pub async fn put_all(
     ack: AckLevel,
 ) -> anyhow::Result<BTreeSet<NodeId>> {
     let options = PutOptions { ack, timeout: Some(TIMEOUT) };
-    let deadline = Instant::now() + TIMEOUT;
-    let blocks = blocks(chain, len);
-
-    let mut results = client.put(chain, &blocks, options).await?;
-    while results.iter().any(is_unanswered) && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        results = client.put(chain, &blocks, options).await?;
-    }
+    let results = client.put(chain, &blocks(chain, len), options).await?;
 
     let mut nodes = BTreeSet::new();
     for (index, result) in results.iter().enumerate() {
         match result {
             PutResult::Stored { node, .. } => nodes.insert(*node),
             PutResult::NotStored(reason) => {
-                bail!("block {index} of {} was not stored: {reason:?}", results.len())
+                let failures = client.diagnostics().failures();
+                bail!("block {index} of {} was not stored: {reason:?}, after {failures:?}", results.len())
             }
         };
     }
     Ok(nodes)
-}
-
-/// Whether the put of a block has reached no node, or has received no answer.
-fn is_unanswered(result: &PutResult) -> bool {
-    matches!(result, PutResult::NotStored(NotStoredReason::Unreachable | NotStoredReason::Unknown))
 }
 
 /// The result of a verified get of a chain.
@@ -116,20 +105,17 @@ pub async fn get_all(
     Ok(got)
 }
 
-/// Repeats [`get_all`] until no block is missing, because a node may learn of a block on another node only after the put
-/// has returned. After [`TIMEOUT`], returns the last result with its misses.
+/// Waits until the client's node lists every block of a chain, and then calls [`get_all`] once. A node may learn of a block
+/// on another node only after the put has returned. Blocks that are still not listed after [`TIMEOUT`] are misses.
 ///
 /// # Errors
 /// The errors of [`get_all`].
-pub async fn get_until_found(client: &Client, chain: &Chain, len: usize) -> anyhow::Result<ChainGetResult> {
+pub async fn get_when_listed(client: &Client, chain: &Chain, len: usize) -> anyhow::Result<ChainGetResult> {
     let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let got = get_all(client, chain, len, TIMEOUT).await?;
-        if got.misses.is_empty() || Instant::now() > deadline {
-            return Ok(got);
-        }
+    while client.locate(chain, Some(TIMEOUT)).await.held_prefix() < chain.len() && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    get_all(client, chain, len, TIMEOUT).await
 }
 
 /// Looks up a chain and gets its blocks, both within one `timeout`, and verifies the results.

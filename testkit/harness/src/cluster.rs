@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use hearth_client::{Chain, ChangeResult, Client, ClientConfig};
+use hearth_client::{Chain, Client, ClientConfig};
 use hearth_proto::{AckLevel, GroupId, NodeId, v1};
 use tempfile::TempDir;
 
@@ -74,7 +74,7 @@ impl TestCluster {
         let warm_count = cluster.nodes.iter().filter(|node| !node.is_cold()).count();
         cluster.wait_voters(warm_count.min(3)).await?;
         for index in 0..options.nodes {
-            let client = Client::new(cluster.client_config(index))?;
+            let client = Client::new(client_config(cluster.seeds(index)))?;
             cluster.wait_all_listed(&client).await?;
         }
         Ok(cluster)
@@ -156,21 +156,14 @@ impl TestCluster {
     /// # Errors
     /// No node answers.
     pub async fn client(&self, home: usize) -> anyhow::Result<Client> {
-        Ok(Client::connect(self.client_config(home)).await?)
+        Ok(Client::connect(client_config(self.seeds(home))).await?)
     }
 
-    /// Returns the configuration of a client whose local node is `home`. Its deadline is long enough for a busy machine.
-    fn client_config(&self, home: usize) -> ClientConfig {
-        ClientConfig { deadline: TIMEOUT, ..ClientConfig::new(self.seeds(home)) }
-    }
-
-    /// Puts a chain only on node `index`, and returns a client whose local node that is.
-    ///
-    /// A client puts blocks on another node if connecting to its local node takes too long. Such blocks are removed and
-    /// put again.
+    /// Waits until node `index` is listed as up, puts a chain on it, and returns a client whose local node that is.
     ///
     /// # Errors
-    /// A block is not stored, or not on that node.
+    /// A block is not stored, or not on that node. A block goes to another node if that node already stores it, or if
+    /// node `index` is full.
     pub async fn put_on(
         &self,
         index: usize,
@@ -180,18 +173,15 @@ impl TestCluster {
     ) -> anyhow::Result<Client> {
         let client = self.client(index).await?;
         let node = NodeId(self.node_id(index).await?);
-        let deadline = Instant::now() + self.timeout;
-        loop {
-            let storing_nodes = put_all(&client, chain, len, ack).await?;
-            if storing_nodes == BTreeSet::from([node]) {
-                return Ok(client);
-            }
+        let is_up = async || is_listed_as_up(&client, node).await;
+        Self::wait_until("the node is listed as up", self.timeout, is_up).await?;
 
-            while client.remove(chain, None).await.contains(&ChangeResult::Unknown) {
-                ensure!(Instant::now() < deadline, "blocks that are not on node {node} cannot be removed");
-            }
-            ensure!(Instant::now() < deadline, "blocks are still put on nodes other than {node}");
-        }
+        let storing_nodes = put_all(&client, chain, len, ack).await?;
+        ensure!(
+            storing_nodes == BTreeSet::from([node]),
+            "the blocks for node {node} are on {storing_nodes:?}"
+        );
+        Ok(client)
     }
 
     /// Returns the status of node `index`.
@@ -199,7 +189,7 @@ impl TestCluster {
     /// # Errors
     /// The node does not answer.
     pub async fn status(&self, index: usize) -> anyhow::Result<v1::ReadStatusResponse> {
-        let client = Client::new(self.client_config(index))?;
+        let client = Client::new(client_config(self.seeds(index)))?;
         Ok(client.admin().status(&self.nodes[index].control_address()).await?)
     }
 
@@ -318,6 +308,19 @@ impl TestCluster {
         }
         Ok(())
     }
+}
+
+/// Returns the configuration of a client with these seeds, whose deadline and connect timeout are long enough for a busy
+/// machine. A test of how long a client waits for a silent node uses [`ClientConfig::new`] instead.
+pub fn client_config(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClientConfig {
+    ClientConfig { deadline: TIMEOUT, connect_timeout: TIMEOUT, ..ClientConfig::new(seeds) }
+}
+
+/// Whether the node that answers `client` lists `node` as up, which includes draining.
+async fn is_listed_as_up(client: &Client, node: NodeId) -> bool {
+    let Ok(answer) = client.admin().nodes().await else { return false };
+    let Some(listed) = answer.nodes.iter().find(|listed| listed.node_id == node.0) else { return false };
+    matches!(listed.state(), v1::NodeState::Up | v1::NodeState::Draining)
 }
 
 /// Returns the number of nodes that are up according to the node that answers `client`; zero without an answer.

@@ -25,7 +25,7 @@ mod ports;
 mod tls_node;
 
 pub use certificates::CertificateAuthority;
-pub use cluster::{ClusterOptions, TestCluster};
+pub use cluster::{ClusterOptions, TestCluster, client_config};
 pub use deadline::{OVERRUN_MAX, POLL_INTERVAL, TIMEOUT, measure_overrun};
 pub use fake_clock::FakeClock;
 pub use http::{http_get, http_get_from, http_post, http_post_to};

@@ -7,7 +7,7 @@ use hearth_client::{Client, ClientConfig, RdmaDevices, Tls};
 use hearth_proto::{Priority, v1};
 use tempfile::TempDir;
 
-use crate::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
+use crate::{CertificateAuthority, NodeOptions, NodeProcess, TestCluster, client_config};
 
 /// A node with TLS, and the authority of its cluster. Dropping it kills the process and deletes its files.
 #[derive(Debug)]
@@ -92,8 +92,7 @@ impl TlsNode {
             tls: Some(self.tls(uri)?),
             socket_dir: None,
             rdma: RdmaDevices::Off,
-            deadline: TIMEOUT,
-            ..ClientConfig::new([self.control_address()])
+            ..client_config([self.control_address()])
         })?)
     }
 

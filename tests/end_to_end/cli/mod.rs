@@ -56,15 +56,16 @@ async fn a_file_comes_back_unchanged() {
         document["blocks"].as_array().expect("a list").iter().filter_map(|b| b["hash"].as_str()).collect();
     assert_eq!(hashes.len(), 5);
 
-    let mut arguments = vec!["get", "--out", copy.to_str().expect("a printable path")];
+    let mut arguments = vec!["locate", "-o", "json"];
     arguments.extend(&hashes);
-    // The directory may not have the blocks on the other node yet.
-    wait_until("all blocks are found", async || {
-        let got = hearth(&there, &arguments);
-        assert!(matches!(got.code, Some(0 | 3)), "{}{}", got.out, got.error);
-        got.code == Some(0)
+    wait_until("the other node lists all blocks", async || {
+        hearth(&there, &arguments).json()["held_prefix"] == 5
     })
     .await;
+    let mut arguments = vec!["get", "--out", copy.to_str().expect("a printable path")];
+    arguments.extend(&hashes);
+    let got = hearth(&there, &arguments);
+    assert_eq!(got.code, Some(0), "{}", got.all_text());
     assert!(std::fs::read(&copy).expect("it was written") == content, "the copy differs");
 
     let report = hearth(&there, &["get", hashes[0], "-o", "json"]).json();

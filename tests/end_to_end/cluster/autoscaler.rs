@@ -38,6 +38,7 @@ async fn wait_settled(cluster: &TestCluster, turn: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
 async fn every_host_is_replaced_by_sigterm_or_a_crash_without_an_operator() {
     let options = NodeOptions::minimal(&["--remove-down-after-s=30"]);
     let mut cluster = start_nodes_with(7, options.clone()).await;

@@ -1,8 +1,8 @@
 //! A node that answers its clients, but exchanges no metadata with the cluster.
 
-use hearth_client::{Client, ClientConfig};
-use hearth_harness::TIMEOUT;
+use hearth_client::Client;
 use hearth_harness::blocks::{chain, put_all};
+use hearth_harness::client_config;
 use hearth_proto::{AckLevel, NodeId};
 use rustix::process::Resource;
 
@@ -12,7 +12,7 @@ use crate::support::{hearth, start_nodes, wait_not_ready, wait_until, wait_visib
 async fn clients_leave_a_node_that_cannot_write_its_metadata_and_return() {
     let cluster = start_nodes(3).await;
     let (node, id) = (&cluster.nodes[2], NodeId(cluster.node_id(2).await.expect("the node answers")));
-    let config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([node.control_address()]) };
+    let config = client_config([node.control_address()]);
     let engine = Client::connect(config).await.expect("the node answers");
     let mut seed = 100;
     let mut wait_puts_local = async |is_local: bool| {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use hearth_client::{Client, ClientConfig};
 use hearth_harness::blocks::{chain, get_all, put_all};
-use hearth_harness::{OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
+use hearth_harness::{OVERRUN_MAX, TIMEOUT, TestCluster, client_config, measure_overrun};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::{AckLevel, v1};
 
@@ -49,7 +49,8 @@ async fn gets_from_a_paused_node_miss_in_time_until_it_resumes() {
     let cluster = start_nodes(3).await;
     let blocks = chain(3, 32);
     cluster.put_on(1, &blocks, BLOCK, AckLevel::Host).await.expect("stored on node 1");
-    let reader = cluster.client(0).await.expect("node 0 answers");
+    let config = ClientConfig { connect_timeout: CONNECT_TIMEOUT, ..client_config(cluster.seeds(0)) };
+    let reader = Client::connect(config).await.expect("node 0 answers");
     wait_visible(&reader, &blocks).await;
     // Open the connection before the node is paused, so that connecting cannot fail first.
     get_all(&reader, &blocks, BLOCK, TIMEOUT).await.expect("all bytes are correct");

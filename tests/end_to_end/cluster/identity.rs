@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig, DiscoveryError};
 use hearth_harness::blocks::{chain, put_all};
-use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster, client_config};
 use hearth_proto::AckLevel;
 
 use crate::support::{
@@ -23,8 +23,14 @@ async fn release(cluster: &mut TestCluster, index: usize) -> NodeProcess {
     let mut node = cluster.nodes.remove(index);
     let address = cluster.nodes[0].control_address();
     hearth_ok(&address, &["node", "drain", &node_id, "--wait"]);
-    wait_until("the node is removed", async || {
-        hearth(&address, &["node", "remove", &node_id]).code == Some(0)
+    wait_until("the node can be removed", async || {
+        let removal = hearth(&address, &["node", "remove", &node_id]);
+        let text = removal.all_text();
+        // The node that checks the removal may not know yet that the drain has ended.
+        let is_early = text.contains("replicas are all on draining nodes")
+            || text.contains("cannot determine which blocks");
+        assert!(removal.code == Some(0) || is_early, "{text}");
+        removal.code == Some(0)
     })
     .await;
     node.wait_exit(TIMEOUT).await.expect("a removed node stops");
@@ -184,14 +190,7 @@ async fn a_client_keeps_to_its_cluster_when_its_first_seed_passes_to_another() {
     assert!(row.is_some_and(|row| !row.contains(" up ")), "{}", status.out);
 
     // A new client cannot know which of the two clusters is meant.
-    let config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new(&seeds[..2]) };
-    let mut refusal = None;
-    wait_until("both seeds answer a new client in time", async || {
-        refusal = Client::connect(config.clone()).await.err();
-        refusal.is_some()
-    })
-    .await;
-    let refusal = refusal.expect("the wait has ended");
+    let refusal = Client::connect(client_config(&seeds[..2])).await.err().expect("the seeds disagree");
     assert!(matches!(refusal, DiscoveryError::TwoClusters(_)), "{refusal}");
     assert!(seeds[..2].iter().all(|seed| refusal.to_string().contains(seed)), "{refusal}");
 }

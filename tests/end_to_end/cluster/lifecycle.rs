@@ -91,9 +91,9 @@ async fn a_restored_folder_is_not_trusted() {
         other.pause().expect("the node runs");
     }
     cluster.nodes[2].launch().expect("the node starts");
+    wait_until("the node reports its id", async || cluster.node_id(2).await.is_ok()).await;
     for blocks in [&old_blocks, &new_blocks] {
-        let is_stored = async || cluster.put_on(2, blocks, BLOCK, AckLevel::Durable).await.is_ok();
-        wait_until("the node acknowledges blocks", is_stored).await;
+        cluster.put_on(2, blocks, BLOCK, AckLevel::Durable).await.expect("the node acknowledges blocks");
     }
     for other in &cluster.nodes[..2] {
         other.resume().expect("the node is paused");

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use hearth_harness::blocks::{chain, get_until_found, put_all};
+use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, v1};
 
-use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
+use crate::support::{hearth, hearth_ok, start_nodes, wait_until, wait_visible_outside};
 
 const BLOCK: usize = 64 << 10;
 
@@ -61,7 +61,8 @@ async fn a_drained_and_removed_node_stops_with_the_reason() {
         wait_voters(&cluster, index, &[1, 2]).await;
     }
     let client = cluster.client(0).await.expect("node 1 answers");
-    let got = get_until_found(&client, &blocks, BLOCK).await.expect("INV-BYTES");
+    wait_visible_outside(&client, &blocks, 3).await;
+    let got = get_all(&client, &blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES");
     assert_eq!(got.hits.len(), 20, "other nodes have the blocks: {got:?}");
     let more = chain(2, 20);
     put_all(&client, &more, BLOCK, AckLevel::Durable).await.expect("the remaining nodes accept blocks");
@@ -113,7 +114,8 @@ async fn blocks_put_during_a_drain_and_a_removal_are_kept() {
     let stored = writes.await.expect("the writer does not panic");
     let reader = cluster.client(0).await.expect("node 1 answers");
     for blocks in &stored {
-        let got = get_until_found(&reader, blocks, BLOCK).await.expect("INV-BYTES");
+        wait_visible_outside(&reader, blocks, 3).await;
+        let got = get_all(&reader, blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES");
         assert_eq!(got.hits.len(), blocks.len(), "acknowledged blocks were lost with the node: {got:?}");
     }
 }

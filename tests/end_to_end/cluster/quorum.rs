@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use hearth_client::{Client, ClientConfig};
+use hearth_client::Client;
 use hearth_harness::blocks::{chain, get_all};
-use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
+use hearth_harness::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, client_config, http_get};
 use hearth_proto::AckLevel;
 
 use crate::support::{start_nodes, wait_not_ready, wait_until, wait_visible};
@@ -31,13 +31,10 @@ async fn a_node_without_a_quorum_serves_its_own_blocks() {
     assert!(cluster.nodes[0].is_running());
     let (code, reason) = http_get(http, "/readyz", TIMEOUT).await.expect("the node answers");
     assert_eq!(code, 503, "{reason}");
-    let alone = Client::new(ClientConfig::new([cluster.nodes[0].control_address()])).expect("an address");
-    wait_until("INV-HARMLESS: local blocks need no majority", async || {
-        let got =
-            get_all(&alone, &blocks, BLOCK, Duration::from_secs(10)).await.expect("all bytes are correct");
-        got.hits.len() == blocks.len()
-    })
-    .await;
+    let alone = Client::new(client_config([cluster.nodes[0].control_address()])).expect("an address");
+    wait_visible(&alone, &blocks).await;
+    let got = get_all(&alone, &blocks, BLOCK, TIMEOUT).await.expect("all bytes are correct");
+    assert_eq!(got.hits.len(), blocks.len(), "INV-HARMLESS: local blocks need no majority: {:?}", got.misses);
 
     for node in &mut cluster.nodes[1..] {
         node.launch().expect("the node restarts");

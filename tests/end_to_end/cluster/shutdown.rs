@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use hearth_client::{Client, ClientConfig, PutOptions};
+use hearth_client::{Client, PutOptions};
 use hearth_harness::blocks::{blocks, chain, get_all, put_all};
 use hearth_harness::{
-    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get,
-    measure_overrun,
+    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, client_config, free_port, hearthd_binary,
+    http_get, measure_overrun,
 };
 use hearth_proto::AckLevel;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
@@ -152,8 +152,7 @@ impl LimitedNode {
     }
 
     fn client(&self) -> Client {
-        let config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([self.control.clone()]) };
-        Client::new(config).expect("an address")
+        Client::new(client_config([self.control.clone()])).expect("an address")
     }
 
     fn pid(&self) -> Pid {

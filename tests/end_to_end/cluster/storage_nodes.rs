@@ -74,11 +74,9 @@ async fn a_load_finds_other_replicas_after_its_own_node_has_died() {
     let prompt = chain(5, 4);
     cluster.put_on(3, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
     let own_node = PrefetchTarget { node: Some(NodeId(5)), ..PrefetchTarget::default() };
-    wait_until("the own node has a second replica", async || {
-        let results = reader.prefetch(&prompt, own_node, None).await.expect("a valid prefetch");
-        results.iter().all(|result| *result == PrefetchResult::Ready)
-    })
-    .await;
+    wait_visible(&reader, &prompt).await;
+    let results = reader.prefetch(&prompt, own_node, None).await.expect("a valid prefetch");
+    assert_eq!(results, [PrefetchResult::Ready; 4], "the local node has a second replica");
     let locations = reader.locate_load(prompt.keys(), None).await;
 
     cluster.nodes[4].kill().expect("the node runs");

@@ -2,7 +2,7 @@
 
 use hearth_client::{Client, ClientConfig, PutOptions, PutResult};
 use hearth_harness::blocks::{blocks, chain, put_all};
-use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, client_config};
 use hearth_proto::AckLevel;
 
 use crate::support::{hearth, is_visible, start_nodes_with, wait_not_ready, wait_visible};
@@ -79,7 +79,7 @@ async fn a_client_follows_its_seed_to_a_new_cluster_of_the_same_name_but_no_othe
         cluster.nodes[index].launch().expect("the node starts");
         cluster.nodes[index].wait_ready(TIMEOUT).await.expect("the node forms a cluster of its own");
         let prompt = chain(index as u64, 4);
-        let config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new(&cluster.seeds(index)[..1]) };
+        let config = client_config(&cluster.seeds(index)[..1]);
         let writer = Client::connect(config).await.expect("the node answers");
         put_all(&writer, &prompt, 64, AckLevel::Host).await.expect("stored");
         match index {

@@ -181,14 +181,9 @@ async fn explain_asks_other_nodes_and_names_those_that_are_down() {
         found["cluster"]["host_blocks"] == 1
     })
     .await;
-    // A node that is paused for too long is declared down and receives no requests.
-    wait_until("only the paused node does not answer", async || {
-        cluster.nodes[2].pause().expect("the process is running");
-        let answer = explain(&cluster, &request_by_hashes(1, 1)).await;
-        cluster.nodes[2].resume().expect("the process is running");
-        answer["unresponsive_nodes"] == json!([third])
-    })
-    .await;
+    cluster.nodes[2].pause().expect("the process is running");
+    let answer = explain(&cluster, &request_by_hashes(1, 1)).await;
+    assert_eq!(answer["unresponsive_nodes"], json!([third]), "{answer:#}");
     cluster.nodes[2].kill().expect("the process is running");
     let down = wait_reason(&cluster, &request_by_hashes(3, 1), "node_down").await;
     assert_eq!(down["lookup"]["miss"]["holder"], json!(third), "{down:#}");

@@ -1,13 +1,13 @@
 //! Tests of puts and gets through all nodes, and of durable blocks after restarts.
 
 use hearth_client::{GetOptions, GetResult, PrefetchResult, PrefetchTarget, RequestError};
-use hearth_harness::blocks::{chain, get_all, get_until_found, put_all};
+use hearth_harness::blocks::{chain, get_all, get_when_listed, put_all};
 use hearth_harness::{NodeOptions, TIMEOUT};
 use hearth_proto::{AckLevel, NodeId, Tier};
 use hearth_workload::content;
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::support::{start_nodes, start_nodes_with, wait_until, wait_visible};
+use crate::support::{start_nodes, start_nodes_with, wait_visible, wait_visible_outside};
 
 const BLOCK: usize = 64 << 10;
 
@@ -113,11 +113,11 @@ async fn a_prefetch_brings_blocks_to_memory_and_to_another_node() {
         .node_id;
     let target = PrefetchTarget { node: Some(NodeId(other)), tier: Tier::Host };
     assert_eq!(client.prefetch(&chain, target, Some(TIMEOUT)).await.as_ref(), Ok(&ready));
+    let source = cluster.node_id(0).await.expect("the node has an id");
     cluster.nodes[0].kill().expect("the node was running");
-    wait_until("the copies are found", async || {
-        get_all(&client, &chain, BLOCK, TIMEOUT).await.is_ok_and(|got| got.hits.len() == chain.len())
-    })
-    .await;
+    wait_visible_outside(&client, &chain, source).await;
+    let got = get_all(&client, &chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
+    assert_eq!(got.hits.len(), chain.len(), "the copies are read: {:?}", got.misses);
 
     let unknown = PrefetchTarget { node: Some(NodeId(99)), tier: Tier::Host };
     let refused = client.prefetch(&chain, unknown, Some(TIMEOUT)).await;
@@ -153,7 +153,7 @@ async fn eight_clients_store_and_read_blocks_of_10_to_64_mib() {
         let rank = async move {
             let chain = chain(seed, 1);
             put_all(&client, &chain, len, AckLevel::Durable).await.expect("stored durably");
-            let got = get_until_found(&client, &chain, len).await.expect("all bytes are correct");
+            let got = get_when_listed(&client, &chain, len).await.expect("all bytes are correct");
             assert_eq!(got.hits.len(), 1, "{len} bytes: {:?}", got.misses);
         };
         ranks.spawn_local_on(rank, &local_set);

@@ -12,7 +12,7 @@ use super::small_nodes::{
     BLOCKS, MIB, assert_readable, count_durable, count_durable_on, put_chains, replica_nodes, small_node,
     wait_drained,
 };
-use crate::support::{start_nodes_with, wait_until};
+use crate::support::{start_nodes_with, wait_until, wait_visible_outside};
 
 /// Time that makes blocks clearly older than later ones: many ticks of the eviction policy, and more than nodes need to
 /// pass a use on.
@@ -228,6 +228,7 @@ async fn check_drain(drained_options: NodeOptions) -> usize {
     .await;
 
     cluster.nodes[2].kill().expect("node 2 was running");
+    wait_visible_outside(&clients[0], &pinned, drained).await;
     assert_readable(&clients[0], [PINNED_SEED]).await;
     drained_young_count
 }

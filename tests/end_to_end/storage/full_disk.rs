@@ -15,9 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use hearth_client::{Chain, Client, ClientConfig, PutOptions, PutResult};
+use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_harness::blocks::{ChainGetResult, blocks, chain, get_all, put_all};
-use hearth_harness::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, http_get, measure_overrun};
+use hearth_harness::{
+    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, client_config, http_get, measure_overrun,
+};
 use hearth_proto::AckLevel;
 use tempfile::TempDir;
 
@@ -196,7 +198,7 @@ async fn get_in_time(client: &Client, chain: &Chain) -> anyhow::Result<ChainGetR
 }
 
 fn client(node: &NodeProcess) -> anyhow::Result<Client> {
-    Ok(Client::new(ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([node.control_address()]) })?)
+    Ok(Client::new(client_config([node.control_address()]))?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

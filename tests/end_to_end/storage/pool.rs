@@ -9,7 +9,7 @@ use hearth_client::{
     with_trace,
 };
 use hearth_harness::blocks::{blocks, chain, get_all, put_all};
-use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, client_config};
 use hearth_proto::{AckLevel, Tier, v1};
 
 use super::small_nodes::{BLOCKS, MIB, assert_readable, count_durable, put_chains, small_node};
@@ -157,15 +157,19 @@ async fn even_writers_write_each_block_about_once() {
 async fn put_simultaneously(cluster: &TestCluster) -> (Vec<Chain>, usize) {
     let prompts: Vec<Chain> = (0..8).map(|seed| chain(seed, 24)).collect();
     let mut engines = Vec::new();
+    // By default a put waits only a second for its node to name others, so a node that stalls would get all blocks.
+    let put_query_timeout = TIMEOUT;
     for prompt in &prompts {
-        let client = cluster.client(0).await.expect("the node answers");
+        let config = ClientConfig { put_query_timeout, ..client_config(cluster.seeds(0)) };
+        let client = Client::connect(config).await.expect("the node answers");
         client.lookup(prompt, None).await;
         // One task drives all puts. If it filled blocks between them, their lookups would pass their deadlines.
         engines.push((client, prompt, blocks(prompt, MIB)));
     }
     let own_node = cluster.node_id(0).await.expect("the node has an id");
-    let puts =
-        engines.iter().map(|(client, prompt, blocks)| client.put(prompt, blocks, PutOptions::default()));
+    // The lookup at the first node gets at most a twelfth of the time of its put.
+    let options = PutOptions { timeout: Some(10 * TIMEOUT), ..PutOptions::default() };
+    let puts = engines.iter().map(|(client, prompt, blocks)| client.put(prompt, blocks, options));
     let results = futures::future::try_join_all(puts).await.expect("valid").concat();
     let is_own = |result: &&PutResult| matches!(result, PutResult::Stored { node, .. } if node.0 == own_node);
     let own_blocks = results.iter().filter(is_own).count();
@@ -175,20 +179,16 @@ async fn put_simultaneously(cluster: &TestCluster) -> (Vec<Chain>, usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn simultaneous_puts_evict_nothing_while_the_pool_has_space() {
     const NODE_BLOCKS: usize = 127;
-    // A put waits only a second for its node to name others, so a node that stalls gets all blocks. A node that reserved
-    // no space would get them in every attempt.
-    for _attempt in 0..3 {
-        let cluster = start(&[(128, 0); 4]).await;
-        let (prompts, own_blocks) = put_simultaneously(&cluster).await;
-        if own_blocks <= NODE_BLOCKS {
-            let client = cluster.client(0).await.expect("the node answers");
-            for prompt in &prompts {
-                wait_visible(&client, prompt).await;
-            }
-            return;
-        }
+    let cluster = start(&[(128, 0); 4]).await;
+    let (prompts, own_blocks) = put_simultaneously(&cluster).await;
+    assert!(
+        own_blocks <= NODE_BLOCKS,
+        "the local node holds {NODE_BLOCKS} blocks, and received {own_blocks}"
+    );
+    let client = cluster.client(0).await.expect("the node answers");
+    for prompt in &prompts {
+        wait_visible(&client, prompt).await;
     }
-    panic!("the own node received more than its {NODE_BLOCKS} blocks in each attempt");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -282,8 +282,7 @@ async fn voters_receive_no_blocks_and_readers_get_copies_of_popular_ones() {
     let other = 2 - holder.expect("the voter's client has put the blocks on another node");
 
     // Shared memory would reach the node with the blocks too.
-    let config =
-        ClientConfig { socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new(cluster.seeds(other)) };
+    let config = ClientConfig { socket_dir: None, ..client_config(cluster.seeds(other)) };
     let reader = Client::connect(config).await.expect("the node answers");
     wait_visible(&reader, &popular).await;
     for _ in 0..8 {

@@ -7,7 +7,7 @@ use hearth_harness::blocks::chain;
 use hearth_harness::{TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Retention, Tier};
 
-use crate::support::{read_metrics, start_nodes, wait_until, wait_visible};
+use crate::support::{read_metrics, start_nodes, wait_visible, wait_visible_outside};
 
 const BLOCK: usize = 64 << 10;
 /// Blocks of the lowest priority are written to the disk only by a durable put.
@@ -119,11 +119,10 @@ async fn a_put_with_another_length_fails_and_reaches_no_other_node() {
 async fn a_block_on_a_silent_node_is_stored_again() {
     let chain = chain(4, 1);
     let (cluster, clients) = start_with_block(3, &chain, version(1)).await;
+    let silent_node = cluster.node_id(0).await.expect("the node has an id");
     cluster.nodes[0].pause().expect("the node runs");
     assert_stored(put(&clients[1], &chain, version(2), AckLevel::Host).await, false);
-    wait_until("the second version is readable", async || {
-        let got = clients[1].get_chain(&chain, BLOCK, GetOptions::default()).await;
-        matches!(&got[..], [GetResult::Hit(hit)] if hit.buffer.as_slice()[0] == 2)
-    })
-    .await;
+    wait_visible_outside(&clients[1], &chain, silent_node).await;
+    let got = clients[1].get_chain(&chain, BLOCK, GetOptions::default()).await;
+    assert!(matches!(&got[..], [GetResult::Hit(hit)] if hit.buffer.as_slice()[0] == 2), "{got:?}");
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hearth_client::{Chain, Client, PutOptions, PutResult};
-use hearth_harness::blocks::{blocks, chain, get_all, get_until_found, put_all};
+use hearth_harness::blocks::{blocks, chain, get_all, put_all};
 use hearth_harness::{NodeOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
 
 use super::small_nodes::{replica_nodes, wait_drained};
-use crate::support::{read_metrics, start_nodes_with, wait_until, wait_visible};
+use crate::support::{read_metrics, start_nodes_with, wait_until, wait_visible, wait_visible_outside};
 
 const BLOCK: usize = 64 << 10;
 /// How often each node searches for missing replicas after a change of the policy.
@@ -177,19 +177,19 @@ async fn a_restart_within_the_grace_period_copies_nothing() {
     let mut cluster = start(3, 600_000).await;
     cluster.set_policy(two_replicas()).await.expect("the policy is committed");
     let reader = cluster.client(0).await.expect("node 0 answers");
-    // Blocks stored before node 2 knew the policy, and failed copies, are found only by a search after the grace
-    // period.
-    let mut chains = [chain(1, 100)];
-    for seconds in 2.. {
-        cluster.put_on(2, &chains[0], BLOCK, AckLevel::Durable).await.expect("stored on node 2");
-        let are_copied =
-            async || replica_nodes(&reader, &chains[0]).await.iter().all(|nodes| nodes.len() == 2);
-        if TestCluster::wait_until("copies", Duration::from_secs(seconds), are_copied).await.is_ok() {
-            break;
-        }
-        assert!(seconds < 20, "new blocks are not copied:\n{}", cluster.nodes[2].log_tail());
-        chains = [chain(seconds, 100)];
-    }
+    // Only a search after the grace period would find blocks that node 2 stores before it knows the policy.
+    let writer = cluster.client(2).await.expect("node 2 answers");
+    wait_until("node 2 reports the policy", async || {
+        let answer = writer.admin().policy().await.expect("node 2 answers");
+        answer.policy.is_some_and(|policy| policy.replicas == 2)
+    })
+    .await;
+    let chains = [chain(1, 100)];
+    cluster.put_on(2, &chains[0], BLOCK, AckLevel::Durable).await.expect("stored on node 2");
+    wait_until("each block has two replicas", async || {
+        replica_nodes(&reader, &chains[0]).await.iter().all(|nodes| nodes.len() == 2)
+    })
+    .await;
     let removed_node = cluster.node_id(2).await.expect("the node has an id");
     cluster.nodes[2].kill().expect("node 2 was running");
     wait_until("the death is known", async || {
@@ -259,7 +259,8 @@ async fn a_drained_node_can_fail_without_losing_a_block() {
 
     cluster.nodes[2].kill().expect("node 2 was running");
     for chain in [&durable, &volatile, &fresh] {
-        let got = get_until_found(&reader, chain, BLOCK).await.expect("all bytes are correct");
+        wait_visible_outside(&reader, chain, drained).await;
+        let got = get_all(&reader, chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), chain.len(), "no block was lost with the node: {:?}", got.misses);
     }
     assert!(

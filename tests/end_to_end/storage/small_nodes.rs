@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use hearth_client::{Chain, Client};
-use hearth_harness::blocks::{chain, get_until_found, put_all};
+use hearth_harness::blocks::{chain, get_when_listed, put_all};
 use hearth_harness::{NodeOptions, TestCluster};
 use hearth_proto::{AckLevel, Tier};
 
@@ -33,10 +33,10 @@ pub(super) async fn put_chains(client: &Client, seeds: Range<u64>, ack: AckLevel
     }
 }
 
-/// Reads the chain of each seed, and asserts that no block is missing.
+/// Reads the chain of each seed once the directory lists it, and asserts that no block is missing.
 pub(super) async fn assert_readable(client: &Client, seeds: impl IntoIterator<Item = u64>) {
     for seed in seeds {
-        let got = get_until_found(client, &chain(seed, BLOCKS), MIB).await.expect("all bytes are correct");
+        let got = get_when_listed(client, &chain(seed, BLOCKS), MIB).await.expect("all bytes are correct");
         assert_eq!(got.misses, [], "chain {seed}");
     }
 }

@@ -11,7 +11,7 @@ use hearth_proto::v1::StoreStatus;
 use super::small_nodes::{
     BLOCKS, MIB, assert_readable, count_durable, put_chains, replica_nodes, small_node, wait_drained,
 };
-use crate::support::{start_nodes_with, wait_until, wait_visible};
+use crate::support::{start_nodes_with, wait_until, wait_visible, wait_visible_outside};
 
 /// Bytes that are written for a block, with its footer.
 const RECORD_BYTES: u64 = (MIB + SECTOR_BYTES) as u64;
@@ -98,6 +98,9 @@ async fn a_drain_ends_although_no_node_has_a_budget() {
 
     let drained = cluster.node_id(2).await.expect("the node has an id");
     cluster.nodes[2].kill().expect("node 2 was running");
+    for seed in 0..8 {
+        wait_visible_outside(&reader, &chain(seed, BLOCKS), drained).await;
+    }
     assert_readable(&reader, 0..8).await;
     for seed in 0..4 {
         wait_until("a durable chain is on another disk", async || {

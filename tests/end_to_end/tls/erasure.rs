@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use hearth_client::{CallError, Chain, Client, RouteError};
-use hearth_harness::blocks::{chain, chain_in, get_all, get_until_found, put_all};
+use hearth_harness::blocks::{chain, chain_in, get_all, get_when_listed, put_all};
 use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT};
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
 use hearth_proto::{AckLevel, BlockKey, LayoutId, router};
@@ -271,7 +271,7 @@ async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
         assert_eq!(chains[..3].iter().position(|blocks| has_traces(node, blocks)), None);
     }
     let client = cluster.client(0).await.expect("the node answers");
-    assert_eq!(get_until_found(&client, &chains[3], BLOCK).await.expect("INV-BYTES").hits.len(), 20);
+    assert_eq!(get_when_listed(&client, &chains[3], BLOCK).await.expect("INV-BYTES").hits.len(), 20);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -334,12 +334,12 @@ async fn a_maximum_age_erases_blocks_that_were_pinned_and_moved_before_it_was_se
         .expect("the blocks fit the quota");
     let drained = cluster.node_id(1).await.expect("the node answers").to_string();
     hearth_ok(&address, &["node", "drain", &drained, "--wait"]);
-    assert_eq!(get_until_found(&client, &old, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
+    assert_eq!(get_when_listed(&client, &old, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
     assert!(has_traces(&cluster.nodes[0], &old));
 
     hearth_ok(&address, &["namespace", "put", "default", "--max-age", &MAX_AGE.as_secs().to_string()]);
     put_all(&client, &young, BLOCK, AckLevel::Durable).await.expect("stored");
-    assert_eq!(get_until_found(&client, &young, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
+    assert_eq!(get_when_listed(&client, &young, BLOCK).await.expect("INV-BYTES").hits.len(), 4);
     assert!(get_all(&client, &old, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.is_empty());
 
     wait_until("the blocks in use expire", async || {

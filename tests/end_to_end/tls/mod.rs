@@ -15,7 +15,7 @@ use hearth_client::{
     CallError, Client, ClientConfig, DiscoveryError, FailureCause, LookupError, Replica, StoreBreaker, Tls,
 };
 use hearth_fabric::{Connection, ConnectionOptions, Transport};
-use hearth_harness::blocks::{chain, get_all, get_until_found, put_all};
+use hearth_harness::blocks::{chain, get_all, get_when_listed, put_all};
 use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, BlockKey, Priority, v1};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -41,7 +41,7 @@ fn start(folder: &Path, certificates: &Path, join: Option<&NodeProcess>) -> Node
 /// Returns the configuration of a client without shared memory, as on another host.
 fn config(node: &NodeProcess, certificates: Option<&Path>) -> ClientConfig {
     let tls = certificates.map(|dir| Tls::read(dir).expect("the certificates are valid"));
-    ClientConfig { tls, socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new([node.control_address()]) }
+    ClientConfig { tls, socket_dir: None, ..hearth_harness::client_config([node.control_address()]) }
 }
 
 async fn wait_nodes(client: &Client, count: usize) {
@@ -178,7 +178,7 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     put_all(&client, &chain, BLOCK, AckLevel::Durable).await.expect("every block is stored");
     let reader =
         Client::connect(config(&second, Some(engine_certificate.path()))).await.expect("the node answers");
-    let got = get_until_found(&reader, &chain, BLOCK).await.expect("all bytes are correct");
+    let got = get_when_listed(&reader, &chain, BLOCK).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), chain.len(), "{:?}", got.misses);
 
     let foreign_certificate = CertificateAuthority::new()

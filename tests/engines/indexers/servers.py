@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -35,7 +36,7 @@ class Indexer:
     def __init__(self, name: str, port: int) -> None:
         self.name = name
         self._port = port
-        self._connection: http.client.HTTPConnection | None = None
+        self._connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=CALL_S)
 
     def is_ready(self, path: str) -> bool:
         """Whether a GET of `path` returns 200."""
@@ -57,20 +58,17 @@ class Indexer:
         return self._call("POST", path, body, headers)
 
     def _call(self, method: str, path: str, body: bytes | None, headers: dict[str, str]) -> Reply:
-        for attempt in range(2):
-            if self._connection is None:
-                self._connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=CALL_S)
-            try:
-                self._connection.request(method, path, body, headers)
-                response = self._connection.getresponse()
-                return Reply(response.status, _content(response.read()))
-            except (http.client.HTTPException, OSError):
-                # The server may have closed the idle connection, so retry once.
-                self._connection.close()
-                self._connection = None
-                if attempt > 0:
-                    raise
-        raise AssertionError("the second attempt returns or raises")
+        # An idle connection is readable only if the server has closed it.
+        if self._connection.sock is not None and select.select([self._connection.sock], [], [], 0)[0]:
+            self._connection.close()
+        try:
+            # A closed connection opens again.
+            self._connection.request(method, path, body, headers)
+            response = self._connection.getresponse()
+            return Reply(response.status, _content(response.read()))
+        except (http.client.HTTPException, OSError):
+            self._connection.close()
+            raise
 
 
 class Servers:

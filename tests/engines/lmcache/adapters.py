@@ -6,6 +6,7 @@ import select
 import time
 from argparse import Namespace
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, TypeVar
 from unittest.mock import MagicMock
 
@@ -23,6 +24,8 @@ SHAPE = torch.Size([2, 4, 64, 256])
 """Shape of a chunk: K and V, layers, tokens, values per token."""
 LAYOUT = MemoryLayoutDesc([SHAPE], [torch.bfloat16])
 TIMEOUT_S = 90
+LONG_TIMEOUTS = {"lookup_timeout_ms": 60_000, "load_timeout_ms": 60_000, "save_timeout_ms": 60_000}
+"""Timeouts that a busy machine does not exceed."""
 
 Result = TypeVar("Result")
 
@@ -91,6 +94,15 @@ class Adapter:
         task = self.inner.submit_load_task(keys, chunks)
         bitmap = self._wait(self.inner.get_load_event_fd(), lambda: self.inner.query_load_result(task))
         return _bools(bitmap, len(keys))
+
+    def wait_for_epochs(self) -> None:
+        """Waits until a node has reported the purge epochs. Before that, the adapter neither stores nor loads."""
+        self.inner._chunks._models._watcher.first_answer.result(TIMEOUT_S)
+
+    def set_timeouts(self, **timeouts_ms: int) -> None:
+        """Changes timeouts, so that a test can store its chunks before short timeouts apply."""
+        chunks = self.inner._chunks
+        chunks._settings = replace(chunks._settings, **timeouts_ms)
 
     def close(self) -> None:
         """Closes the adapter."""

@@ -12,7 +12,18 @@ from threading import Thread
 
 import pytest
 import torch
-from adapters import LAYOUT, SHAPE, Adapter, adapter_config, clear_servers, content, new_chunks, new_keys, new_storage
+from adapters import (
+    LAYOUT,
+    LONG_TIMEOUTS,
+    SHAPE,
+    Adapter,
+    adapter_config,
+    clear_servers,
+    content,
+    new_chunks,
+    new_keys,
+    new_storage,
+)
 from engine_log import client_lines
 from lmcache.v1.distributed.api import MemoryLayoutDesc
 from lmcache.v1.distributed.storage_manager import l1_owners_of
@@ -42,7 +53,7 @@ def test_servers_load_what_another_has_stored(adapter):
 
 def test_calls_take_thousands_of_chunks(adapter):
     # On a busy machine calls of this size take longer than the default timeouts.
-    ours = adapter(lookup_timeout_ms=60_000, load_timeout_ms=60_000, save_timeout_ms=60_000)
+    ours = adapter(**LONG_TIMEOUTS)
     layout = MemoryLayoutDesc([torch.Size([1, 32])], [torch.bfloat16])
     keys, stored, loaded = new_keys(5_000), new_chunks(5_000, layout), new_chunks(5_000, layout)
     assert ours.store(keys, stored)
@@ -154,10 +165,12 @@ def test_serialized_chunks_are_found(adapter):
 
 
 def test_a_silent_store_is_a_miss_on_time(adapter, node):
-    ours = adapter([node.addr], lookup_timeout_ms=200, load_timeout_ms=300, save_timeout_ms=500)
+    ours = adapter([node.addr], **LONG_TIMEOUTS)
     keys, stored = new_keys(COUNT), new_chunks(COUNT)
-    until(lambda: ours.store(keys, stored))
-    until(lambda: all(ours.lookup(keys)))
+    ours.wait_for_epochs()
+    assert ours.store(keys, stored)
+    assert all(ours.lookup(keys))
+    ours.set_timeouts(lookup_timeout_ms=200, load_timeout_ms=300, save_timeout_ms=500)
     loaded = new_chunks(COUNT)
     before = content(loaded)
     node.pause()
@@ -168,6 +181,7 @@ def test_a_silent_store_is_a_miss_on_time(adapter, node):
         assert ours.inner.report_status()["is_healthy"], "the adapter is healthy without a store"
     finally:
         node.resume()
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(lambda: all(ours.load(keys, stored)))
     assert content(loaded) == before, "late data is not written to the chunks"
 
@@ -232,8 +246,10 @@ def test_deleted_chunks_are_gone_for_all_servers(adapter):
 
 
 def test_usage_includes_chunks_that_a_silent_store_keeps(adapter, node):
-    ours, keys = adapter([node.addr], save_timeout_ms=500), new_keys(COUNT)
-    until(lambda: ours.store(keys, new_chunks(COUNT)))
+    ours, keys = adapter([node.addr], **LONG_TIMEOUTS), new_keys(COUNT)
+    ours.wait_for_epochs()
+    assert ours.store(keys, new_chunks(COUNT))
+    ours.set_timeouts(save_timeout_ms=500)
     used = ours.inner.get_usage().total_bytes_used
     node.pause()
     try:
@@ -241,6 +257,7 @@ def test_usage_includes_chunks_that_a_silent_store_keeps(adapter, node):
         assert ours.inner.get_usage().total_bytes_used == used > 0
     finally:
         node.resume()
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(lambda: ours.inner.delete(keys) or not ours.inner.get_usage().total_bytes_used)
 
 
@@ -294,9 +311,11 @@ def test_calls_without_types_and_shapes_share_no_chunks(adapter):
 
 
 def test_a_closed_adapter_writes_to_no_memory(node):
-    ours = Adapter(adapter_config([node.addr], load_timeout_ms=300, save_timeout_ms=500))
+    ours = Adapter(adapter_config([node.addr], **LONG_TIMEOUTS))
     keys, loaded = new_keys(COUNT), new_chunks(COUNT)
-    until(lambda: ours.store(keys, new_chunks(COUNT)))
+    ours.wait_for_epochs()
+    assert ours.store(keys, new_chunks(COUNT))
+    ours.set_timeouts(load_timeout_ms=300, save_timeout_ms=500)
     before = content(loaded)
     node.pause()
     try:
@@ -305,7 +324,8 @@ def test_a_closed_adapter_writes_to_no_memory(node):
         call_within(ours.close, 1)
     finally:
         node.resume()
-    other = Adapter(adapter_config([node.addr]))
-    until(lambda: all(other.load(keys, new_chunks(COUNT))))
+    other = Adapter(adapter_config([node.addr], **LONG_TIMEOUTS))
+    other.wait_for_epochs()
+    assert all(other.load(keys, new_chunks(COUNT)))
     other.close()
     assert content(loaded) == before

@@ -119,6 +119,7 @@ def test_a_prompt_is_computed_while_the_node_stalls_and_loaded_afterwards(linked
         linked.server.flush()
         return linked.check_answer(prompt, computed).loaded_tokens == STORED_TOKENS
 
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(is_loaded)
 
 

@@ -81,6 +81,7 @@ def test_saves_that_do_not_arrive_are_a_finding_until_one_does(named_engine, nod
     node.resume()
     until(lambda: SAVES_FAIL.cause in node.findings().get("engine_limited", ""))
     ours.set_timeouts(save_timeout_ms=10_000)
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(lambda: ours.save(prompt())[1] == PROMPT_TOKENS)
     until(lambda: SAVES_FAIL.cause not in node.findings().get("engine_limited", ""))
 

@@ -97,8 +97,9 @@ def test_engines_with_other_ports_logs_and_limits_share(engine, monkeypatch):
 
 
 def test_the_log_names_the_settings_that_differ_and_no_secret(engine, node, monkeypatch, caplog):
-    ours = engine(addr=[node.addr])
-    until(lambda: ours.save(prompt())[1])
+    ours = engine(addr=[node.addr], lookup_timeout_ms=10_000)
+    until(ours.controller.storage_backend._epochs.first_answer.done)
+    assert ours.save(prompt())[1]
     monkeypatch.setenv("SGLANG_NEW_TOKEN", "hunter2")
     served = {"context_length": 8_192, "api_key": "hunter2", "model_loader_extra_config": '{"key": "hunter2"}'}
     other = engine(addr=[node.addr], served=served)

@@ -225,6 +225,7 @@ def test_a_silent_store_is_a_miss_on_time(engine, node, caplog):
     finally:
         node.resume()
     assert len([line for line in caplog.messages if "every block is a miss" in line and node.addr in line]) == 1
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(lambda: ours.load(tokens) == stored)
 
 

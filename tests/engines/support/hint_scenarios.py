@@ -219,6 +219,8 @@ class HintScenarios(ABC):
 
             listen = f"127.0.0.1:{free_port()}"
             command = [hearthd.with_name("hearth-gateway"), "--listen", listen, "--addr", node.addr]
+            # On a busy machine, the router would miss its default timeout.
+            command.append("--router-timeout-ms=60000")
             command += [f"--engine={name}={server.url}" for name, server in servers.items()]
             log = cleanup.enter_context((folder / "gateway.log").open("wb"))
             gateway = subprocess.Popen(command, stdout=log, stderr=log)
@@ -305,7 +307,7 @@ class HintScenarios(ABC):
         assert "first" not in site.node.findings()["engine_limited"]
 
     def test_a_long_expected_answer_leaves_a_busy_engine_and_a_short_one_stays(self, site: Site):
-        def is_moved(output_tokens: int, attempts: int = 10) -> bool:
+        def is_moved(output_tokens: int) -> bool:
             # A session also leaves an engine whose cache is fuller than the other one, and most tests fill that of `first`.
             prompt = site.store(user(text(1_024)), "second")
             earlier_count = site.metric(self.requests_metric, url=site.engines["first"])
@@ -314,9 +316,7 @@ class HintScenarios(ABC):
                 placed_count = site.metric("hearth_gateway_placements_total")
                 threads.submit(site.ask, continued(prompt), nvext={"agent_hints": {"osl": output_tokens}})
                 until(lambda: site.metric("hearth_gateway_placements_total") > placed_count)
-            # On a busy machine the router may answer too late. It then misses one of the two requests.
-            if site.metric("hearth_gateway_placements_total", '"router"') < routed_count + 2 and attempts > 1:
-                return is_moved(output_tokens, attempts - 1)
+            assert site.metric("hearth_gateway_placements_total", '"router"') >= routed_count + 2
             # The engine counts a request shortly after its answer.
             site.ask(user("Hi"), "first")
             until(lambda: site.metric(self.requests_metric, url=site.engines["first"]) > earlier_count)

@@ -107,6 +107,7 @@ def test_a_short_stall_and_a_lost_prefix_cost_no_later_hit(engine: Callable[...,
         assert answer["tokens"] == computed["tokens"]
         return answer["cached"] >= len(system)
 
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(is_session_loaded, 120)
     for each in (first, second):
         each.end()

@@ -139,7 +139,7 @@ impl OwnNodeFetcher {
         deadline: Instant,
     ) -> Vec<FetchOutcome> {
         let call = async |channel, request| RetentionClient::new(channel).fetch_blocks(request).await;
-        let call_timeout = CALL_TIMEOUT.min(Duration::from_millis(request.stall_ms.into()));
+        let call_timeout = fetch_call_timeout(request.stall_ms);
         let mut outcomes = Vec::new();
         while had_time_to_answer(Instant::now(), deadline) && own_peer.health.admits(Instant::now()) {
             let until = deadline.min(Instant::now() + call_timeout);
@@ -153,5 +153,21 @@ impl OwnNodeFetcher {
             }
         }
         outcomes
+    }
+}
+
+/// Returns the time limit of one call of a fetch. A silent node delays a load for no longer than a stalled one.
+fn fetch_call_timeout(stall_ms: u32) -> Duration {
+    CALL_TIMEOUT.min(Duration::from_millis(stall_ms.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_to_a_silent_node_ends_within_the_stall_timeout() {
+        assert_eq!(fetch_call_timeout(200), Duration::from_millis(200));
+        assert_eq!(fetch_call_timeout(10_000), CALL_TIMEOUT);
     }
 }

@@ -11,21 +11,20 @@ use hearth_proto::{BlockKey, Incarnation};
 use super::batch::{Batch, PendingBlock};
 use super::sources::MeasuredTransfer;
 use super::{Hit, HitSender, MissReason, RoundOptions};
-use crate::config::ClientConfig;
+use crate::config::{CONNECT_TIMEOUT, ClientConfig};
 use crate::health::{CallOutcome, LateBlock, RESPONSE_MS_MIN, had_time_to_answer};
-use crate::nodes::{CONNECT_TIMEOUT, ConnectionLease, DataPeer, Topology, Transfer, TransferLog};
+use crate::nodes::{ConnectionLease, DataPeer, Topology, Transfer, TransferLog};
 use crate::rpc::halfway_to;
 use crate::trace;
 
 /// Interval at which a transfer is compared with the rates of other replicas. A slow transfer is abandoned after a few intervals,
 /// long before its deadline.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
-/// Time limit for connecting to a node while another one has the blocks too, so that the get soon turns to that one.
-const CONNECT_TIMEOUT_WITH_ALTERNATIVES: Duration =
-    CONNECT_TIMEOUT.checked_div(4).expect("the divisor is not zero");
+/// The connect timeout is divided by this while another node has the blocks too, so that the get soon turns to that node.
+const CONNECT_DIVISOR_WITH_ALTERNATIVES: u32 = 4;
 
 const _: () = assert!(
-    CONNECT_TIMEOUT_WITH_ALTERNATIVES.as_millis() >= RESPONSE_MS_MIN as u128,
+    CONNECT_TIMEOUT.as_millis() / CONNECT_DIVISOR_WITH_ALTERNATIVES as u128 >= RESPONSE_MS_MIN as u128,
     "a node that accepts no connection in this time must be paused"
 );
 
@@ -89,7 +88,7 @@ impl PortionFetcher {
         let connect_deadline = if alternatives.is_empty() {
             round.until
         } else {
-            round.until.min(Instant::now() + CONNECT_TIMEOUT_WITH_ALTERNATIVES)
+            round.until.min(Instant::now() + self.config.connect_timeout / CONNECT_DIVISOR_WITH_ALTERNATIVES)
         };
         let Ok(connection) = peer.connection(&self.config, spec, connect_deadline).await else {
             for block in &mut pending {

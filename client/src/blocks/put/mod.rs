@@ -36,9 +36,6 @@ use split::{BlockDestination, PutNodes, split_put};
 /// A request without payloads, such as the lookup, takes at most 1/N of the time of a put, where N is this value. The
 /// remaining time is enough to store the blocks if a node does not answer.
 const QUERY_TIME_DIVISOR: usize = 4;
-/// Time that one node has for a request without payloads, in a put with a long deadline. Such a request does not get slower
-/// with the size of the put, so a silent node need not cost more.
-const QUERY_TIME_MAX: Duration = Duration::from_secs(1);
 /// Nodes with free space that receive failed blocks. The last attempt remains for the own node, which stores every block by
 /// evicting others.
 const SPARE_NODES_MAX: usize = CALL_ATTEMPTS_MAX as usize - 1;
@@ -234,8 +231,8 @@ impl BlockWriter {
         if was_just_missed {
             return PutPlan::all_new(first, &positions);
         }
-        let lookup =
-            self.locator.lookup_for_put(keys, put_bytes, query_deadline(put.deadline, CALL_ATTEMPTS_MAX));
+        let lookup_deadline = query_deadline(put.config, put.deadline, CALL_ATTEMPTS_MAX);
+        let lookup = self.locator.lookup_for_put(keys, put_bytes, lookup_deadline);
         let Some(lookup) = with_trace(put.trace, lookup).await else {
             return PutPlan::all_new(first, &positions);
         };
@@ -404,7 +401,8 @@ impl PutCall<'_> {
             // The node may have to write the stored blocks to its disk.
             AckLevel::Durable => NodeCall { put: self, peer, deadline: self.deadline, time_shares: 2 },
             AckLevel::Host => {
-                NodeCall { put: self, peer, deadline: query_deadline(self.deadline, 1), time_shares: 1 }
+                let deadline = query_deadline(self.config, self.deadline, 1);
+                NodeCall { put: self, peer, deadline, time_shares: 1 }
             }
         }
     }
@@ -470,8 +468,8 @@ impl PutCall<'_> {
 /// Returns the deadline of a request without payloads, such as the lookup, within a put that ends at `deadline`. It is
 /// early, so that a silent node leaves enough time to store the blocks. `attempts` is the number of nodes that may be
 /// asked one after the other, and that share the time.
-fn query_deadline(deadline: Instant, attempts: u32) -> Instant {
-    attempt_deadline(deadline, QUERY_TIME_DIVISOR).min(Instant::now() + QUERY_TIME_MAX * attempts)
+fn query_deadline(config: &ClientConfig, deadline: Instant, attempts: u32) -> Instant {
+    attempt_deadline(deadline, QUERY_TIME_DIVISOR).min(Instant::now() + config.put_query_timeout * attempts)
 }
 
 /// Checks that a block is in the chain and has a valid length.
@@ -496,10 +494,12 @@ mod tests {
     /// Only the first node's answer has the overflow. Without it, a full node evicts blocks for the put.
     #[test]
     fn the_first_node_has_the_whole_query_time_for_the_lookup_of_a_long_put() {
+        let config = ClientConfig::new(["127.0.0.1:1"]);
         let started = Instant::now();
-        let lookup_deadline = query_deadline(started + Duration::from_secs(3_600), CALL_ATTEMPTS_MAX);
+        let lookup_deadline =
+            query_deadline(&config, started + Duration::from_secs(3_600), CALL_ATTEMPTS_MAX);
         let first_deadline = attempt_deadline(lookup_deadline, CALL_ATTEMPTS_MAX as usize);
-        assert!(first_deadline >= started + QUERY_TIME_MAX);
-        assert!(first_deadline <= Instant::now() + QUERY_TIME_MAX);
+        assert!(first_deadline >= started + config.put_query_timeout);
+        assert!(first_deadline <= Instant::now() + config.put_query_timeout);
     }
 }

@@ -57,7 +57,8 @@ def test_the_gateway_makes_an_engine_without_the_adapter_repeat_the_events_that_
         site.http.post(f"http://{node.http}/register", json=worker).raise_for_status()
         until(lambda: site.http.get(f"http://{node.http}/workers").json()[0]["status"] == "active")
         command = [hearthd.with_name("hearth-gateway"), "--listen", listen, "--addr", node.addr, f"--engine=first={server.url}"]
-        gateway = subprocess.Popen(command)
+        # On a busy machine, the router would miss its default timeout.
+        gateway = subprocess.Popen([*command, "--router-timeout-ms=60000"])
         cleanup.callback(gateway.wait)
         cleanup.callback(gateway.kill)
         until(lambda: subprocess.call(["curl", "-sf", f"http://{listen}/ready"]) == 0)
@@ -65,7 +66,7 @@ def test_the_gateway_makes_an_engine_without_the_adapter_repeat_the_events_that_
         def count_on_gpu() -> int:
             return 32 * node.lookup(MODEL, site.tokens_of(prompt))["workers"][0]["gpu_blocks"]
 
-        # On a busy machine, the router misses some turns.
+        # The gateway places turns without the router until it knows the name under which the router follows the engine.
         while site.metric("hearth_gateway_placements_total", '"router"') < 2:
             assert count_on_gpu() == 0
             prompt = [*continued(prompt), *user(text(64))]

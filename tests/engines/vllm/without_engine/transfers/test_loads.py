@@ -184,6 +184,7 @@ def test_loads_from_a_slow_store_end_with_a_correct_prefix(loads: Loads, cluster
         loads.submit(("afterwards", "normal"))
         return loads.wait(earlier_count + 1)[-1] == ("afterwards", BLOCKS)
 
+    # Waits for the recovery: the circuit breaker admits calls in steps.
     until(loads_all_blocks)
     assert torch.equal(loads.cache[1:], loads.blocks)
 

@@ -11,11 +11,13 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
+from unittest.mock import ANY, Mock
 
 import pytest
 import torch
 
 import hearth
+from hearth.client import Load
 from hearth.engine.device.loader import LoadResult, SegmentLoader
 from hearth.engine.device.pages import CachePages
 from hearth.engine.device.staging import CopyStream, StagingBuffer
@@ -238,20 +240,18 @@ def test_ranks_load_directly_if_their_node_cannot_help(start_hosts, fault: str):
 
 
 @needs_root
-def test_a_load_bypasses_a_frozen_own_node_before_computing_would_be_faster(start_hosts, cleanup: ExitStack):
+def test_a_load_bypasses_a_frozen_own_node_before_computing_would_be_faster(start_hosts, monkeypatch: pytest.MonkeyPatch):
     hosts, (rank,) = start_hosts(1)
-    # The load has less than half a second, which a busy machine can exceed.
-    for _ in range(5):
-        prompt = hosts.store_on_source(1)
-        wait_until_listed(prompt, [rank])
-        engine_step = rank.locate(hosts.own, prompt, compute_seconds=1.9)
-        hosts.own.pause()
-        engine_step.set()
-        if rank.wait(prompt) == 1:
-            return
-        hosts.own.resume()
-        rank = Rank(hosts.own, cleanup)
-    pytest.fail("each load has waited for its own node until its deadline")
+    new_load = Mock(wraps=Load)
+    monkeypatch.setattr("hearth.engine.device.loader.Load", new_load)
+    prompt = hosts.store_on_source(1)
+    wait_until_listed(prompt, [rank])
+    # A busy machine can exceed a short slack. A unit test of the client checks that a short one ends the wait earlier.
+    engine_step = rank.locate(hosts.own, prompt, compute_seconds=60)
+    hosts.own.pause()
+    engine_step.set()
+    assert rank.wait(prompt) == 1
+    new_load.assert_called_once_with(ANY, TIMEOUT_MS, 15_000)
 
 
 @needs_root
@@ -281,7 +281,10 @@ def test_a_load_from_a_frozen_source_is_a_miss_and_the_next_one_works(start_host
 
     hosts.source.resume()
     patient = Rank(hosts.own, cleanup)
-    until(lambda: patient.start(hosts.prompt) or patient.wait(hosts.prompt) == SEGMENTS)
+    # The source also has the directory, which the local node may not reach immediately.
+    wait_until_listed(hosts.prompt, [patient])
+    patient.start(hosts.prompt)
+    assert patient.wait(hosts.prompt) == SEGMENTS
     assert not rank.pages.any(), "no page is written after the end of a load"
 
 
