@@ -13,6 +13,7 @@ JOBS ?= 2
 # The architecture of `make dist` and `make gpu-bundle`.
 ARCH := $(shell uname -m)
 CARGO_FLAGS := --locked -j$(JOBS)
+CARGO_TEST := scripts/cargo_test.sh $(CARGO_FLAGS)
 # `make demo` and the tests use the dev profile, and `make build` the release profile (see Cargo.toml).
 DEBUG_DIR := $(CARGO_TARGET_DIR)/debug
 RELEASE_DIR := $(CARGO_TARGET_DIR)/release
@@ -135,11 +136,13 @@ test-build: setup
 # Most tests with processes wait for timeouts and elections, so more tests than cores run at once.
 test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 4)
 test: setup
-	cargo test $(CARGO_FLAGS) --no-fail-fast
+	$(CARGO_TEST) --tests
+	cargo test $(CARGO_FLAGS) --doc
 
-# Runs the long histories of faults on real processes.
+# Runs the tests with real processes that take over a minute. The skipped ones are measurements and a helper.
 test-faults: setup
-	cargo test $(CARGO_FLAGS) --test faults -- --ignored $(TEST_FLAGS)
+	$(CARGO_TEST) --test faults --test end_to_end --test gateway -- --ignored \
+		--skip router:: --skip hit_rates:: --skip serves_as_engine $(TEST_FLAGS)
 
 # Runs the end-to-end tests RUNS times, and lists all failures. SLOW is a condition of scripts/slow.sh, and TEST_FLAGS are
 # arguments of the test program, such as the name of a test.
@@ -149,12 +152,12 @@ test-repeat: test-build
 
 # Tests compare the pages of docs/reference with the code. With this variable they write the pages.
 docs: setup
-	HEARTH_WRITE_DOCS=1 cargo test $(CARGO_FLAGS) --tests reference_tests::
+	HEARTH_WRITE_DOCS=1 $(CARGO_TEST) --tests reference_tests::
 
 # Simulations
 
 # SEED=n starts the sweeps at another seed. TEST_FLAGS=--nocapture prints the seed that finds each planted bug.
-SWEEP := HEARTH_SWEEP_FROM=$(or $(SEED),0) cargo test $(CARGO_FLAGS) --no-fail-fast
+SWEEP := HEARTH_SWEEP_FROM=$(or $(SEED),0) $(CARGO_TEST)
 # All sweeps select the same packages, so that they share their dependencies.
 SIM_FLAGS := --profile sim -p hearth-chaos -p hearth-pool -p hearth-router -p hearth-store --features hearth-router/shuttle
 
@@ -195,6 +198,7 @@ lint-rust:
 	python3 -m doctest scripts/import_cycles.py
 	python3 scripts/style.py
 	scripts/product_features.sh
+	tests/release/record/check_unchanged.sh
 	cargo fmt --all --check
 	cargo clippy $(LINT_FLAGS) --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
 	cargo clippy $(LINT_FLAGS) --features hearth-router/shuttle --test interleavings --test '*_planted_bugs' $(CLIPPY_FLAGS)
@@ -220,6 +224,10 @@ CHECK_PARTS := check-vllm-kinds check-vllm-recipes check-vllm-sharing check-vllm
 .PHONY: check check-all $(CHECK_PARTS)
 check:
 	.ci/run
+
+# Runs a suite for .ci/run, and leaves a file if it passes.
+passed-%: %
+	@touch "$(PASSED_DIR)/$@"
 
 check-all:
 	$(MAKE) --keep-going check $(CHECK_PARTS)

@@ -6,7 +6,7 @@
 # Tests import the package from this folder, with the native module of the dev profile. PYTHONPATH precedes the packages
 # of an environment, so a wheel that is installed there has no effect.
 PACKAGE_DIR := $(DEBUG_DIR)/python
-PYTHON_TEST_ENV := HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(call python_path,$(DEBUG_DIR))"
+PYTHON_TEST_ENV := PYTEST_PLUGINS=require_a_test HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(call python_path,$(DEBUG_DIR))"
 PYTHON_TESTS = cd python/tests && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
 .PHONY: python-package test-python
@@ -186,22 +186,25 @@ test-benchmark-commands: build python-environment
 
 # Compatibility between releases
 
+# The commit from which the rolling upgrade starts: release 0.1.0.
+PREVIOUS_RELEASE ?= 177a623d
 RELEASE_TESTS = cd tests/release && BINARIES="$(DEBUG_DIR)" $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1
+BUILD_PREVIOUS = PREVIOUS="$$(tests/release/build_commit.sh $(PREVIOUS_RELEASE) $(CARGO_FLAGS))" && export PREVIOUS
 
 .PHONY: test-release test-dist-release golden
-# Reads the golden files of all releases, and upgrades a cluster under load. The development build stands for the release.
+# Reads the golden files of all releases, and upgrades a cluster of the previous release under load.
 test-release: python-package python-environment
-	$(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	$(BUILD_PREVIOUS) && $(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
-# Runs the tests of test-release with the wheel in dist/ as the release. A wheel for another ARCH runs in an emulator.
+# Runs these tests with the wheel in dist/ in place of the development build. A wheel for another ARCH runs in an emulator.
 test-dist-release: python-package python-environment dist-environment
-	$(RELEASE_TESTS) DIST="$(CURDIR)/dist" "$(CURDIR)/deploy/dist/emulate.sh" $(ARCH) "$(DIST_DIR)" \
+	$(BUILD_PREVIOUS) && $(RELEASE_TESTS) DIST="$(CURDIR)/dist" "$(CURDIR)/deploy/dist/emulate.sh" $(ARCH) "$(DIST_DIR)" \
 		"$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Writes the golden files of the version in Cargo.toml, and fails if they exist.
 golden: python-package python-environment
-	$(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" write_golden.py
-	cargo test $(CARGO_FLAGS) --lib write_golden_snapshots -- --ignored
+	$(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" -m record
+	$(CARGO_TEST) --lib write_golden_snapshots -- --ignored
 
 # Packages, the chart, alerts and the console
 
@@ -262,7 +265,7 @@ test-lab-nvme: setup
 
 # Needs a GPU and its driver, but no CUDA toolkit. To run only the binary: `gpu-* --ignored device::`.
 test-gpu: test-gpu-python
-	cargo test $(CARGO_FLAGS) --test gpu -- --ignored --nocapture device::
+	$(CARGO_TEST) --test gpu -- --ignored --nocapture device::
 
 # Tests transfers to and from a GPU from Python. Tensors are tested if the environment has torch.
 test-gpu-python: python-package python-environment
@@ -274,7 +277,7 @@ test-gpu-bundle: test-build python-environment
 	rm -rf "$(DIST_DIR)/bundle"
 	tar -C "$(DIST_DIR)" -xf "$(DIST_DIR)/hearth-gpu.tar.xz"
 	HEARTH_TEST_BUNDLE="$(DIST_DIR)/bundle" HEARTH_TEST_PYTHON="$(PYTHON_DIR)/venv/bin/python" \
-		cargo test $(CARGO_FLAGS) --test hosts -- --ignored --test-threads=1 bundle::
+		$(CARGO_TEST) --test hosts -- --ignored --test-threads=1 bundle::
 
 # Tools that need a nightly compiler
 

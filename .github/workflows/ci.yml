@@ -22,4 +22,7 @@ jobs:
           - test-adapters
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The checks compare the golden files with their history, and build the previous release.
+          fetch-depth: 0
       - run: make --keep-going JOBS="$(nproc)" ${{ matrix.targets }}

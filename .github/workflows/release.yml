@@ -30,6 +30,9 @@ jobs:
       options: --privileged
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The tests build the previous release.
+          fetch-depth: 0
       - uses: azure/setup-helm@v4
       # The files belong to another user than that of the container, and the artifacts record the commit.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -7,6 +7,13 @@ from pathlib import Path
 
 import pytest
 from programs import Build
+from record import GOLDEN
+
+
+@pytest.fixture(params=sorted(folder.name for folder in GOLDEN.iterdir()))
+def golden(request: pytest.FixtureRequest) -> Path:
+    """The folder with the golden files of a release."""
+    return GOLDEN / request.param
 
 
 @pytest.fixture(scope="session")
@@ -27,6 +34,13 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Build:
     emulated_root = os.environ.get("QEMU_LD_PREFIX")
     python = f"{emulated_root}/usr/bin/python3" if emulated_root else sys.executable
     return Build(programs, python, {"PYTHONPATH": str(folder)})
+
+
+@pytest.fixture(scope="session")
+def previous_release() -> Build:
+    """The build of an earlier commit, which `build_commit.sh` has left in the folder `PREVIOUS`."""
+    folder = Path(os.environ["PREVIOUS"])
+    return Build(folder, variables={"PYTHONPATH": str(folder / "python")})
 
 
 @pytest.fixture(scope="session")

@@ -1,16 +1,15 @@
-"""What earlier releases have written and promised, in `golden/`, is still valid. If a test fails, correct the code."""
+"""Nodes continue with the data folders in `folders.tar.gz` of each release. If a test fails, correct the code."""
 
 import json
 import shutil
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from names import current_names
 from programs import TIMEOUT_SECONDS, Build
-from write_golden import BLOCKS, ENGINE, GOLDEN, PURGED, connect
+from record.archive import unpack
+from record.folders import BLOCKS, ENGINE, PURGED, connect
 
 from hearth_testkit import Node, until
 
@@ -25,16 +24,10 @@ TEAM_A = {
 }
 
 
-@pytest.fixture(params=sorted(folder.name for folder in GOLDEN.iterdir()))
-def golden(request: pytest.FixtureRequest) -> Path:
-    """The folder with the golden files of a release."""
-    return GOLDEN / request.param
-
-
 @pytest.fixture
 def nodes(release: Build, golden: Path, tmp_path: Path) -> Iterator[tuple[Node, Node]]:
     """The directory node and the storage node of the golden folders, with new addresses. They do not run yet."""
-    subprocess.run(["tar", "-xzf", golden / "folders.tar.gz"], cwd=tmp_path, check=True)
+    unpack(golden / "folders.tar.gz", tmp_path)
     directory = release.create_node(tmp_path, "directory")
     storage = release.create_node(tmp_path, "storage")
     storage.flags += [f"--join={directory.addr}", "--storage-only=true"]
@@ -44,7 +37,7 @@ def nodes(release: Build, golden: Path, tmp_path: Path) -> Iterator[tuple[Node, 
 
 
 def assert_has_metadata(build: Build, node: Node) -> None:
-    """Checks what `write_golden.py` has entered. Its pin has expired by now; the tests of `hearth-cluster` read that."""
+    """Checks what `record/folders.py` has entered, except for its pin, which has expired by now."""
     default, team_a = build.cli(node.addr_flag, "namespace", "list")["namespaces"]
     assert default["name"] == "default"
     assert {name: team_a[name] for name in TEAM_A} == TEAM_A
@@ -92,8 +85,3 @@ def test_the_backup_of_a_release_is_restored(release: Build, nodes: tuple[Node, 
 
     release.start(directory)
     assert_has_metadata(release, directory)
-
-
-def test_the_names_of_a_release_remain(golden: Path):
-    promised = set((golden / "names.txt").read_text().splitlines())
-    assert sorted(promised - current_names()) == []

@@ -1,17 +1,16 @@
-"""A rolling upgrade under load, from a release to a build with newer versions of frames and commands (INV-WIRE)."""
+"""Rolling upgrades under load: from the previous release, and to a build with newer frames and commands (INV-WIRE)."""
 
-import json
 import os
 import socket
 import struct
 import subprocess
 import zlib
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import load
-import pytest
 from programs import TIMEOUT_SECONDS, Build
 
 from hearth_testkit import Node, until
@@ -25,11 +24,11 @@ REPLICATED_HASHES = [key.hex() for key in load.REPLICATED_KEYS]
 class LoadClient:
     """A process of `load.py`."""
 
-    def __init__(self, build: Build, addresses: list[str], output: Path, variables: dict[str, str]) -> None:
+    def __init__(self, build: Build, addresses: list[str], output: Path) -> None:
         self._output = output
         command = [build.python, load.__file__, *addresses]
         with output.open("wb") as file:
-            environment = os.environ | build.variables | variables
+            environment = os.environ | build.variables
             self.process = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=file)
 
     def wait_for_hits(self) -> None:
@@ -50,7 +49,7 @@ class LoadClient:
 class Cluster:
     """Three directory nodes and a storage node. The operator's commands and the clients always remain those of the release."""
 
-    def __init__(self, release: Build, folder: Path) -> None:
+    def __init__(self, release: Build, folder: Path, *, has_tls: bool) -> None:
         self.release = release
         self.folder = folder
         self.directory_nodes = [release.create_node(folder, f"directory-{number}") for number in range(3)]
@@ -66,29 +65,47 @@ class Cluster:
             node.flags.append("--expect=3")
         self.storage_node.flags.append("--storage-only=true")
 
-    def start(self) -> None:
-        """Forms the cluster, and gives it a policy, a namespace and a pinned chain with replicas."""
-        for node in self.nodes:
-            self.release.begin(node)
-        for node in self.nodes:
-            node.wait()
+        self.operator = release
+        self.users = [release]
+        """The programs of each namespace that has clients."""
+        if has_tls:
+            certificates = folder / "certificates"
+            release.issue_certificates(certificates, ["team-a"])
+            self.operator = release.with_certificate(certificates / "operator")
+            self.users = [release.with_certificate(certificates / name) for name in ("default", "team-a")]
+            for node in self.nodes:
+                node.use_tls(certificates / "node")
 
+    def start(self) -> None:
+        """Forms the cluster, and gives it a policy and a tenant. Each user pins a chain with replicas."""
+        self.release.start_all(self.nodes)
         addr_flag = self.nodes[0].addr_flag
-        self.release.cli(addr_flag, "policy", "set", f"--replicas={REPLICAS}")
-        self.release.cli(addr_flag, "namespace", "put", "team-a", "--quota=1GiB", "--priority=60")
+        self.operator.cli(addr_flag, "policy", "set", f"--replicas={REPLICAS}")
+        self.operator.cli(addr_flag, "namespace", "put", "team-a", "--quota=1GiB", "--pin-quota=1MiB", "--priority=60")
+
         chain = self.folder / "chain"
         chain.write_bytes(b"".join(load.content_of(key) for key in load.REPLICATED_KEYS))
         hash_flags = [f"--hash={prefix_hash}" for prefix_hash in REPLICATED_HASHES]
-        self.release.cli(addr_flag, "put", chain, f"--block-bytes={load.BLOCK_BYTES}", *hash_flags)
+        for user in self.users:
+            user.cli(addr_flag, "put", chain, f"--block-bytes={load.BLOCK_BYTES}", *hash_flags)
         self.wait_for_replicas()
-        self.release.cli(addr_flag, "pin", *REPLICATED_HASHES)
+        for user in self.users:
+            user.cli(addr_flag, "pin", *REPLICATED_HASHES)
 
     def start_clients(self) -> None:
-        """Starts a client that uses shared memory and prefers the storage node, and one that uses TCP and a directory node."""
+        """Starts two clients for each user: one prefers the storage node and shared memory, one a directory node and TCP."""
         addresses = [node.addr for node in self.nodes]
-        self.clients.append(LoadClient(self.release, addresses[::-1], self.folder / "shm.rounds", {}))
-        self.clients.append(LoadClient(self.release, addresses, self.folder / "tcp.rounds", {"HEARTH_SOCKET_DIR": "off"}))
+        for index, user in enumerate(self.users):
+            self.clients.append(LoadClient(user, addresses[::-1], self.folder / f"shm-{index}.rounds"))
+            without_shm = user.with_variables({"HEARTH_SOCKET_DIR": "off"})
+            self.clients.append(LoadClient(without_shm, addresses, self.folder / f"tcp-{index}.rounds"))
         self.wait_for_hits()
+
+    def finish_clients(self) -> None:
+        """Checks that the clients still work, and that they find every chain that they have stored."""
+        self.wait_for_hits()
+        for client in self.clients:
+            client.finish()
 
     def stop_node(self, node: Node) -> None:
         """Stops a node, and checks that the clients store and load blocks without it."""
@@ -111,19 +128,20 @@ class Cluster:
 
     def wait_for_replicas(self) -> None:
         """Waits until the directory lists each block of the replicated chain on the disks of enough nodes."""
-        until(lambda: self._count_replicas() >= REPLICAS, TIMEOUT_SECONDS)
+        node = self.nodes[0]
+        until(lambda: all(user.count_replicas(node, *REPLICATED_HASHES) >= REPLICAS for user in self.users), TIMEOUT_SECONDS)
 
     def finalized_version(self, node: Node) -> int:
         """Returns the command version of the cluster, as `node` knows it."""
-        return self.release.cli(node.addr_flag, "policy", "show")["finalized_version"]
+        return self.operator.cli(node.addr_flag, "policy", "show")["finalized_version"]
 
     def metadata(self, node: Node) -> dict[str, Any]:
         """Returns what an upgrade must not change, as `node` knows it."""
-        members = self.release.cli(node.addr_flag, "nodes")["nodes"]
+        members = self.operator.cli(node.addr_flag, "nodes")["nodes"]
         return {
             "members": [(member["node_id"], member["name"]) for member in members],
-            "namespaces": self.release.cli(node.addr_flag, "namespace", "list")["namespaces"],
-            "pins": self.release.cli(node.addr_flag, "pins")["pins"],
+            "namespaces": self.operator.cli(node.addr_flag, "namespace", "list")["namespaces"],
+            "pins": [pin for user in self.users for pin in user.cli(node.addr_flag, "pins")["pins"]],
         }
 
     def kill(self) -> None:
@@ -133,23 +151,13 @@ class Cluster:
         for node in self.nodes:
             node.kill()
 
-    def _count_replicas(self) -> int:
-        """Returns the number of disks that have the least replicated block of the replicated chain."""
-        located = self.release.run_cli(self.nodes[0].addr_flag, "locate", "--linearizable", *REPLICATED_HASHES)
-        # The command fails while a block has no replica.
-        if located.returncode != 0:
-            return 0
-        counts = []
-        for block in json.loads(located.stdout)["blocks"]:
-            counts.append(sum(replica["tier"] == "nvme" for replica in block["replicas"]))
-        return min(counts)
 
-
-@pytest.fixture
-def cluster(release: Build, tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(release, tmp_path)
+@contextmanager
+def running_cluster(release: Build, folder: Path, *, has_tls: bool) -> Iterator[Cluster]:
+    cluster = Cluster(release, folder, has_tls=has_tls)
     try:
         cluster.start()
+        cluster.start_clients()
         yield cluster
     finally:
         cluster.kill()
@@ -206,31 +214,51 @@ def check_release_is_refused(cluster: Cluster, next_release: Build) -> None:
         newcomer.kill()
 
 
-def test_a_cluster_is_upgraded_while_old_clients_use_it(cluster: Cluster, release: Build, next_release: Build):
-    first = cluster.nodes[0]
-    old_version = cluster.finalized_version(first)
-    metadata = cluster.metadata(first)
-    assert len(metadata["pins"]) == 1 and len(metadata["namespaces"]) == 2
-    cluster.start_clients()
+def test_the_previous_release_is_upgraded_while_its_clients_use_it(previous_release: Build, release: Build, tmp_path: Path):
+    with running_cluster(previous_release, tmp_path, has_tls=True) as cluster:
+        first = cluster.nodes[0]
+        metadata = cluster.metadata(first)
+        assert len(metadata["pins"]) == 2 and len(metadata["namespaces"]) == 2
 
-    check_mixed_cluster(cluster, next_release)
+        # Before the finalization, an operator may return, also after all nodes have run the new build.
+        for build in (release, previous_release, release):
+            for node in cluster.nodes:
+                cluster.restart_node(node, build)
+            assert cluster.metadata(first) == metadata
 
-    for node in cluster.nodes:
-        refusal = release.run_cli(first.addr_flag, "upgrade", "finalize", f"--version={old_version + 1}")
-        assert_refused(refusal, f"{node.data_dir.name} (knows {old_version})")
-        cluster.restart_node(node, next_release)
-        assert cluster.finalized_version(node) == old_version
+        cluster.operator.cli(first.addr_flag, "upgrade", "finalize")
+        for node in cluster.nodes:
+            assert cluster.metadata(node) == metadata
+        cluster.finish_clients()
 
-    new_version = release.cli(first.addr_flag, "upgrade", "finalize")["version"]
-    assert new_version > old_version
-    until(lambda: all(cluster.finalized_version(node) == new_version for node in cluster.nodes), TIMEOUT_SECONDS)
+        new_tenant = release.with_certificate(tmp_path / "certificates/team-a")
+        new_tenant.cli(first.addr_flag, "get", "--out", tmp_path / "copy", *REPLICATED_HASHES)
+        assert (tmp_path / "copy").read_bytes() == (tmp_path / "chain").read_bytes()
 
-    # The finalization alone excludes the release: no command of the new version is in the log yet.
-    check_release_is_refused(cluster, next_release)
-    release.cli(first.addr_flag, "policy", "set", "--ramp=9")
 
-    for node in cluster.nodes:
-        assert cluster.metadata(node) == metadata
-    cluster.wait_for_hits()
-    for client in cluster.clients:
-        client.finish()
+def test_newer_frames_and_commands_are_used_only_where_all_know_them(release: Build, next_release: Build, tmp_path: Path):
+    with running_cluster(release, tmp_path, has_tls=False) as cluster:
+        first = cluster.nodes[0]
+        old_version = cluster.finalized_version(first)
+        metadata = cluster.metadata(first)
+        assert len(metadata["pins"]) == 1 and len(metadata["namespaces"]) == 2
+
+        check_mixed_cluster(cluster, next_release)
+
+        for node in cluster.nodes:
+            refusal = release.run_cli(first.addr_flag, "upgrade", "finalize", f"--version={old_version + 1}")
+            assert_refused(refusal, f"{node.data_dir.name} (knows {old_version})")
+            cluster.restart_node(node, next_release)
+            assert cluster.finalized_version(node) == old_version
+
+        new_version = release.cli(first.addr_flag, "upgrade", "finalize")["version"]
+        assert new_version > old_version
+        until(lambda: all(cluster.finalized_version(node) == new_version for node in cluster.nodes), TIMEOUT_SECONDS)
+
+        # The finalization alone excludes the release: no command of the new version is in the log yet.
+        check_release_is_refused(cluster, next_release)
+        release.cli(first.addr_flag, "policy", "set", "--ramp=9")
+
+        for node in cluster.nodes:
+            assert cluster.metadata(node) == metadata
+        cluster.finish_clients()

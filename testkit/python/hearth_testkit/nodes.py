@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from .ports import free_ports
+from .ports import free_port, free_ports
 
 WAIT_SECONDS_MAX = 120
 """Limit of the start and of the end of a node. It allows for programs in an emulator on a busy machine."""
@@ -49,6 +49,7 @@ class Node:
         self.addr = f"127.0.0.1:{control_port}"
         self.addr_flag = f"--addr={self.addr}"
         self.http = f"127.0.0.1:{self.http_port}"
+        self._probe = self.http
         self.data_dir = data_dir
         self.log = Path(f"{data_dir}.log")
         self.program = program
@@ -67,6 +68,11 @@ class Node:
         self.environment: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
 
+    def use_tls(self, tls_dir: Path) -> None:
+        """Gives the node a folder with certificates for its next start. The methods that call the node do not support TLS."""
+        self._probe = f"127.0.0.1:{free_port()}"
+        self.flags += [f"--tls-dir={tls_dir}", f"--probe-listen={self._probe}"]
+
     def start(self) -> None:
         """Starts the node, and waits until it is ready. Kills a node that does not become ready."""
         self.begin()
@@ -84,7 +90,7 @@ class Node:
             self._process = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
 
     def wait(self) -> None:
-        """Waits until a node without TLS is ready, which needs a majority of its cluster. Fails at once if the process ends."""
+        """Waits until the node is ready, which needs a majority of its cluster. Fails at once if the process ends."""
         assert self._process is not None
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         while not self._is_ready():
@@ -194,7 +200,7 @@ class Node:
 
     def _is_ready(self) -> bool:
         try:
-            with urllib.request.urlopen(f"http://{self.http}/readyz", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://{self._probe}/readyz", timeout=5) as answer:
                 return answer.status == 200
         except OSError:
             return False

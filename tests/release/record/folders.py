@@ -1,28 +1,20 @@
-"""Writes the golden files of a new release: the data folders of two real nodes, and the names that it promises to keep.
+"""`folders.tar.gz`: the data folders of two nodes, whose Raft logs have many kinds of commands.
 
-`make golden` runs it. It never replaces the files of a release. Later changes may add to the contents that are defined here,
-if `test_golden.py` expects the additions only from later releases.
+Later changes may add to the contents, if `test_golden.py` expects the additions only from later releases.
 """
 
 import hashlib
 import json
-import os
-import subprocess
-import sys
-import tempfile
-import tomllib
 import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
 
-from names import ROOT, current_names
 from programs import DEADLINE_MS, Build
 
 import hearth
 from hearth.client import AdapterClient
 from hearth_testkit import Node
 
-GOLDEN = Path(__file__).resolve().parent / "golden"
 LAYOUT = hearth.Layout("golden", "r1", "bf16", 16, (1, 2), (2, 3), (4, 2, 16, 8), "page_first")
 PART_COUNT = 2
 ENGINE = {"instance_id": "a", "model_name": "golden", "block_size": 16, "endpoint": "tcp://127.0.0.1:1"}
@@ -111,26 +103,3 @@ def write_folders(build: Build, folder: Path) -> None:
     finally:
         storage.kill()
         directory.kill()
-
-
-def main() -> None:
-    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    output = GOLDEN / version
-    if output.exists():
-        sys.exit(f"golden: {output} exists, and the files of a release never change; raise the version in Cargo.toml")
-
-    os.environ["HEARTH_SOCKET_DIR"] = "off"
-    with tempfile.TemporaryDirectory() as folder:
-        write_folders(Build(Path(os.environ["BINARIES"])), Path(folder))
-        output.mkdir(parents=True)
-        # Slabs are mostly zeros, which tar skips only if the file has holes.
-        for slab in Path(folder).glob("*/blocks/blocks.slab"):
-            subprocess.run(["fallocate", "--dig-holes", slab], check=True)
-        # RocksDB's files `LOG` are only diagnostic.
-        options = ["--sparse", "--exclude=LOG*", "--owner=0", "--group=0", "--sort=name"]
-        subprocess.run(["tar", "-czf", output / "folders.tar.gz", *options, "directory", "storage"], cwd=folder, check=True)
-    (output / "names.txt").write_text("".join(f"{name}\n" for name in sorted(current_names())))
-
-
-if __name__ == "__main__":
-    main()
