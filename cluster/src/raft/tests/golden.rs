@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use hearth_proto::{GroupId, NamespaceId, NodeId, hex};
+use hearth_proto::{GroupId, NodeId, hex};
 use hearth_rocksdb::IteratorMode;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
@@ -29,12 +29,11 @@ use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::state_machine::{ControlCopies, StateMachine, verify};
 use crate::raft::types::{AppendAnswer, Entry, SnapshotMeta, TypeConfig, Vote, decode, encode};
-use crate::state::RecordKey;
 
 /// The control group and the directory groups of the golden cluster.
 const GROUPS: [GroupId; 3] = [GroupId::CONTROL, GroupId(1), GroupId(2)];
-/// The release from before purge epochs. This build derives a record of epochs from its log, which its snapshots lack. That
-/// release needs a full stop, so none of its members compares a state with this build.
+/// The release from before purge epochs. This build adds a record of epochs to its control state, which changes the digest.
+/// That release needs a full stop, so none of its members compares a state with this build.
 const BEFORE_EPOCHS: &str = "79c798e2";
 
 /// The folder that has a folder with golden files for each release.
@@ -131,18 +130,14 @@ fn the_logs_and_snapshots_of_a_release_give_the_states_of_that_release() {
             let snapshot = SnapshotFile::open(snapshot_path(&release, group)).unwrap();
             verify(&snapshot, group).unwrap();
             let restored = snapshot.verified.lock().take().unwrap();
-            let mut replayed = records(&machine);
-            let gains_epochs = release.ends_with(BEFORE_EPOCHS) && group == GroupId::CONTROL;
-            if gains_epochs {
-                replayed.retain(|(key, _)| *key != RecordKey::Epochs(NamespaceId::DEFAULT).encode());
-            }
-            assert_eq!(replayed, restored.state.encode(), "group {group} of {release:?}");
+            assert_eq!(records(&machine), restored.state.encode(), "group {group} of {release:?}");
 
             // A member whose digest differs from that of the majority discards its metadata.
-            let digest = std::fs::read_to_string(digest_path(&release, group)).unwrap();
-            assert_eq!(digest_of(&restored), digest, "group {group} of {release:?}");
-            if !gains_epochs {
-                assert_eq!(digest_of(&machine.replicated().read()), digest, "group {group} of {release:?}");
+            let digest = digest_of(&restored);
+            assert_eq!(digest_of(&machine.replicated().read()), digest, "group {group} of {release:?}");
+            if !(release.ends_with(BEFORE_EPOCHS) && group == GroupId::CONTROL) {
+                let recorded = std::fs::read_to_string(digest_path(&release, group)).unwrap();
+                assert_eq!(digest, recorded, "group {group} of {release:?}");
             }
         }
     }
@@ -182,7 +177,9 @@ fn the_relayed_control_state_of_a_release_is_read_and_encoded_as_before() {
         let copies = ControlCopies::new(Arc::new(RwLock::new(ReplicatedState::new(GroupId::CONTROL))));
         copies.install(&saved).unwrap();
         assert!(copies.read().has_member(NodeId(1)));
-        assert_eq!(hex::encode(&copies.encode().unwrap().bytes), hex::encode(&saved), "{release:?}");
+        if !release.ends_with(BEFORE_EPOCHS) {
+            assert_eq!(hex::encode(&copies.encode().unwrap().bytes), hex::encode(&saved), "{release:?}");
+        }
     }
 }
 

@@ -120,11 +120,12 @@ impl Layouts {
         namespace: NamespaceId,
         id: LayoutRecordId,
         value: &[u8],
-    ) -> Result<(), RecordError> {
+    ) -> Result<Arc<v1::LayoutRecord>, RecordError> {
         let record =
             v1::LayoutRecord::decode(value).map_err(|_| RecordError("a layout record is unreadable"))?;
-        self.0.insert((namespace, id), Arc::new(record));
-        Ok(())
+        let record = Arc::new(record);
+        self.0.insert((namespace, id), Arc::clone(&record));
+        Ok(record)
     }
 
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {
@@ -197,6 +198,25 @@ mod tests {
             assert_ne!(layouts.put(&invalid, 0), done(true));
         }
         assert!(numbers(&layouts).is_empty());
+    }
+
+    #[test]
+    fn a_snapshot_without_epochs_gives_the_state_of_the_log() {
+        let mut state = control();
+        let spec = v1::NamespaceSpec { name: "deleted".into(), ..Default::default() };
+        apply(&mut state, 0, Body::PutNamespace(v1::PutNamespace { spec: Some(spec) }));
+        for namespace_id in [0, 1] {
+            apply(&mut state, 0, Body::PutLayout(v1::LayoutRecord { namespace_id, ..record(1, "m") }));
+        }
+        let deletion = Body::DeleteNamespace(v1::DeleteNamespace { namespace_id: 1 });
+        assert_eq!(Some(apply(&mut state, 0, deletion)), done(true).kind);
+
+        let epochs_key = RecordKey::Epochs(NamespaceId::DEFAULT).encode();
+        let mut restored = State::new(GroupId::CONTROL);
+        for (key, value) in state.encode().iter().filter(|(key, _)| *key != epochs_key) {
+            restored.restore(key, value).unwrap();
+        }
+        assert_eq!(restored.encode(), state.encode());
     }
 
     #[test]

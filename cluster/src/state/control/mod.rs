@@ -28,7 +28,7 @@ use self::layouts::Layouts;
 use self::node_index::NodeIndex;
 use self::tenancy::Tenancy;
 use super::outcome::{self, refused};
-use super::record::{RecordError, RecordKey, encode_if_present};
+use super::record::{LayoutRecordId, RecordError, RecordKey, encode_if_present};
 
 /// Bytes of a node's uuid and of a boot id.
 const ID_BYTES: usize = 16;
@@ -443,10 +443,26 @@ impl Control {
             RecordKey::Cluster => self.restore_cluster(value),
             RecordKey::Node(id) => self.restore_node(id, value),
             RecordKey::Engine(revision) => self.engines.restore(revision, value),
-            RecordKey::Layout(namespace, id) => self.layouts.restore(namespace, id, value),
+            RecordKey::Layout(namespace, id) => self.restore_layout(namespace, id, value),
             RecordKey::Epochs(namespace) => self.epochs.restore(namespace, value),
             _ => self.tenancy.restore(key, value),
         }
+    }
+
+    /// A snapshot from before purge epochs has no uses of model tags. They are derived as from the log, so that members agree
+    /// wherever their snapshots end. In a later snapshot, the record of epochs follows and replaces them.
+    fn restore_layout(
+        &mut self,
+        namespace: NamespaceId,
+        id: LayoutRecordId,
+        value: &[u8],
+    ) -> Result<(), RecordError> {
+        let record = self.layouts.restore(namespace, id, value)?;
+        // The layouts of a deleted namespace remain, but its epochs do not.
+        if record.model_tag == 0 && self.tenancy.namespaces().find(namespace).is_some() {
+            self.epochs.record_uses(&record);
+        }
+        Ok(())
     }
 
     fn restore_cluster(&mut self, value: &[u8]) -> Result<(), RecordError> {

@@ -4,6 +4,8 @@
 //! (36 bytes), or before a `sector_high` of zero (35 bytes). The length therefore shows whether an entry is converted, and
 //! an interrupted migration continues with the others.
 
+use std::time::SystemTime;
+
 use hearth_rocksdb::{ColumnFamily, DB, Error, IteratorMode, WriteBatch};
 
 use crate::eviction::QueueKind;
@@ -17,6 +19,8 @@ const PROBATION_QUEUE: u8 = 1;
 /// The time of the first put, which format 4 does not record. It exceeds every maximum age, because a guess could keep a
 /// block for longer than its namespace allows.
 const UNKNOWN_CREATION_US: u64 = 0;
+/// The time of commit 9699235a, which introduced purge epochs, in seconds since 1970.
+const FIRST_TIMED_EPOCH: u64 = 1_798_952_360;
 
 /// Converts the entries in `blocks` that have format 4, and returns their number. `next_generation` is the first unused
 /// generation of the store. `after_batch` is called after each write, with the number of entries so far.
@@ -63,9 +67,18 @@ fn convert_entry(key: &[u8], value: &[u8], next_generation: u64) -> Option<Block
     let mut entry = BlockEntry::decode(key, &value)?;
     entry.last_use.saved_us = saved_us.unwrap_or_else(|| estimate_last_use_us(&entry, next_generation));
     entry.created_us = UNKNOWN_CREATION_US;
-    // No key of format 4 has an epoch. One in 65,536 has the marker by chance, and clients now derive it without.
-    entry.id.key = entry.id.key.without_epoch_marker();
+    // One key in 65,536 has the marker of an epoch by chance, and clients now derive it without.
+    if entry.id.key.model_and_epoch().is_some_and(|(_, epoch)| !is_possible_epoch(epoch)) {
+        entry.id.key = entry.id.key.without_epoch_marker();
+    }
     Some(entry)
+}
+
+/// Whether one of the last builds with format 4, which already had epochs, can have issued this one. A purge finds their
+/// keys only by the marker. An epoch is 1, or the time of a purge in seconds.
+fn is_possible_epoch(epoch: u32) -> bool {
+    let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    epoch == 1 || (FIRST_TIMED_EPOCH..=now_s).contains(&epoch.into())
 }
 
 /// Returns a last use for an entry without one. Such blocks precede all others, in the order of their puts, 1 ms apart.
@@ -80,7 +93,7 @@ mod tests {
     use std::path::Path;
     use std::process::Command;
 
-    use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
+    use hearth_proto::{BlockId, BlockKey, Generation, LayoutId, NamespaceId, PrefixHash, Priority};
     use hearth_rocksdb::Options;
     use rustix::process::{Signal, getpid, kill_process};
 
@@ -154,6 +167,13 @@ mod tests {
         assert!(block.key.model_and_epoch().is_some());
         block.key = convert(block, &[]).unwrap().id.key;
         assert_eq!(block.key.0[23..27], [9, 0, 0, 9]);
+    }
+
+    #[test]
+    fn a_key_with_a_real_epoch_keeps_it() {
+        let prefix_hash = PrefixHash::new(&[0; 8]).unwrap();
+        let key = BlockKey::derive(LayoutId([9; 32]).in_epoch(1), &prefix_hash);
+        assert_eq!(convert(BlockId { key, ..id(0) }, &[]).unwrap().id.key, key);
     }
 
     /// Returns the extent size of an index, and the values of its entries.
