@@ -63,9 +63,10 @@ def data_regions(path: Path) -> Iterator[bytes]:
 
 def clock_variables(now_s: int) -> dict[str, str]:
     """Returns the variables with which libfaketime sets the time of day of a process."""
+    if "QEMU_LD_PREFIX" in os.environ:
+        pytest.skip("libfaketime is not installed for the emulated architecture")
     library = next(Path("/usr").glob("lib*/**/libfaketime.so.1"), None)
-    if library is None or "QEMU_LD_PREFIX" in os.environ:
-        pytest.skip("libfaketime is not installed for this architecture")
+    assert library is not None, "install libfaketime"
     offset = f"{now_s - int(time.time()):+}"
     return {"LD_PRELOAD": str(library), "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1", "FAKETIME_DISABLE_SHM": "1"}
 

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hearth_client::Client;
-use hearth_harness::blocks::{chain, get_all};
+use hearth_harness::blocks::{chain, get_when_listed};
 use hearth_harness::{
     ClusterOptions, TIMEOUT, TestCluster, hearth_command, http_get, http_post, program_path,
 };
@@ -97,10 +97,8 @@ async fn one_node_continues_after_the_majority_is_lost() {
     .await;
     let client = cluster.client(second).await.expect("the cluster answers");
     for blocks in &chains {
-        wait_until("the remaining nodes keep their blocks", async || {
-            get_all(&client, blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len() == 10
-        })
-        .await;
+        let got = get_when_listed(&client, blocks, BLOCK).await.expect("INV-BYTES");
+        assert_eq!(got.hits.len(), 10, "the remaining nodes keep their blocks");
     }
     let pins = client.admin().pins(Some(TIMEOUT)).await.expect("the node answers").pins;
     assert_eq!(pins.len(), 1, "INV-PIN: {pins:?}");

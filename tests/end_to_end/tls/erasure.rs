@@ -163,10 +163,11 @@ async fn a_node_that_cannot_read_its_record_of_purges_does_not_start_and_keeps_t
     std::fs::remove_dir(&record).expect("the folder is empty");
     std::fs::rename(&saved_record, &record).expect("the folder is writable");
     node.launch().expect("the node starts");
-    wait_until("the tenant reads its blocks", async || {
-        get_all(&client, &blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len() == 20
-    })
-    .await;
+    wait_nodes(&Client::new(config(&node, Some(certificate.path()))).expect("an address"), 1).await;
+    // The first client may have paused the node while it was down.
+    let client = Client::connect(config(&node, Some(of_tenant.path()))).await.expect("the node answers");
+    let got = get_when_listed(&client, &blocks, BLOCK).await.expect("INV-BYTES");
+    assert_eq!(got.hits.len(), 20);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,5 +24,7 @@ for commit in $commits; do
   done < <(git ls-tree -r "$commit" -- "$GOLDEN")
 done
 
-lost_frames="$(git show "$FIRST_RELEASE:$FRAMES" | grep --invert-match --line-regexp --fixed-strings --file "$FRAMES" || true)"
-[ -e "$FRAMES" ] && [ -z "$lost_frames" ] || fail "$FRAMES lacks these lines of release 0.1.0: $lost_frames"
+for commit in $FIRST_RELEASE $(git rev-list "$FIRST_RELEASE..HEAD" -- "$FRAMES"); do
+  lost_frames="$(git show "$commit:$FRAMES" | grep --invert-match --line-regexp --fixed-strings --file "$FRAMES" || true)"
+  [ -e "$FRAMES" ] && [ -z "$lost_frames" ] || fail "$FRAMES lacks these lines of commit $commit: $lost_frames"
+done

@@ -240,7 +240,7 @@ def test_ranks_load_directly_if_their_node_cannot_help(start_hosts, fault: str):
 
 
 @needs_root
-def test_a_load_bypasses_a_frozen_own_node_before_computing_would_be_faster(start_hosts, monkeypatch: pytest.MonkeyPatch):
+def test_a_load_bypasses_a_frozen_own_node_within_its_slack(start_hosts, monkeypatch: pytest.MonkeyPatch):
     hosts, (rank,) = start_hosts(1)
     new_load = Mock(wraps=Load)
     monkeypatch.setattr("hearth.engine.device.loader.Load", new_load)
