@@ -80,8 +80,8 @@ fn configure(sources: &Path) -> Result<cc::Build, env::VarError> {
         // This level compiles as quickly as level 0. GCC then cannot inline what xxHash marks as always_inline.
         build.opt_level_str("g").define("XXH_NO_INLINE_HINTS", "1");
     } else {
-        // The level of RocksDB's own Makefile.
-        build.opt_level(2);
+        // Level 2 takes half as long again to compile, and makes neither durable puts nor the recovery measurably faster.
+        build.opt_level(1);
     }
     Ok(build)
 }
