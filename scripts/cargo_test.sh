@@ -30,7 +30,7 @@ export queue
 export -f run
 echo "test: the output of each program follows when it has ended"
 # Cargo begins with the programs of the root package, which take longest.
-find "$queue" -name '*.sh' -print0 | sort -z | xargs -0 -r -n 1 -P "${TEST_PROGRAMS:-3}" bash -c 'run "$1"' _
+find "$queue" -name '*.sh' -print0 | sort -z | xargs -0 -r -n 1 -P "${TEST_PROGRAMS:-2}" bash -c 'run "$1"' _
 
 passed="$(find "$queue" -name '*.log' -exec cat {} + | awk '/^test result: / { count += $4 } END { print count + 0 }')"
 if [ -e "$queue/failed" ]; then

@@ -47,7 +47,8 @@ async fn the_self_test_finds_a_dead_fabric_although_the_local_node_works() {
 #[tokio::test]
 async fn the_self_test_prefers_host_memory_to_a_slow_pci_path() {
     let mut engine_host = small_host(2);
-    engine_host.nics[0].gpu_rate_mb_per_s = Some(1);
+    // A block takes a quarter of a second, so that host memory is faster even on a busy machine.
+    engine_host.nics[0].gpu_rate_kb_per_s = Some(250);
     assert_self_test_rejects_gpudirect(engine_host, "GPUDirect is slower").await;
 }
 

@@ -41,7 +41,7 @@ pub struct Nic {
     /// The rate of the link. Sending takes at least the time that follows from it.
     pub rate_gbit_per_s: u64,
     /// The rate of writes to the memory of a GPU, if the PCI path is slower than the link.
-    pub gpu_rate_mb_per_s: Option<u64>,
+    pub gpu_rate_kb_per_s: Option<u64>,
     /// The length of the longest region that the device registers.
     pub region_bytes_max: Option<u64>,
     /// What else the device refuses.

@@ -140,7 +140,7 @@ impl HostKind {
             pci: self.pci_device(position, DeviceKind::Nic),
             link,
             rate_gbit_per_s: if self == Self::B300 { 800 } else { 400 },
-            gpu_rate_mb_per_s: None,
+            gpu_rate_kb_per_s: None,
             region_bytes_max: None,
             // Only the Grace CPU of a GB200 lets a NIC reach the memory of a GPU below another root complex.
             refusals: if self == Self::Gb200 { Vec::new() } else { vec![Refusal::DistantGpuMemory] },
@@ -155,7 +155,7 @@ fn management_nic(number: u8) -> Nic {
         pci: PciDevice { path: "pci0000:00/0000:00:02.0".into(), numa_node: 0 },
         link: Link::Roce { address: Ipv4Addr::new(192, 168, 0, number), prefix_bits: 24 },
         rate_gbit_per_s: 100,
-        gpu_rate_mb_per_s: None,
+        gpu_rate_kb_per_s: None,
         region_bytes_max: None,
         refusals: vec![Refusal::GpuMemory],
     }

@@ -309,8 +309,8 @@ impl ConnectionEnd {
         let Written { is_gpu } = written.ok_or(status::IBV_WC_REM_ACCESS_ERR)?;
 
         let written_bytes = bytes.len() as u64;
-        if is_gpu && let Some(rate_mb_per_s) = self.cable.own_nic.gpu_rate_mb_per_s {
-            thread::sleep(Duration::from_micros(written_bytes / rate_mb_per_s));
+        if is_gpu && let Some(rate_kb_per_s) = self.cable.own_nic.gpu_rate_kb_per_s {
+            thread::sleep(Duration::from_millis(written_bytes / rate_kb_per_s));
         }
         HOST.record(self.cable.own_nic, NicActivity::Received { bytes: written_bytes, is_gpu });
         Ok(Vec::new())
