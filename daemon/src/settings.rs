@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches};
 use toml::{Table, Value};
@@ -52,7 +53,7 @@ impl SettingSources {
         arguments: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Self, clap::Error> {
         let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
-        let matches = command.try_get_matches_from_mut(&arguments)?;
+        let matches = command.try_get_matches_from_mut(&arguments).map_err(with_changelog_tip)?;
         Ok(Self { command, arguments, without_file: matches.clone(), with_file: matches })
     }
 
@@ -184,6 +185,15 @@ pub fn summarize(error: &clap::Error) -> String {
     let text = error.to_string();
     let first_paragraph = text.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
     first_paragraph.map(str::trim).collect::<Vec<_>>().join(" ")
+}
+
+/// Adds a tip to the error for an unknown flag. If the flag was removed, the most similar one need not be its successor.
+fn with_changelog_tip(mut error: clap::Error) -> clap::Error {
+    if error.kind() == ErrorKind::UnknownArgument {
+        let tip = "CHANGELOG.md lists the renamed and removed settings".into();
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
+    }
+    error
 }
 
 /// Whether a field has a value from a flag or an environment variable, and not only its default.

@@ -41,7 +41,10 @@ pub(crate) fn assert_contains_all(text: &str, parts: &[&str]) {
 #[test]
 fn unknown_flags_and_keys_are_named_in_the_error() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    assert_contains_all(&run_refused(folder.path(), &["--lisen", "x"]), &["--lisen", "--listen"]);
+    assert_contains_all(
+        &run_refused(folder.path(), &["--lisen", "x"]),
+        &["--lisen", "--listen", "CHANGELOG.md"],
+    );
     let file = folder.path().join("hearth.toml");
     std::fs::write(&file, "host_capacty = '1GiB'\n").expect("the file is writable");
     let path = file.to_str().expect("a printable path");

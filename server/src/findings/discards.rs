@@ -26,6 +26,9 @@ impl Discards {
         if report.is_index_lost && report.index_set_aside.is_none() {
             losses.push("the slabs had no index when the node started".into());
         }
+        if report.has_lost_changes {
+            losses.push("the log of the index was damaged, and the newest blocks are lost".into());
+        }
         Self { damaged_indexes: report.damaged_indexes.clone(), losses, opened_at: Instant::now() }
     }
 

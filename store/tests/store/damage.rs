@@ -245,6 +245,42 @@ async fn a_damaged_index_is_set_aside() {
     assert_bytes(&hit(&store, 2).await, 2);
 }
 
+#[tokio::test]
+async fn damage_in_the_log_of_the_index_is_reported_and_keeps_the_earlier_blocks() {
+    let dir = tempdir().unwrap();
+    let (store, report) = open(Some(dir.path()), 2, 4);
+    assert!(!report.has_lost_changes);
+    for n in 0..6 {
+        put(&store, n, AckLevel::Durable).await;
+    }
+    store.close().await;
+    drop(store);
+
+    let mut files =
+        std::fs::read_dir(dir.path().join("index.db")).unwrap().map(|entry| entry.unwrap().path());
+    let log = files.find(|path| path.extension() == Some("log".as_ref())).unwrap();
+    let mut bytes = std::fs::read(&log).unwrap();
+    let last_key = bytes.windows(32).position(|window| window == id(4).key.0).unwrap();
+    bytes[last_key] ^= 1;
+    std::fs::write(log, bytes).unwrap();
+
+    let (store, report) = open(Some(dir.path()), 2, 4);
+    assert!(report.has_lost_changes);
+    assert_eq!((report.blocks, report.index_set_aside), (4, None));
+    assert_bytes(&hit(&store, 3).await, 3);
+}
+
+#[tokio::test]
+async fn a_moved_store_starts_without_its_index() {
+    let (dir, parent) = (create_store(3).await, tempdir().unwrap());
+    let moved = parent.path().join("moved");
+    std::fs::rename(dir.path(), &moved).unwrap();
+    std::fs::remove_dir_all(moved.join("index.db")).unwrap();
+    let (store, report) = open(Some(&moved), 2, 4);
+    assert!(report.is_index_lost);
+    assert!(!put(&store, 0, AckLevel::Durable).await.existed);
+}
+
 /// Two slabs in the folder of the index.
 fn striped(dir: &Path) -> hearth_store::StoreConfig {
     let mut config = config(Some(dir), 2, 4);

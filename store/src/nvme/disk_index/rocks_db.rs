@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use hearth_rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME,
-    IteratorMode, Options, WriteBatch, WriteOptions,
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode,
+    DEFAULT_COLUMN_FAMILY_NAME, IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
 use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata, SavedClock, format_4};
@@ -44,6 +44,8 @@ pub(crate) struct RocksDiskIndex {
     /// RocksDB accepts no writes after a failed one until it is opened again.
     must_reopen: bool,
     dir: PathBuf,
+    /// Whether the log was damaged when the index opened. The changes from the damage on are lost.
+    pub(crate) has_lost_changes: bool,
 }
 
 /// The initial contents of a new index.
@@ -69,8 +71,15 @@ impl RocksDiskIndex {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, OpenError> {
         refuse_earlier_folder(dir)?;
-        let db = Self::open_database(dir)?;
-        let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf() };
+        // RocksDB drops the rest of a damaged log in silence, unless it is told to fail.
+        let (db, has_lost_changes) =
+            match Self::open_database(dir, DBRecoveryMode::TolerateCorruptedTailRecords) {
+                Err(OpenError::IndexDamaged { .. }) => {
+                    (Self::open_database(dir, DBRecoveryMode::PointInTime)?, true)
+                }
+                opened => (opened?, false),
+            };
+        let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf(), has_lost_changes };
         let Some(format) = disk_index.read_format()? else {
             disk_index.initialize(&create_options)?;
             return Ok(disk_index);
@@ -94,7 +103,8 @@ impl RocksDiskIndex {
         let mut options = database_options();
         options.create_if_missing(false);
         let Ok(db) = DB::open_for_read_only(&options, dir.join(INDEX_FOLDER), false) else { return Ok(()) };
-        let disk_index = Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf() };
+        let disk_index =
+            Self { db: Some(db), must_reopen: false, dir: dir.to_path_buf(), has_lost_changes: false };
         match disk_index.read_format() {
             Ok(Some(format)) => refuse_unknown_format(dir, format),
             Ok(None) | Err(_) => Ok(()),
@@ -129,9 +139,10 @@ impl RocksDiskIndex {
     }
 
     /// Opens or creates the database with all its column families.
-    fn open_database(dir: &Path) -> Result<DB, OpenError> {
+    fn open_database(dir: &Path, recovery_mode: DBRecoveryMode) -> Result<DB, OpenError> {
         let path = dir.join(INDEX_FOLDER);
-        let options = database_options();
+        let mut options = database_options();
+        options.set_wal_recovery_mode(recovery_mode);
 
         // Column families of newer versions are opened too, so that the error can name the newer format.
         let mut names = if Self::exists(dir) {
@@ -158,7 +169,8 @@ impl RocksDiskIndex {
     fn reopen(&mut self) -> io::Result<()> {
         // RocksDB does not open an index twice.
         self.db = None;
-        self.db = Some(Self::open_database(&self.dir).map_err(io::Error::other)?);
+        self.db =
+            Some(Self::open_database(&self.dir, DBRecoveryMode::PointInTime).map_err(io::Error::other)?);
         self.must_reopen = false;
         tracing::info!(dir = %self.dir.display(), "the index of blocks on disk is writable again");
         Ok(())

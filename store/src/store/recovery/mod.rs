@@ -55,6 +55,8 @@ pub struct RecoveryReport {
     pub damaged_indexes: Vec<PathBuf>,
     /// Whether the store had slabs, but its index was missing or damaged. The store started without their blocks.
     pub is_index_lost: bool,
+    /// Whether the log of the index was damaged. The store started without the blocks that were stored after that place.
+    pub has_lost_changes: bool,
     /// New paths of damaged slab files. Their blocks are counted in `dropped`.
     pub slabs_set_aside: Vec<PathBuf>,
     /// How long opening took.

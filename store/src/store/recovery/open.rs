@@ -122,12 +122,13 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     std::fs::create_dir_all(dir).map_err(OpenError::io(format!("create the folder {}", dir.display())))?;
     let probed = ProbedSlabs::probe(nvme)?;
     // Nothing is written before the index has granted its lock.
-    let known_store = probed.store_id(dir);
+    let known_store = probed.store_id(nvme);
     let is_index_lost = known_store.is_some() && !RocksDiskIndex::exists(dir);
     let damaged_indexes = damaged::copies_of(&RocksDiskIndex::path_in(dir))
         .map_err(OpenError::io(format!("read the folder {}", dir.display())))?;
     let create_options = create_options(config, &clock, known_store)?;
     let disk_index = RocksDiskIndex::open(dir, create_options)?;
+    let has_lost_changes = disk_index.has_lost_changes;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
 
@@ -146,6 +147,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
         Ok(mut opened) => {
             opened.report.slabs_set_aside = set_aside;
             opened.report.is_index_lost = is_index_lost;
+            opened.report.has_lost_changes = has_lost_changes;
             opened.report.damaged_indexes = damaged_indexes;
             Ok(opened)
         }

@@ -82,14 +82,17 @@ impl ProbedSlabs {
         Ok(Self { contents })
     }
 
-    /// Returns the store id in the first slab that a store in the folder `dir` has created. A store that has lost its
-    /// index continues with that id. Slabs that were created from another folder do not count, because they may belong to
-    /// a node that is only stopped.
-    pub(crate) fn store_id(&self, dir: &Path) -> Option<StoreId> {
-        let this_folder = CreatedWith::hearth_in(dir);
-        let superblock =
-            self.superblocks().find(|superblock| superblock.created_with.is_from_folder_of(&this_folder))?;
-        Some(superblock.store_id)
+    /// Returns the store id in the first slab that is in the store's folder, or that a store in this folder has created. A
+    /// store that has lost its index continues with that id. Other slabs may belong to a node that is only stopped.
+    pub(crate) fn store_id(&self, nvme: &NvmeConfig) -> Option<StoreId> {
+        let this_folder = CreatedWith::hearth_in(&nvme.dir);
+        self.contents.iter().zip(&nvme.slabs).find_map(|(content, slab)| {
+            let SlabContent::Slab(superblock) = content else { return None };
+            // The folder may have been moved together with its slab.
+            let is_in_folder = slab.path.parent() == Some(&nvme.dir);
+            let is_own = is_in_folder || superblock.created_with.is_from_folder_of(&this_folder);
+            is_own.then_some(superblock.store_id)
+        })
     }
 
     /// Checks the probed slabs against the index and opens them. Blank or missing slabs are created with unused numbers,
