@@ -49,7 +49,7 @@ class Node:
         self.addr = f"127.0.0.1:{control_port}"
         self.addr_flag = f"--addr={self.addr}"
         self.http = f"127.0.0.1:{self.http_port}"
-        self._probe = self.http
+        self._probe: str | None = None
         self.data_dir = data_dir
         self.log = Path(f"{data_dir}.log")
         self.program = program
@@ -200,7 +200,7 @@ class Node:
 
     def _is_ready(self) -> bool:
         try:
-            with urllib.request.urlopen(f"http://{self._probe}/readyz", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://{self._probe or self.http}/readyz", timeout=5) as answer:
                 return answer.status == 200
         except OSError:
             return False
