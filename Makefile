@@ -125,7 +125,7 @@ gpu-bundle: dist-environment
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 # With an example among the targets, Cargo selects the features of the tests, so `make test` reuses every crate.
 demo: setup
-	@echo "demo: compiling Hearth. The first time, this takes five to twelve minutes on two cores; JOBS=N uses N cores."
+	@echo "demo: compiling Hearth. The first time, this takes four to six minutes on two cores; JOBS=N uses N cores."
 	cargo build $(CARGO_FLAGS) --no-default-features --bin hearthd --bin hearth-bench --example put_and_get
 	"$(DEBUG_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
