@@ -71,7 +71,7 @@ impl RocksDiskIndex {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, OpenError> {
         refuse_earlier_folder(dir)?;
-        // RocksDB drops the rest of a damaged log in silence, unless it is told to fail.
+        // By default, RocksDB drops the rest of a damaged log in silence.
         let (db, has_lost_changes) =
             match Self::open_database(dir, DBRecoveryMode::TolerateCorruptedTailRecords) {
                 Err(OpenError::IndexDamaged { .. }) => {
