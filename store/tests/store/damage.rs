@@ -272,7 +272,8 @@ async fn damage_in_the_log_of_the_index_is_reported_and_keeps_the_earlier_blocks
 
 #[tokio::test]
 async fn a_moved_store_starts_without_its_index() {
-    let (dir, parent) = (create_store(3).await, tempdir().unwrap());
+    let dir = create_store(3).await;
+    let parent = tempdir().unwrap();
     let moved = parent.path().join("moved");
     std::fs::rename(dir.path(), &moved).unwrap();
     std::fs::remove_dir_all(moved.join("index.db")).unwrap();

@@ -90,7 +90,7 @@ class Node:
             self._process = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
 
     def wait(self) -> None:
-        """Waits until the node is ready, which needs a majority of its cluster. Fails at once if the process ends."""
+        """Waits until the node is ready, which needs a majority of its cluster. Fails immediately if the process ends."""
         assert self._process is not None
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         while not self._is_ready():
