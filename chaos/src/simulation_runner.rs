@@ -7,9 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use rayon::iter::{ParallelBridge, ParallelIterator};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-/// Real time after which a history has failed, so that a simulation that hangs does not block the run.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(180);
+/// CPU time after which the kernel kills a history that loops. Unlike real time, it does not depend on the host's load.
+const HISTORY_CPU_SECONDS_MAX: u64 = 180;
+/// Real time after which a deadlocked history, which uses no CPU time, is killed.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(10 * HISTORY_CPU_SECONDS_MAX);
 /// Pause between two checks whether a history has ended. The core of an ended history is idle for up to this time.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -34,6 +37,10 @@ pub fn run_seed(program: &Path, seed: u64, extra_arguments: &[&str]) -> anyhow::
     command.arg("--seed").arg(seed.to_string()).args(extra_arguments);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+    // The kernel sends SIGXCPU at the soft limit, so the exit status names the cause.
+    let cpu_limit =
+        Rlimit { current: Some(HISTORY_CPU_SECONDS_MAX), maximum: Some(HISTORY_CPU_SECONDS_MAX + 1) };
+    prlimit(Some(Pid::from_child(&child)), Resource::Cpu, cpu_limit).context("cannot limit the CPU time")?;
 
     let has_ended_in_time = ends_in_time(&mut child)?;
     if !has_ended_in_time {
