@@ -16,15 +16,18 @@ const _: () = assert!(
 /// The command version that every cluster allows.
 pub(crate) const FIRST_VERSION: u32 = 1;
 
+/// The command version that 0.2.0 added.
+pub(crate) const SECOND_VERSION: u32 = 2;
+
 /// The newest command version of this release.
-const RELEASE_VERSION: u32 = FIRST_VERSION;
+const RELEASE_VERSION: u32 = SECOND_VERSION;
 
 /// Returns the newest command version that this process applies.
 ///
-/// The tests of this crate, and a process that acts as the next release, know one version more. Its commands have the
-/// same effects as those of this release.
+/// A process that acts as the next release knows one version more. Its commands have the same effects as those of this
+/// release.
 pub(crate) fn newest_version() -> u32 {
-    if cfg!(test) || is_next_release() { RELEASE_VERSION + 1 } else { RELEASE_VERSION }
+    if is_next_release() { RELEASE_VERSION + 1 } else { RELEASE_VERSION }
 }
 
 /// Creates a command. The leader adds the stamp.

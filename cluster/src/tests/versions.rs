@@ -1,4 +1,4 @@
-//! Rolling upgrades from command version 1 to a version 2 that exists only in these tests (INV-WIRE).
+//! Rolling upgrades from command version 1 to version 2 (INV-WIRE).
 
 use std::time::Instant;
 
