@@ -26,7 +26,6 @@ VLLM_DIR := $(CACHE_DIR)/vllm
 VLLM_NEWEST_DIR := $(CACHE_DIR)/vllm-newest
 VLLM_RECIPES_DIR := $(CACHE_DIR)/vllm-recipes
 SGLANG_DIR := $(CACHE_DIR)/sglang
-LMCACHE_DIR := $(CACHE_DIR)/lmcache
 DYNAMO_DIR := $(CACHE_DIR)/dynamo
 
 # All engines use the packages of vLLM's environment, and one cache of their bytecode.
@@ -37,10 +36,8 @@ VLLM_NEWEST_PYTHON = $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache"
 VLLM_NEWEST_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m pytest
 VLLM_RECIPES_TESTS = cd tests/engines/vllm-recipes && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) \
 	VLLM_CACHE_ROOT="$(VLLM_RECIPES_DIR)/cache" "$(VLLM_RECIPES_DIR)/venv/bin/python" -m pytest
-LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
-	LMCACHE_TRACK_USAGE=false $(KEEP_BYTECODE) "$(LMCACHE_DIR)/venv/bin/python" -m pytest
 
-.PHONY: vllm-environment vllm-newest-environment vllm-recipes-environment sglang-environment lmcache-environment dynamo-environment
+.PHONY: vllm-environment vllm-newest-environment vllm-recipes-environment sglang-environment dynamo-environment
 # Follows python-environment, because a parallel make must not run the package manager twice at once.
 vllm-environment: python-package python-environment
 	@scripts/setup.sh python python-dev vllm
@@ -55,15 +52,12 @@ vllm-recipes-environment: vllm-environment
 sglang-environment: vllm-environment
 	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
 
-lmcache-environment: vllm-environment
-	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)"
-
 dynamo-environment: vllm-environment
 	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
 
-.PHONY: test-adapters test-vllm-adapter test-vllm-newest test-vllm-quick-recipes test-sglang test-lmcache-adapter
+.PHONY: test-adapters test-vllm-adapter test-vllm-newest test-vllm-quick-recipes test-sglang
 # The longest suites come first, so that the jobs of a parallel make end together.
-test-adapters: test-sglang test-vllm-newest test-vllm-oldest test-vllm-quick-recipes test-lmcache-adapter
+test-adapters: test-sglang test-vllm-newest test-vllm-oldest test-vllm-quick-recipes
 
 # test-vllm-newest runs the tests with missing names, which concern later releases.
 test-vllm-adapter: vllm-environment
@@ -88,15 +82,12 @@ test-sglang: sglang-environment
 		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
 		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
-test-lmcache-adapter: lmcache-environment
-	$(LMCACHE_TESTS) test_adapters.py test_purges.py $(PYTEST_FLAGS)
-
 # Running engines, which compute on the CPU
 
 INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
-.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
+.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-indexers test-agents
 .PHONY: test-vllm-recipes test-vllm-newest-server test-dynamo test-sglang-server
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
@@ -136,10 +127,6 @@ test-sglang-server: sglang-environment
 		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
 		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
-# Tests LMCache's servers with the adapter.
-test-lmcache: lmcache-environment
-	$(LMCACHE_TESTS) $(PYTEST_FLAGS)
-
 # Runs Dynamo's frontend and two of its workers. Dynamo's plugins for pytest concern only its own tests.
 test-dynamo: dynamo-environment
 	cd tests/engines/dynamo && $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_ROOT="$(DYNAMO_DIR)/cache" \
@@ -168,7 +155,7 @@ test-guides-without-engine: python-package python-environment
 	$(GUIDE_TESTS) test_without_engine.py test_benchmark_commands.py -m "not needs_make_build" $(PYTEST_FLAGS)
 
 # The tests have no network, so the model of the demonstration is downloaded first.
-test-guides: sglang-environment lmcache-environment dynamo-environment peers-environment
+test-guides: sglang-environment dynamo-environment peers-environment
 	@scripts/setup.sh guides
 	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
 	$(GUIDE_TESTS) test_with_engines.py test_three_hosts.py test_without_engine.py $(PYTEST_FLAGS)

@@ -7,13 +7,18 @@ set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"
 folder="$1"
 vllm="$2"
-install_all="$here/../../tests/engines/lmcache/install.sh"
+libraries_of() { "$1/venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))'; }
 
-if "$install_all" "$folder" "$vllm" "$here/requirements.txt"; then
+create_environment() {
+  "$here/../../scripts/venv.sh" "$folder" "$1" --no-cache-dir --no-deps || return
+  libraries_of "$vllm" >"$(libraries_of "$folder")/vllm.pth"
+}
+
+if create_environment "$here/requirements.txt"; then
   exit 0
 fi
 
-"$install_all" "$folder" "$vllm" /dev/null
+create_environment /dev/null
 grep -v '^#' "$here/requirements.txt" | while read -r requirement; do
   "$folder/venv/bin/python" -m pip --disable-pip-version-check --quiet install --only-binary :all: --no-deps "$requirement" ||
     echo "peers: cannot install $requirement; the benchmarks run without it" >&2

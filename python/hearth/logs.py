@@ -22,7 +22,7 @@ LEVELS = {"ERROR": logging.ERROR, "WARN": logging.WARNING, "INFO": logging.INFO}
 def join_logger(name: str) -> None:
     """Makes `hearth` a child of an engine's logger, so that its lines have the engine's level, format and destination.
 
-    vLLM and LMCache configure only their own loggers. Python would drop Hearth's `INFO` lines, and print its warnings
+    vLLM configures only its own logger. Python would drop Hearth's `INFO` lines, and print its warnings
     without a time or a level.
     """
     log.parent = logging.getLogger(name)

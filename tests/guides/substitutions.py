@@ -21,14 +21,11 @@ SGLANG_ON_CPU = Substitution(
     "--hicache-io-backend direct --hicache-mem-layout page_first_direct "
     "--attention-backend torch_native --context-length 4096 --max-total-tokens 8192 --sleep-on-idle",
 )
-# The environment of the tests lacks the exporter of LMCache's metrics.
-LMCACHE_ON_CPU = Substitution("--l1-size-gb 16", "--l1-size-gb 1 --supported-transfer-mode auto --disable-metrics")
 
 # On a busy machine, a load would miss the default deadlines, and the engine would compute the prompt.
 DEADLINE_FLAGS = "--lookup-timeout-ms 20000 --load-timeout-ms 20000"
 LONG_DEADLINES = Substitution("hearth run", f"hearth run {DEADLINE_FLAGS}")
 LONG_SGLANG_DEADLINES = Substitution("hearth run", f"hearth run --engine sglang {DEADLINE_FLAGS} --prefetch-timeout-base 20")
-LONG_LMCACHE_DEADLINES = Substitution("hearth run --revision", f"hearth run {DEADLINE_FLAGS} --revision")
 
 OWN_DISCOVERY_FOLDER = Substitution("/tmp/dynamo", "$PWD/dynamo-discovery")
 
@@ -45,7 +42,6 @@ WITHOUT_SYSTEMD = (
 VARIABLES = {
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
-    "LMCACHE_TRACK_USAGE": "false",
     "OMP_NUM_THREADS": "1",
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
@@ -58,10 +54,9 @@ README = Guide("README.md", section_count=3)
 PYTHON = Guide("python/README.md")
 VLLM = Guide("docs/integrations/vllm.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 SGLANG = Guide("docs/integrations/sglang.md", (TINY_MODEL, SGLANG_ON_CPU, LONG_SGLANG_DEADLINES))
-LMCACHE = Guide("docs/integrations/lmcache.md", (TINY_MODEL, VLLM_ON_CPU, LMCACHE_ON_CPU, LONG_LMCACHE_DEADLINES))
 DYNAMO = Guide("docs/integrations/dynamo.md", (TINY_MODEL, DYNAMO_ON_CPU, OWN_DISCOVERY_FOLDER, LONG_DEADLINES))
 AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 MEASURE = Guide("docs/integrations/measure.md", (NO_DOWNLOAD,))
 DEPLOY = Guide("docs/operations/deploy.md", (*WITHOUT_SYSTEMD, TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=2)
-GUIDES = (README, DEPLOY, QUICKSTART, PYTHON, VLLM, SGLANG, LMCACHE, DYNAMO, AGENTS, ROUTERS, MEASURE)
+GUIDES = (README, DEPLOY, QUICKSTART, PYTHON, VLLM, SGLANG, DYNAMO, AGENTS, ROUTERS, MEASURE)

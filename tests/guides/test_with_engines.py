@@ -9,7 +9,7 @@ import re
 from typing import Any
 
 import pytest
-from substitutions import AGENTS, DYNAMO, LMCACHE, MEASURE, MODEL_FOLDER, QUICKSTART, ROUTERS, SGLANG, VLLM
+from substitutions import AGENTS, DYNAMO, MEASURE, MODEL_FOLDER, QUICKSTART, ROUTERS, SGLANG, VLLM
 from terminals import Terminals, answers_with
 
 SEGMENT_TOKENS = 256
@@ -70,29 +70,6 @@ def test_sglang_the_second_engine_loads_what_the_first_has_computed(terminals: T
 
     SGLANG.check_output(terminals.run(verify), *VERIFY_OUTPUT)
     check_loaded_from_hearth(terminals, VERIFY_TOKENS)
-
-
-@pytest.mark.environment("lmcache")
-@pytest.mark.usefixtures("node", "model")
-def test_lmcache_a_restarted_server_loads_the_prompt(terminals: Terminals):
-    start_server, start_engine, send_prompt = LMCACHE.read_blocks()
-    server = terminals.start(start_server)
-    terminals.wait_for_url("http://localhost:8080/healthcheck")
-    engine = terminals.start(start_engine)
-    terminals.wait_for_url("http://localhost:8000/health")
-    assert cached_tokens_of(terminals.run(send_prompt)) == 0
-    wait_until_stored(terminals, SEQ_SEGMENTS)
-    assert count_node_hits(terminals) == 0
-
-    terminals.stop(engine)
-    terminals.stop(server)
-    terminals.start(start_server)
-    terminals.wait_for_url("http://localhost:8080/healthcheck")
-    terminals.start(start_engine)
-    terminals.wait_for_url("http://localhost:8000/health")
-    assert cached_tokens_of(terminals.run(send_prompt)) == SEQ_SEGMENTS * SEGMENT_TOKENS
-    # An LMCache server reports no tokens to Hearth.
-    assert count_node_hits(terminals) == SEQ_SEGMENTS
 
 
 @pytest.mark.environment("dynamo")

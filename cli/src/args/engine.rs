@@ -29,10 +29,10 @@ pub(crate) struct RunArgs {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  hearth engine-config vllm -o json\n  hearth engine-config lmcache --revision v1"
+    after_help = "Examples:\n  hearth engine-config vllm -o json\n  hearth engine-config sglang --linker"
 )]
 pub(crate) struct EngineConfigArgs {
-    /// The program that gets the flags. `dynamo` is Dynamo's worker for vLLM, and `lmcache` is LMCache's server.
+    /// The program that gets the flags. `dynamo` is Dynamo's worker for vLLM.
     #[arg(value_enum)]
     pub(crate) engine: Engine,
     #[command(flatten)]
@@ -45,7 +45,6 @@ pub(crate) enum Engine {
     Vllm,
     Sglang,
     Dynamo,
-    Lmcache,
 }
 
 const SHARING: &str = "Sharing";
@@ -59,7 +58,7 @@ const GPU: &str = "GPU transfers (vLLM without --host-memory, SGLang with --link
 #[derive(Debug, Args)]
 pub(crate) struct EngineSettings {
     /// Only engines with the same value share blocks. It names weights whose files Hearth cannot read, such as those in a
-    /// bucket or behind LMCache.
+    /// bucket.
     #[arg(long, env = "HEARTH_REVISION", help_heading = SHARING, value_name = "NAME")]
     pub(crate) revision: Option<String>,
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
@@ -101,10 +100,6 @@ pub(crate) struct EngineSettings {
     /// The locality of those blocks in the events. Dynamo's router ignores remote blocks.
     #[arg(long, env = "HEARTH_LOCALITY", help_heading = VLLM, value_parser = ["LOCAL", "REMOTE"])]
     pub(crate) locality: Option<String>,
-    /// Connects vLLM to an LMCache server on the same host that uses Hearth. The value is its port, by default 5555.
-    #[arg(long, env = "HEARTH_LMCACHE", help_heading = VLLM, value_name = "PORT")]
-    #[arg(num_args = 0..=1, default_missing_value = "5555", value_parser = value_parser!(u16).range(1_024..))]
-    pub(crate) lmcache: Option<u16>,
     /// Role of the engine if prefill and decode run on separate engines. NIXL or your own connector transfers the blocks
     /// of a request between them, and only prefill engines store blocks in Hearth.
     #[arg(long, env = "HEARTH_ROLE", help_heading = VLLM, value_enum)]

@@ -158,7 +158,7 @@ pub(crate) enum Command {
     /// Starts vLLM, SGLang or a worker of Dynamo with Hearth: adds the flags, merges them with yours, and replaces itself by
     /// the engine. Needs no running node.
     Run(Box<RunArgs>),
-    /// Prints the flags that `run` would add, for an engine inside another program or for LMCache's server.
+    /// Prints the flags that `run` would add, for an engine inside another program.
     EngineConfig(Box<EngineConfigArgs>),
     /// Proves that an engine stores a new prompt, and that an engine without it loads it and answers the same.
     Verify(VerifyArgs),

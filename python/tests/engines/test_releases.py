@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-ENGINES = "vllm", "sglang", "lmcache"
+ENGINES = "vllm", "sglang"
 
 
 def pinned_releases(engine: str) -> set[tuple[str, str]]:

@@ -314,13 +314,6 @@ async fn engine_config_prints_settings_for_every_engine() {
     let tier = hearth(&address, &["engine-config", "vllm", "--host-memory", "1GiB", "-o", "json"]).json();
     let tier = &tier["kv_transfer_config"]["kv_connector_extra_config"]["secondary_tiers"][0];
     assert!(tier["addr"].is_array() && tier.get("revision").is_none(), "no revision is needed: {tier}");
-    let config = hearth(&address, &["engine-config", "vllm", "--lmcache", "-o", "json"]).json();
-    let transfer = &config["kv_transfer_config"];
-    assert_eq!(
-        (&transfer["kv_connector"], &transfer["kv_load_failure_policy"]),
-        (&"LMCacheMPConnector".into(), &"recompute".into())
-    );
-    assert_eq!(transfer["kv_connector_extra_config"]["lmcache.mp.port"], 5555);
 
     let flags = hearth(&address, &["engine-config", "sglang"]).out;
     let flag = |text: &str| flags.lines().any(|line| line.trim_end_matches(" \\") == text);
@@ -337,15 +330,6 @@ async fn engine_config_prints_settings_for_every_engine() {
             assert!(!output.out.contains(advised), "advice is not among the flags: {}", output.out);
         }
     }
-
-    let arguments = ["engine-config", "lmcache", "-o", "json", "--revision", "it's 7"];
-    let adapter = hearth(&address, &arguments).json()["l2_adapter"].take();
-    assert_eq!(adapter["adapter_params"]["revision"], "it's 7");
-    assert_eq!(
-        (adapter["type"].as_str(), &adapter["module_path"]),
-        (Some("plugin"), &"hearth.lmcache".into())
-    );
-    assert_eq!(adapter["adapter_params"]["addr"][0], address.as_str());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -370,9 +354,7 @@ async fn engine_config_prints_roles_and_training_runs() {
     }
     let sglang = config(&["sglang", "--run", "r7"]).json();
     assert_eq!(sglang["hicache_storage_backend_extra_config"]["run"], "r7");
-    config(&["vllm", "--role", "decode", "--lmcache"]).assert_refused("cannot be used with");
     config(&["vllm", "--role", "decode", "--host-memory", "1GiB"]).assert_printed(0, "NixlConnector");
-    config(&["vllm", "--run", "r7", "--lmcache"]).assert_refused("cannot be used with");
 }
 
 #[test]

@@ -76,7 +76,6 @@ fn each_engine_is_recognised_also_behind_another_program() {
         ("-- sglang serve m", HICACHE_CONFIG),
         ("-- python -m sglang.launch_server --model-path m", HICACHE_CONFIG),
         ("-- python -m dynamo.sglang --model-path m", HICACHE_CONFIG),
-        ("--revision r -- lmcache server", "--l2-adapter"),
     ] {
         assert!(flag(&dry_run(&[], arguments), name).is_object(), "{arguments}");
     }
@@ -117,8 +116,8 @@ fn the_variables_of_a_node_and_of_kubernetes_are_no_misspelt_settings() {
         "HEARTH_PORT",
         "HEARTH_SERVICE_HOST",
         "HEARTH_PORT_7400_TCP_ADDR",
-        "HEARTH_LMCACHE_SERVICE_HOST",
-        "HEARTH_LMCACHE_PORT_5555_TCP",
+        "HEARTH_LINKER_SERVICE_HOST",
+        "HEARTH_LINKER_PORT_5555_TCP",
         "HEARTH_RDMA",
         "HEARTH_CUDA",
     ]);
@@ -273,9 +272,9 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("-- vllm serve m --kv-offloading-s 8", "write its name in full"),
         ("-- sglang serve m --disable-radix", "write its name in full"),
         ("-- sglang serve m --enable-flexkv", "SGLang has one store"),
-        ("-- lmcache server", "without --revision"),
-        ("--lmcache -- vllm serve m --enable-lora", "use Hearth without LMCache"),
-        ("--lmcache -- vllm serve m --enable_prompt_embeds", "use Hearth without LMCache"),
+        ("-- lmcache server", "starts no engine"),
+        ("-- vllm serve m --kv-transfer-config.kv_connector LMCacheMPConnector", "runs only beside"),
+        ("-- vllm serve m --kv-offloading-size 8 --kv-offloading-backend lmcache", "native backend"),
         ("--enable-kv-events -- vllm serve m", "cannot be used with vLLM;"),
         (
             r#"-- vllm serve m --kv-transfer-config.kv_connector OffloadingConnector --kv-transfer-config.kv_connector_extra_config {"secondary_tiers":[{"type":"HearthTier"}]}"#,
@@ -286,7 +285,6 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("--addr 10.0.0.1:port -- vllm serve m", "10.0.0.1:port"),
         ("--tls-dir /missing -- vllm serve m", "/missing"),
         ("--linker -- vllm serve m", "--linker (HEARTH_LINKER) cannot be used with vLLM"),
-        ("--revision r --lmcache -- vllm serve m", "cannot be used with vLLM on top of an LMCache server"),
         ("--ring-bytes 1GiB -- vllm serve m --kv-offloading-size 8", "cannot be used with vLLM's own cache"),
         ("--host-memory 1GiB -- vllm serve m --kv-offloading-size 8", "keep one of"),
         ("--kv-events-port 65530 -- vllm serve m", "choose a lower one"),

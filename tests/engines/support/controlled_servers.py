@@ -134,23 +134,6 @@ class ControlledVllm(ControlledServer):
         return response.is_success
 
 
-class ControlledLmcache(ControlledVllm):
-    """`vllm serve` with an LMCache server, whose only control call is the clear that vLLM sends when it pauses or sleeps.
-
-    Calls that keep their requests depend on LMCache's own connector in the engine, which Hearth does not reach.
-    """
-
-    calls: ClassVar = {
-        Call.PAUSE_AND_WAIT: ControlledVllm.calls[Call.PAUSE_AND_WAIT],
-        Call.SLEEP: ControlledVllm.calls[Call.SLEEP],
-        Call.UPDATE: ["pause?mode=wait", "collective_rpc", "resume"],
-    }
-
-    def empty_caches(self) -> None:
-        """Empties only the engine's cache, because a clear of the server also makes its chunks in Hearth invalid."""
-        until(lambda: self._post("reset_prefix_cache"))
-
-
 class ControlledSglang(ControlledServer):
     """`sglang serve`. Its pauses do not empty the cache, so a flush follows them."""
 

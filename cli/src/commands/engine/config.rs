@@ -26,8 +26,6 @@ const SGLANG_ADVICE: &str = "for agents behind hearth-gateway, also set:
 /// Advice on the router of Dynamo.
 const DYNAMO_ADVICE: &str =
     "every worker loads what any worker has stored, but Dynamo's router does not see which blocks Hearth has";
-/// Advice on the engines that use an LMCache server.
-const LMCACHE_ADVICE: &str = "to connect engines to this server, start them with `hearth run --lmcache`";
 
 /// Prints the configuration with which an engine uses this cluster.
 pub(crate) async fn engine_config(
@@ -52,7 +50,6 @@ pub(crate) async fn engine_config(
         Engine::Vllm => VLLM_ADVICE,
         Engine::Dynamo => DYNAMO_ADVICE,
         Engine::Sglang => SGLANG_ADVICE,
-        Engine::Lmcache => LMCACHE_ADVICE,
     };
     eprintln!("hearth: {advice}");
     let lines: Vec<String> = command.added_words().map(|words| quote_for_shell(&words)).collect();

@@ -72,7 +72,6 @@ fn find_engine(words: &[String], chosen: Option<Engine>) -> Result<(Engine, usiz
             ("-m", module) if module.starts_with("vllm.entrypoints.") => Engine::Vllm,
             ("-m", "dynamo.vllm") => Engine::Dynamo,
             ("sglang", "serve") | ("-m", "sglang.launch_server" | "dynamo.sglang") => Engine::Sglang,
-            ("lmcache", "server") => Engine::Lmcache,
             _ => continue,
         };
         if chosen.is_some_and(|chosen| chosen != engine) {
@@ -85,8 +84,8 @@ fn find_engine(words: &[String], chosen: Option<Engine>) -> Result<(Engine, usiz
     let Some(engine) = chosen else {
         let shown_count = if words.get(1).is_some_and(|word| word == "-m") { 3 } else { 2 };
         return Err(BadRequest(format!(
-            "`{}` starts no engine that Hearth knows; use `vllm serve`, `sglang serve`, `python -m dynamo.vllm`, \
-             `python -m dynamo.sglang` or `lmcache server`. For a script that passes its arguments to one, add --engine",
+            "`{}` starts no engine that Hearth knows; use `vllm serve`, `sglang serve`, `python -m dynamo.vllm` or \
+             `python -m dynamo.sglang`. For a script that passes its arguments to one, add --engine",
             words[..words.len().min(shown_count)].join(" ")
         )));
     };
@@ -161,7 +160,7 @@ fn intended_name<'a>(name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     if let Some(nearest) = nearest_setting(name, known_names) {
         return Some(nearest);
     }
-    // Kubernetes sets such variables for each Service, whose name may be that of a setting, such as `hearth-lmcache`.
+    // Kubernetes sets such variables for each Service, whose name may be that of a setting, such as `hearth-linker`.
     if name.contains("_SERVICE_") || name.contains("_PORT") {
         return None;
     }
@@ -174,7 +173,6 @@ fn plugin_variables(engine: Engine) -> BTreeMap<&'static str, String> {
     let name = match engine {
         Engine::Vllm | Engine::Dynamo => "VLLM_PLUGINS",
         Engine::Sglang => "SGLANG_PLUGINS",
-        Engine::Lmcache => return BTreeMap::new(),
     };
     let Ok(list) = std::env::var(name) else { return BTreeMap::new() };
     let mut plugins: Vec<&str> = list.split(',').filter(|plugin| !plugin.is_empty()).collect();

@@ -52,10 +52,9 @@ class EngineIdentity:
         weights: WeightVersions,
         further_weights: Mapping[str, WeightVersions],
         on_stale: Callable[[], None] = lambda: None,
-        model_name: str = "",
     ) -> None:
         """`further_weights` never change, such as those of a draft model. `on_stale` is called when all running requests have
-        become stale. `model_name` separates the models of a server that has one `weights` for all of them.
+        become stale.
         """
         self.weights = weights
         self.changed_settings: dict[str, str] = {}
@@ -69,7 +68,6 @@ class EngineIdentity:
         self._further_weights = further_weights
         self._all_weights = [weights, *further_weights.values()]
         self._on_stale = on_stale
-        self._model_name = model_name
         self._watcher: EpochWatcher | None = None
         # The epochs that `refresh` has applied. The watcher may have later ones.
         self._epochs: Epochs | None = None
@@ -193,7 +191,8 @@ class EngineIdentity:
             reporter.set_problem("other connectors", FOREIGN_BLOCKS if self.cache.foreign.has_blocks else None)
 
     def _model(self) -> str:
-        return digest_of([self._model_name, self.weights.family])
+        # Purge epochs are stored under this digest, so its input must keep the empty first element.
+        return digest_of(["", self.weights.family])
 
     def _latest_epochs(self) -> Epochs | None:
         return self._watcher.current if self._watcher else None
@@ -251,6 +250,6 @@ class EngineIdentity:
                     layout,
                     model_tag=model_tag_of(self.origin.model).hex(),
                     epoch=self.origin.epoch,
-                    weights=layout.weights or self.weights.id,
+                    weights=self.weights.id,
                 )
                 reporter.set_layout(layout, {**traits, **self.traits()})

@@ -27,14 +27,7 @@ STILL_READING = EngineProblem(
 class WeightVersions:
     """The id of an engine's current weights."""
 
-    def __init__(
-        self,
-        settings: EngineSettings,
-        identify: Callable[[], Checkpoint],
-        path: str = "",
-        *,
-        reset_problem: EngineProblem | None = None,
-    ) -> None:
+    def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint], path: str = "") -> None:
         """Determines the id of the weights with which the engine has started.
 
         `identify` returns the identity of the files at `path`, or raises `UnknownWeightsError`. The setting `revision` then names
@@ -42,8 +35,6 @@ class WeightVersions:
 
         After `START_WAIT_SECONDS`, `identify` continues in the background. The engine must neither load nor save until
         `poll_identity` has returned true.
-
-        `reset_problem` replaces the usual report of an unexplained reset.
         """
         self._id = ""
         # Digest of the files that the engine has loaded last. It stays when the weights change in another way.
@@ -64,7 +55,7 @@ class WeightVersions:
         self._tensors: frozenset[str] = frozenset()
         self.problem: EngineProblem | None = None
         """Why `id` is random, for the engine's reports; `None` if it is not."""
-        self._reset_problem = reset_problem or self._problem_of_change(
+        self._reset_problem = self._problem_of_change(
             "the external caches were reset, possibly because the weights were replaced"
         )
         self._has_warned = False

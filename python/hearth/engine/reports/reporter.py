@@ -151,11 +151,11 @@ class EngineReporter:
         with self._lock:
             self._prefills.append({"new_tokens": new_tokens, "cached_tokens": cached_tokens, "seconds": seconds})
 
-    def close(self, timeout_seconds: float = CLOSE_SECONDS) -> None:
+    def close(self) -> None:
         """Sends the last report, and waits briefly for it."""
         self._is_stopping = True
         self._wake.set()
-        self._thread.join(timeout_seconds)
+        self._thread.join(CLOSE_SECONDS)
 
     def _send(self) -> float | None:
         """Sends one report and waits for the answer. Returns the seconds until the next report; `None` if the thread is to end.

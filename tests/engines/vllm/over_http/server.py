@@ -39,9 +39,7 @@ class Server:
         port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         script = Path(sys.executable).with_name("vllm")
-        # LMCache's environment has the packages of vLLM's, but not its scripts.
-        program = [script] if script.exists() else [sys.executable, "-m", "vllm.entrypoints.cli.main"]
-        command = [*program, "serve", model, "--port", str(port), *shlex.split(flags)]
+        command = [script, "serve", model, "--port", str(port), *shlex.split(flags)]
         # The rest is not about Hearth: a small engine that reports how many tokens it had cached.
         command += ["--max-model-len", "8192", "--max-num-seqs", "4", "--block-size", "32", "--enforce-eager"]
         command += ["--enable-prompt-tokens-details", "--dtype", "float32", *options]

@@ -46,10 +46,6 @@ pub(super) enum FlagError {
     InConfigFile { flag: &'static str },
     #[error("the engine may read --{found} as --{flag}, which concerns Hearth; write its name in full")]
     Abbreviated { found: String, flag: &'static str },
-    #[error(
-        "LMCache's server shares nothing without --revision; choose a name for the weights and settings of its engines"
-    )]
-    NoRevision,
     #[error("--kv-events-port {port} leaves no port above it for the replay of events; choose a lower one")]
     NoReplayPort { port: u16 },
 }

@@ -62,31 +62,8 @@ pub(super) fn add_flags(
         Engine::Vllm => vllm::add_flags(settings, cluster, command),
         Engine::Dynamo => vllm::add_dynamo_flags(settings, cluster, command),
         Engine::Sglang => sglang::add_flags(settings, cluster, command),
-        Engine::Lmcache => add_lmcache_flags(settings, cluster, command),
     };
     added.and_then(|()| command.check_abbreviations()).map_err(|error| BadRequest(error.to_string()))
-}
-
-/// Adds the flag with which `lmcache server` uses Hearth as a tier below its memory. The flag may be repeated, so the user's
-/// own tiers stay.
-///
-/// *Source*: `PluginL2AdapterConfig` of LMCache 0.5.
-fn add_lmcache_flags(
-    settings: &EngineSettings,
-    cluster: &ClusterAccess,
-    command: &mut CommandLine,
-) -> Result<(), FlagError> {
-    if settings.revision.is_none() {
-        return Err(FlagError::NoRevision);
-    }
-    let adapter = json!({
-        "type": "plugin",
-        "module_path": "hearth.lmcache",
-        "class_name": "HearthL2Adapter",
-        "adapter_params": Adapter::LmcacheServer.options(settings, cluster)?,
-    });
-    command.add("l2-adapter", adapter);
-    Ok(())
 }
 
 /// The part of the Python package through which an engine reaches Hearth.
@@ -95,37 +72,29 @@ enum Adapter {
     VllmConnector,
     /// The tier below vLLM's own cache in host memory.
     VllmTier,
-    /// None in the engine itself: its LMCache server has the adapter.
-    VllmWithLmcache,
     SglangHiCache,
     SglangLinker,
-    LmcacheServer,
 }
 
 impl Adapter {
     /// Returns the options of this adapter, as its class in the Python package reads them.
     ///
     /// # Errors
-    /// A setting does not apply to this adapter. Ignoring one such as `revision` could cause wrong answers.
+    /// A setting does not apply to this adapter.
     fn options(
         self,
         settings: &EngineSettings,
         cluster: &ClusterAccess,
     ) -> Result<Map<String, Value>, FlagError> {
-        use Adapter::{LmcacheServer, SglangHiCache, SglangLinker, VllmConnector, VllmTier, VllmWithLmcache};
-        const CLIENTS: &[Adapter] = &[VllmConnector, VllmTier, SglangHiCache, SglangLinker, LmcacheServer];
-        const IN_ENGINES: &[Adapter] = &[VllmConnector, VllmTier, SglangHiCache, SglangLinker];
+        use Adapter::{SglangHiCache, SglangLinker, VllmConnector, VllmTier};
+        const ALL: &[Adapter] = &[VllmConnector, VllmTier, SglangHiCache, SglangLinker];
         const ON_DEVICES: &[Adapter] = &[VllmConnector, SglangLinker];
-        const ENGINES: &[Adapter] = &[VllmConnector, VllmTier, VllmWithLmcache, SglangHiCache, SglangLinker];
 
         // These settings become flags of the engine.
-        let switches: [(&str, bool, &[Adapter]); 6] = [
+        let switches: [(&str, bool, &[Adapter]); 3] = [
             ("host_memory", settings.host_memory.is_some(), &[VllmTier]),
-            ("lmcache", settings.lmcache.is_some(), &[VllmWithLmcache]),
             ("role", settings.role.is_some(), &[VllmConnector, VllmTier]),
             ("linker", settings.linker, &[SglangLinker]),
-            ("priority", settings.priority, ENGINES),
-            ("kv_events_port", settings.kv_events_port.is_some(), ENGINES),
         ];
         for (name, is_set, adapters) in switches {
             if is_set {
@@ -134,13 +103,13 @@ impl Adapter {
         }
 
         let values: [(&str, Value, &[Adapter]); 16] = [
-            ("revision", json!(settings.revision), CLIENTS),
-            ("lookup_timeout_ms", json!(settings.lookup_timeout_ms), CLIENTS),
-            ("load_timeout_ms", json!(settings.load_timeout_ms), CLIENTS),
-            ("save_timeout_ms", json!(settings.save_timeout_ms), CLIENTS),
-            ("run", json!(settings.run), IN_ENGINES),
-            ("harmless", json!(settings.harmless), IN_ENGINES),
-            ("instance", json!(settings.instance), IN_ENGINES),
+            ("revision", json!(settings.revision), ALL),
+            ("lookup_timeout_ms", json!(settings.lookup_timeout_ms), ALL),
+            ("load_timeout_ms", json!(settings.load_timeout_ms), ALL),
+            ("save_timeout_ms", json!(settings.save_timeout_ms), ALL),
+            ("run", json!(settings.run), ALL),
+            ("harmless", json!(settings.harmless), ALL),
+            ("instance", json!(settings.instance), ALL),
             ("segment_tokens", json!(settings.segment_tokens), ON_DEVICES),
             ("staging_bytes", json!(settings.staging_bytes), ON_DEVICES),
             ("gpu_transport", json!(settings.gpu_transport), ON_DEVICES),
@@ -183,10 +152,8 @@ impl fmt::Display for Adapter {
         f.write_str(match self {
             Self::VllmConnector => "vLLM",
             Self::VllmTier => "vLLM's own cache in host memory",
-            Self::VllmWithLmcache => "vLLM on top of an LMCache server",
             Self::SglangHiCache => "SGLang's HiCache",
             Self::SglangLinker => "SGLang's linker",
-            Self::LmcacheServer => "LMCache's server",
         })
     }
 }

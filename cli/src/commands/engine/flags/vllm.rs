@@ -2,7 +2,7 @@
 //!
 //! vLLM has one `--kv-transfer-config`, so the user's connectors and that of Hearth become members of a `MultiConnector`.
 //!
-//! *Source*: `KVTransferConfig`, `MultiConnector`, `OffloadingConnector` and `LMCacheMPConnector` of vLLM 0.32.
+//! *Source*: `KVTransferConfig`, `MultiConnector` and `OffloadingConnector` of vLLM 0.32.
 
 use serde_json::{Map, Value, json};
 
@@ -18,7 +18,6 @@ const OPTIONS: &str = "kv_connector_extra_config";
 const PREFILL_CONNECTORS: [&str; 5] =
     ["NixlConnector", "NixlPullConnector", "NixlPushConnector", "MooncakeConnector", "MoRIIOConnector"];
 const OFFLOADING_CONNECTOR: &str = "OffloadingConnector";
-const LMCACHE_CONNECTOR: &str = "LMCacheMPConnector";
 
 /// Adds the flags with which `vllm serve` uses Hearth.
 pub(super) fn add_flags(
@@ -62,26 +61,16 @@ fn add_flags_for_role(
     if let Some(bytes) = take_offloading_bytes(command)? {
         connectors.add(offloading_connector(bytes))?;
     }
-    if let Some(port) = settings.lmcache {
-        connectors.add(connector(LMCACHE_CONNECTOR, json!({ "lmcache.mp.port": port })))?;
-    } else if let Some(bytes) = settings.host_memory {
+    if let Some(bytes) = settings.host_memory {
         connectors.add(offloading_connector(bytes))?;
     }
 
-    let adapter = connectors.adapter();
-    let options = adapter.options(settings, cluster)?;
+    let options = connectors.adapter().options(settings, cluster)?;
     command.add(TRANSFER_FLAG, connectors.into_config(options, role)?);
-    if adapter == Adapter::VllmWithLmcache {
-        let fix = "an LMCache server would give its chunks to other prompts; remove the flag, or use Hearth without LMCache";
-        command.forbid("enable-lora", fix)?;
-        command.forbid("enable-prompt-embeds", fix)?;
-    } else {
-        command
-            .forbid("no-enable-prefix-caching", "Hearth needs the hashes of that cache; remove the flag")?;
-        // vLLM's default depends on Python's pickle format.
-        let reason = "the router cannot compute those hashes from tokens";
-        command.require("prefix-caching-hash-algo", "sha256_cbor", reason)?;
-    }
+    command.forbid("no-enable-prefix-caching", "Hearth needs the hashes of that cache; remove the flag")?;
+    // vLLM's default depends on Python's pickle format.
+    let reason = "the router cannot compute those hashes from tokens";
+    command.require("prefix-caching-hash-algo", "sha256_cbor", reason)?;
     if settings.priority {
         command.require("scheduling-policy", "priority", "--priority needs another order of requests")?;
     }
@@ -99,7 +88,8 @@ fn take_offloading_bytes(command: &mut CommandLine) -> Result<Option<u64>, FlagE
     if let Some(backend) = command.take("kv-offloading-backend")?
         && backend != "native"
     {
-        let fix = format!("remove it and --{SIZE_FLAG}; for an LMCache server, use `hearth run --lmcache`");
+        let fix =
+            format!("Hearth is a tier only of the native backend; remove the flag, or also --{SIZE_FLAG}");
         return Err(FlagError::contradiction(format!("--kv-offloading-backend {backend}"), fix));
     }
     match size.parse::<f64>() {
@@ -116,8 +106,8 @@ struct Connectors {
     /// The connectors between prefill and decode engines. They come first, because vLLM loads from the first member that has
     /// a prompt.
     prefill: Vec<Value>,
-    /// The connector of a cache that Hearth goes below.
-    store: Option<Value>,
+    /// The connector of vLLM's cache in host memory, of which Hearth becomes a tier.
+    offloading: Option<Value>,
 }
 
 impl Connectors {
@@ -167,27 +157,21 @@ impl Connectors {
         }
 
         let is_builtin = connector["kv_connector_module_path"].is_null();
-        if name != LMCACHE_CONNECTOR && !(name == OFFLOADING_CONNECTOR && is_builtin) {
+        if name != OFFLOADING_CONNECTOR || !is_builtin {
             let known = PREFILL_CONNECTORS.join(", ");
-            let fix = format!(
-                "Hearth runs only beside {known}, {OFFLOADING_CONNECTOR} and {LMCACHE_CONNECTOR}; remove it"
-            );
+            let fix = format!("Hearth runs only beside {known} and {OFFLOADING_CONNECTOR}; remove it");
             return Err(contradiction(name, &fix));
         }
-        if let Some(other) = &self.store {
-            let fix = "Hearth goes below one cache; keep one of that connector, --kv-offloading-size, --host-memory and --lmcache";
-            return Err(contradiction(other["kv_connector"].as_str().unwrap_or_default(), fix));
+        if self.offloading.is_some() {
+            let fix = "Hearth goes below one cache; keep one of that connector, --kv-offloading-size and --host-memory";
+            return Err(contradiction(OFFLOADING_CONNECTOR, fix));
         }
-        self.store = Some(connector);
+        self.offloading = Some(connector);
         Ok(())
     }
 
     fn adapter(&self) -> Adapter {
-        match &self.store {
-            None => Adapter::VllmConnector,
-            Some(store) if store["kv_connector"] == LMCACHE_CONNECTOR => Adapter::VllmWithLmcache,
-            Some(_) => Adapter::VllmTier,
-        }
+        if self.offloading.is_some() { Adapter::VllmTier } else { Adapter::VllmConnector }
     }
 
     /// Returns the value of `--kv-transfer-config`. `options` are those of [`Self::adapter`]. An engine with a `role` and
@@ -209,10 +193,8 @@ impl Connectors {
         let is_decode = role == Some(EngineRole::Decode)
             || self.prefill.iter().any(|connector| connector["kv_role"] == "kv_consumer");
 
-        let adapter = self.adapter();
-        let mut store = match self.store {
-            Some(offloading) if adapter == Adapter::VllmTier => with_hearth_tier(offloading, options)?,
-            Some(lmcache) => lmcache,
+        let mut store = match self.offloading {
+            Some(offloading) => with_hearth_tier(offloading, options)?,
             None => hearth_connector(options, is_decode),
         };
         // vLLM then computes the blocks of a failed load, so that the request does not fail.
