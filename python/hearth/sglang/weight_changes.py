@@ -13,7 +13,7 @@ from typing import Any, Self
 from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
-from sglang.srt.runtime_context import get_context, get_exec, get_lora, get_model, get_serving, get_spec
+from sglang.srt.runtime_context import get_context, get_disagg, get_exec, get_lora, get_model, get_serving, get_spec
 from sglang.srt.utils import async_probe
 
 from ..engine.identity.identity import EngineIdentity
@@ -111,8 +111,7 @@ class WeightChanges:
         self._settings = settings
         arguments = get_context().resolved_server_args_dict()
         # The backend cannot see which pages depend on embeddings from a separate encoder, so all of them count as foreign.
-        receives_embeddings = arguments["language_only"] or arguments["enable_mm_global_cache"]
-        self._has_foreign_pages = arguments["disaggregation_mode"] == "decode" or receives_embeddings
+        self._receives_embeddings = arguments["language_only"] or arguments["enable_mm_global_cache"]
         self._problems = problems
         self._versions = WeightVersions(settings, _identify_model, model.model_path)
         further_weights = {}
@@ -187,7 +186,7 @@ class WeightChanges:
             if has_computed_nan():
                 problem = COMPUTED_NAN
                 self._problems.set_problem("NaN", problem)
-            elif self._has_foreign_pages and (not self.identity.check_foreign_blocks() or self._cache.foreign.has_blocks):
+            elif self._check_foreign_pages():
                 return False
             if problem and not self._has_warned:
                 self._has_warned = True
@@ -216,6 +215,15 @@ class WeightChanges:
                 self._set_version(request.new_version)
             return handle()
         return self._observe_update(kind, request, handle)
+
+    def _check_foreign_pages(self) -> bool:
+        """Records whether the caches may have pages that depend on results of another engine, and returns that."""
+        if self._receives_embeddings:
+            self.identity.record_foreign_blocks()
+        # The role of a running engine can change. A decode engine is not expected to save, so this reports no problem.
+        if get_disagg().disaggregation_mode == "decode":
+            self._cache.foreign.add_unknown()
+        return self._cache.foreign.has_blocks
 
     def _separate_extra_keys(self, request: Any) -> None:
         """Keeps the requests in a message that have no LoRA adapter from using the keys of one.

@@ -7,11 +7,12 @@ from unittest.mock import patch
 import pytest
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import write_checkpoint
-from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs
+from purge_scenarios import PurgedEngine, VersionScenarios
 from scheduler import UPDATES, ModellessScheduler
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.runtime_context import get_context
 from slow_weights import slow_digests
 
 from hearth import Client
@@ -203,12 +204,16 @@ class TestPurges(VersionScenarios):
 
 
 @pytest.mark.parametrize("served", [{"disaggregation_mode": "decode", "hicache_ratio": 2}, {"language_only": True}], ids=str)
-def test_after_a_purge_an_engine_that_receives_results_stores_nothing_even_if_flushed(engine, node, served):
-    ours = engine(addr=[node.addr], served=served, lookup_timeout_ms=10_000, load_timeout_ms=10_000)
-    tokens = prompt()
-    assert ours.save(tokens) == ours.load(tokens)
-    node.purge(served_name(node))
-    wait_for_epochs(node, ours.controller.storage_backend._identity)
-    ours.cache.reset()
+def test_an_engine_that_receives_results_of_another_stores_nothing(engine, served):
+    """During a rolling restart, the other engine may still have the former weights."""
+    ours, tokens = engine(served=served), prompt()
     ours.save(tokens)
     assert ours.load(tokens) == MISS
+
+
+def test_an_engine_stores_nothing_after_its_role_has_changed_to_decode(engine):
+    ours, before, after = engine(), prompt(), prompt()
+    assert ours.save(before) == ours.load(before)
+    get_context().override("role_switch.flip", disaggregation_mode="decode")
+    ours.save(after)
+    assert ours.load(after) == MISS

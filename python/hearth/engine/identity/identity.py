@@ -5,7 +5,6 @@ This module decides when the adapter needs new layouts, registers them, and demo
 """
 
 import logging
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,19 +17,17 @@ from ..reports.reporter import EngineReporter
 from ..weights import digest_of
 from .epochs import Epochs, EpochWatcher
 from .origin import BlockOrigin
-from .own_cache import CachedPrompts, OwnCache
+from .own_cache import OwnCache
 from .used_blocks import UsedBlocks
 from .weight_versions import WeightVersions
 
 log = logging.getLogger("hearth")
 
-DISTRUST_SECONDS = 24 * 60 * 60
-"""Time after a purge in which the operator has to empty all engines. Until then, other connectors may deliver revoked blocks."""
 NO_EPOCHS = EngineProblem("off", "no node has sent it the epochs of purges", "look for warnings of Hearth in the engine's log")
 FOREIGN_BLOCKS = EngineProblem(
     "sharing",
-    "it saves no prompt that it has received from another engine or may find in another store, after a purge or in training",
-    "let only prefill engines save, and use no other store; after a purge, empty this engine again a day later",
+    "it saves no prompt that it has received from another engine or may find in another store, whose weights are unknown",
+    "use no other store and no separate encoder; start decode engines with --role decode, and without --host-memory",
 )
 
 UseOrigin = Callable[[BlockOrigin], list[AdapterClient]]
@@ -103,19 +100,16 @@ class EngineIdentity:
         """Why no other engine shares blocks of the current weights; `None` if others can."""
         return next((weights.problem for weights in self._all_weights if weights.problem), None)
 
-    def check_foreign_blocks(self, first_blocks: Collection[bytes] = ()) -> bool:
-        """Returns whether a prompt may be saved although another connector has delivered blocks of it. Otherwise records it.
+    def record_foreign_blocks(self, first_blocks: Collection[bytes] = ()) -> None:
+        """Records that another connector may deliver blocks of a prompt, which must therefore not be saved.
 
-        Such blocks have no origin. A prefill engine that was not emptied could get revoked ones saved by a decode engine.
+        Such blocks have no origin. Their sender may have other weights, as in a rolling restart, or revoked blocks.
         """
-        if self.trusts_other_connectors():
-            return True
         self.cache.foreign.add(first_blocks, has_media=False)
         self._report_foreign_blocks()
-        return False
 
     def has_foreign_blocks(self, first_blocks: Collection[bytes]) -> bool:
-        """Returns whether a prompt begins like one that `check_foreign_blocks` has refused, so that it must not be saved."""
+        """Returns whether a prompt begins like one of `record_foreign_blocks`, so that it must not be saved."""
         return self.cache.foreign.may_supply(first_blocks, is_cached=True, has_media=False)
 
     def traits(self) -> dict[str, str]:
@@ -179,13 +173,6 @@ class EngineIdentity:
                 self._clients = self._use_origin(self.origin)
             self._register()
 
-    def trusts_other_connectors(self) -> bool:
-        """Returns whether blocks and embeddings that arrive without an origin are taken to have the current one."""
-        epochs = self._latest_epochs()
-        if epochs is None or self.weights.is_trained:
-            return False
-        return time.monotonic() > epochs.purged_at(self._model()) + DISTRUST_SECONDS
-
     def _report_foreign_blocks(self) -> None:
         for reporter in self._reporters:
             reporter.set_problem("other connectors", FOREIGN_BLOCKS if self.cache.foreign.has_blocks else None)
@@ -214,10 +201,6 @@ class EngineIdentity:
                 log.warning("the model was purged, but this engine keeps using its own caches until they are emptied")
             # The blocks are being erased, and need no demotion.
             self.used_blocks = UsedBlocks()
-        elif self._epochs is None and self.trusts_other_connectors():
-            # These blocks were refused only because no node had answered yet.
-            self.cache.foreign = CachedPrompts()
-            self._report_foreign_blocks()
         self._epochs = epochs
 
     def _cache_epoch(self) -> int:

@@ -99,11 +99,6 @@ class WeightVersions:
         """An id that stays the same over the versions of a run and over unknown changes, but differs for unrelated models."""
         return digest_of([self.other_files, self._files, self._run if self._has_versions else ""])
 
-    @property
-    def is_trained(self) -> bool:
-        """Whether the weights may have changed since the start of the engine, or are expected to."""
-        return bool(self._run) or self._changes > 0
-
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Updates `id` after the running engine has successfully loaded weights from files.
 

@@ -98,8 +98,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 transfer = engine_config.kv_transfer_config
                 check_transfer_config(transfer)
                 self._is_in_multi_connector = transfer.kv_connector == "MultiConnector"
-                only_decodes = self._is_in_multi_connector and not vllm_config.kv_transfer_config.is_kv_producer
-                self._scheduler = Scheduler(vllm_config, kv_cache_config, settings, only_decodes=only_decodes)
+                self._scheduler = Scheduler(
+                    vllm_config, kv_cache_config, settings, in_multi_connector=self._is_in_multi_connector
+                )
             else:
                 self._failures = StepFailures(vllm_config)
                 self._worker = Worker(vllm_config, kv_cache_config, settings)

@@ -140,8 +140,10 @@ class Scheduler:
     and `forget`. `HearthConnector` calls these methods from vLLM's hooks.
     """
 
-    def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings, *, only_decodes: bool = False) -> None:
-        """`only_decodes` is whether the engine gets its prompts from prefill engines, through another connector."""
+    def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings, *, in_multi_connector: bool = False) -> None:
+        """`in_multi_connector` is whether the connector is in a `MultiConnector`, whose other members may deliver blocks."""
+        self._is_in_multi_connector = in_multi_connector
+        only_decodes = in_multi_connector and not config.kv_transfer_config.is_kv_producer
         # The router compares the layouts of one kind, and decode engines often have other parallel sizes than prefill engines.
         self._layout_kind = "vLLM connector for decoding" if only_decodes else "vLLM connector"
         self._config = config
@@ -236,7 +238,7 @@ class Scheduler:
             tracked.is_counted = True
         self._identity.refresh()
         self._follow_weight_changes(tracked)
-        record_media(request, self._config, self._identity, self._reporter)
+        record_media(request, self._config, self._reporter)
         if not may_load:
             self._record_foreign_blocks(tracked)
 
@@ -821,14 +823,15 @@ class Scheduler:
 
         # `cached_tokens` is rounded down to whole blocks, so vLLM's own cache may have supplied the tokens up to here.
         cached_end_token = tracked.cached_tokens + self._block_tokens - self._hash_tokens
-        if first_token > max(cached_end_token, tracked.loaded_end_token):
+        if self._is_in_multi_connector and first_token > max(cached_end_token, tracked.loaded_end_token):
             self._record_foreign_blocks(tracked)
 
     def _record_foreign_blocks(self, tracked: TrackedRequest) -> None:
         """Records that another connector delivers blocks of a request, which have neither an id of weights nor an epoch."""
-        first_blocks = tracked.request.block_hashes[:1]
-        if not self._is_producer or self._identity.check_foreign_blocks(first_blocks):
+        if not self._is_producer:
             return
+        first_blocks = tracked.request.block_hashes[:1]
+        self._identity.record_foreign_blocks(first_blocks)
         # `_may_save` cannot recognize a prompt that is shorter than a block.
         if not first_blocks:
             tracked.is_stale = True

@@ -19,7 +19,6 @@ from weakref import WeakKeyDictionary
 from vllm.config import VllmConfig
 from vllm.v1.request import Request
 
-from ...engine.identity.identity import EngineIdentity
 from ...engine.interface import Guard, require_parameters
 from ...engine.reports.causes import CauseEnds, EngineProblem
 from ...engine.reports.reporter import EngineReporter
@@ -167,13 +166,12 @@ _adapter_paths: dict[str, str] = {}
 _shared_tokens: WeakKeyDictionary[Request, SharedTokens] = WeakKeyDictionary()
 
 
-def record_media(request: Request, config: VllmConfig, identity: EngineIdentity, reporter: EngineReporter) -> None:
+def record_media(request: Request, config: VllmConfig, reporter: EngineReporter) -> None:
     """Records the names of a request's media. The scheduler calls this before the request runs."""
     if not request.mm_features:
         return
-    # An external cache of embeddings outlives purges and updates, after which a hash no longer determines them (INV-REVOKE).
-    has_external_cache = config.ec_transfer_config is not None and config.ec_transfer_config.is_ec_consumer
-    if has_external_cache and not identity.trusts_other_connectors():
+    # External embeddings may be from other weights or from before a purge, so a hash does not determine them (INV-SAME).
+    if config.ec_transfer_config is not None and config.ec_transfer_config.is_ec_consumer:
         for feature in request.mm_features:
             _encoder_names.add(feature.identifier)
     shared_tokens(request)

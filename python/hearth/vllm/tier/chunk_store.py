@@ -184,7 +184,7 @@ class ChunkStore:
         self._restart_after_reset()
         is_stale = self._check_start(request)
         hints = Hints(hints_of(req_context))
-        record_media(request, self._config, self._identity, self._reporter)
+        record_media(request, self._config, self._reporter)
         self._requests[req_context.req_id] = TierRequest(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
@@ -420,11 +420,11 @@ class ChunkStore:
         """Records whether a request that starts now may get blocks without an origin. Returns whether the request is stale."""
         first_blocks = request.block_hashes[:1]
         # vLLM does not report the hits of other stores to a tier, so any request may have one (INV-REVOKE).
-        may_get_foreign_blocks = self._has_other_stores or has_remote_prefill(request)
-        is_refused = may_get_foreign_blocks and not self._identity.check_foreign_blocks(first_blocks)
-        # `submit_store` cannot recognize a prompt that is shorter than a block.
-        if is_refused and not first_blocks:
-            return True
+        if self._has_other_stores or has_remote_prefill(request):
+            self._identity.record_foreign_blocks(first_blocks)
+            # `submit_store` cannot recognize a prompt that is shorter than a block.
+            if not first_blocks:
+                return True
         # vLLM has not searched its caches for this request yet, so the request may find any of their blocks.
         return self._weights.is_stale(request, is_cached=True)
 
@@ -441,7 +441,7 @@ class ChunkStore:
             for tracked in self._requests.values():
                 tracked.is_stale = self._check_start(tracked.request)
                 tracked.adapter = adapter_of(tracked.request)
-                record_media(tracked.request, self._config, self._identity, self._reporter)
+                record_media(tracked.request, self._config, self._reporter)
 
     def _is_current(self, context: ReqContext) -> bool:
         """Returns whether a request may load and store chunks, because it uses only the current weights and LoRA adapter.

@@ -189,8 +189,9 @@ def test_a_reload_identifies_the_files_that_the_loader_reads(tmp_path: Path):
 @pytest.mark.parametrize(("instruction", "is_change"), [("pause", False), ("scale_down", True), ("of_a_later_release", True)])
 def test_recovery_from_a_failed_rank_may_change_the_weights(tmp_path: Path, instruction: str, *, is_change: bool):
     weights = weights_of(write_files(tmp_path / "model", "model.safetensors"))
+    former_id = weights.identity.weights.id
     weights._call_workers(Mock(), "handle_ft_command", args=(Mock(instruction=instruction),))
-    assert weights.identity.weights.is_trained == is_change
+    assert (weights.identity.weights.id != former_id) == is_change
 
 
 def test_after_a_refused_change_of_the_checkpoint_a_reload_gives_unknown_weights(tmp_path: Path):

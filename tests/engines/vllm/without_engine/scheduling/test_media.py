@@ -87,16 +87,16 @@ def test_only_names_that_look_like_hashes_fill_the_filter_which_is_then_reported
     monkeypatch.setattr(media, "NAMES_MAX", 0)
     for name, is_reported in [(digest[:32], False), (digest, True)]:
         request, reporter = request_of(FrontendMedia(), name), Mock()
-        record_media(request, Mock(ec_transfer_config=None), Mock(), reporter)
+        record_media(request, Mock(ec_transfer_config=None), reporter)
         assert shared_tokens(request) == 100
         assert (MANY_NAMES in reporter.set_problem.call_args.args) == is_reported
 
 
-def test_external_embeddings_are_shared_only_while_other_connectors_are_trusted(digest: str):
+def test_external_embeddings_are_not_shared(digest: str):
     external = ECTransferConfig(ec_connector="ECExampleConnector", ec_role="ec_consumer")
-    for transfer, is_trusted, shared in [(None, False, ALL_TOKENS), (external, True, ALL_TOKENS), (external, False, 100)]:
-        request, identity = request_of(frontend_with(digest), digest), Mock(trusts_other_connectors=Mock(return_value=is_trusted))
-        record_media(request, Mock(ec_transfer_config=transfer), identity, Mock())
+    for transfer, shared in [(None, ALL_TOKENS), (external, 100)]:
+        request = request_of(frontend_with(digest), digest)
+        record_media(request, Mock(ec_transfer_config=transfer), Mock())
         assert shared_tokens(request) == shared
 
 

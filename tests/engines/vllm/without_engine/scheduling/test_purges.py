@@ -113,32 +113,25 @@ def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engi
     assert identity_of(ours).problem.state == "alone", "the purge explains no later reset"
 
 
-def test_after_a_purge_a_decode_engine_saves_nothing_that_it_has_received(engine: Engines, node: Node, monkeypatch):
-    decode = engine(ranks=1, addr=node.addr)
+def test_a_decode_engine_saves_nothing_that_it_has_received(engine: Engines, node: Node):
+    """During a rolling restart, the prefill engine may still have the former weights."""
+    decode, tokens = engine(ranks=1, addr=node.addr), prompt(1_025)
     decode.scheduler.connector._is_in_multi_connector = True
     decode.serve(new_turn())
 
-    def count_shared_tokens(tokens: list[int]) -> int:
-        request = new_request(tokens)
-        request.kv_transfer_params = {"do_remote_prefill": True}
-        serve(decode, request)
-        return engine(ranks=1, addr=node.addr).serve(tokens)
-
-    assert count_shared_tokens(prompt(513)) == 512
-    purge(node, decode)
+    request = new_request(tokens[:513])
+    request.kv_transfer_params = {"do_remote_prefill": True}
+    serve(decode, request)
+    decode.finish_saves()
+    assert engine(ranks=1, addr=node.addr).serve(tokens) == 0
     assert decode.core.reset_prefix_cache()
-    tokens = prompt(1_025)
-    assert count_shared_tokens(tokens[:513]) == 0
-    engine(ranks=1, addr=node.addr).serve(tokens)
     assert decode.serve(tokens) == 1_024, "it still loads"
-    monkeypatch.setattr("hearth.engine.identity.identity.DISTRUST_SECONDS", -60)
-    assert count_shared_tokens(prompt(513)) == 512
 
 
 def test_a_tier_saves_nothing_on_top_of_blocks_that_a_later_request_has_received(node: Node):
     tokens = new_turn()
     hashes = hashes_of_turns(tokens)
-    with closing(Memory([node.addr], run="run")) as ours:
+    with closing(Memory([node.addr])) as ours:
         store = ours.manager.secondary_tiers[0]._store
         local, remote = asked(tokens, hashes), asked(tokens, hashes)
         REQUESTS[remote.req_id].kv_transfer_params = {"do_remote_prefill": True}
@@ -157,7 +150,7 @@ def test_a_tier_saves_nothing_on_top_of_blocks_that_a_later_request_has_received
     [([], [], True), ([], ["NixlConnector"], True), ([], ["LMCacheConnectorV1"], False), ([{"type": "example"}], [], False)],
     ids=["alone", "prefill connector", "other connector", "other tier"],
 )
-def test_after_a_purge_a_tier_beside_another_store_saves_nothing(
+def test_a_tier_beside_another_store_saves_nothing(
     node: Node, monkeypatch, other_tiers: list[dict], other_connectors: list[str], *, is_saved: bool
 ):
     connectors = [{"kv_connector": name} for name in ["OffloadingConnector", *other_connectors]]
@@ -165,23 +158,13 @@ def test_after_a_purge_a_tier_beside_another_store_saves_nothing(
     monkeypatch.setattr("hearth.vllm.tier.offloading.running_core", lambda: Mock(vllm_config=Mock(kv_transfer_config=transfer)))
     with closing(Memory([node.addr], other_tiers=other_tiers)) as ours:
         store = ours.manager.secondary_tiers[0]._store
-
-        def saves_new_prompt() -> bool:
-            tokens = new_turn()
-            hashes = hashes_of_turns(tokens)
-            stored = chunks(1, hashes)
-            ours.store(asked(tokens, hashes), stored)
-            return all(store._client.exists(list(stored), deadline_ms=10_000))
-
-        assert saves_new_prompt()
-        node.purge(served_name(node))
-        wait_for_epochs(node, store._identity)
-        ours.reset()
-        assert saves_new_prompt() == is_saved
+        tokens = new_turn()
+        hashes = hashes_of_turns(tokens)
+        stored = chunks(1, hashes)
+        ours.store(asked(tokens, hashes), stored)
+        assert store._client.exists(list(stored), deadline_ms=10_000) == [is_saved]
         if not is_saved:
             until(lambda: "another store" in node.findings().get("engine_limited", ""))
-        monkeypatch.setattr("hearth.engine.identity.identity.DISTRUST_SECONDS", -60)
-        assert saves_new_prompt()
 
 
 def test_an_engine_without_epochs_is_reported(engine: Engines, node: Node):

@@ -403,13 +403,13 @@ def test_an_adapter_that_is_overwritten_before_it_is_used_has_no_digest(schedule
 
 
 @pytest.mark.parametrize("tokens", [BLOCK_TOKENS - 1, STEP_TOKENS])
-@pytest.mark.parametrize("is_trained", [False, True])
-def test_blocks_after_those_of_another_connector_are_stored_only_if_weights_never_change(scheduler, asked, is_trained, tokens):
-    if is_trained:
-        scheduler.reset()
+@pytest.mark.parametrize("in_multi_connector", [False, True])
+def test_blocks_after_those_of_another_connector_are_not_stored(scheduler, asked, in_multi_connector, tokens):
+    """Without another connector, only the engine itself can have supplied the first tokens."""
+    scheduler._is_in_multi_connector = in_multi_connector
     assert loadable(scheduler, asked) == 0
     scheduler.plan_load(asked, PAGES, 0)
-    assert bool(step(scheduler, asked, tokens, STEP_TOKENS)) != is_trained
+    assert bool(step(scheduler, asked, tokens, STEP_TOKENS)) != in_multi_connector
 
 
 def test_blocks_of_an_unknown_adapter_are_not_shared(tmp_path: Path):
