@@ -48,6 +48,7 @@ MESSAGE_FIELDS = {
     "BeginWeightUpdateReqInput": (),
     "BeginWeightUpdateReqOutput": ("success",),
     "CheckWeightsReqInput": ("action",),
+    "ClearHiCacheReqOutput": ("success",),
     "EndWeightUpdateReqInput": (),
     "EndWeightUpdateReqOutput": ("success",),
     "PluginWeightUpdateReqInput": ("weight_version",),
@@ -207,6 +208,11 @@ class WeightChanges:
                 self._cache.current.add_unknown()
             self._separate_extra_keys(request)
             return handle()
+        if kind == "ClearHiCacheReqInput":
+            reply = handle()
+            # SGLang ignores that the backend has refused, and would report an erasure although Hearth keeps all pages.
+            reply.success = False
+            return reply
         if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
             return handle()
         # This request only names the weights of the last update. It is no further change, so the cached pages stay valid.

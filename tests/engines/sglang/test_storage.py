@@ -6,6 +6,7 @@ import logging
 import re
 import time
 from array import array
+from functools import partial
 from itertools import pairwise
 from threading import Thread, Timer
 from typing import Any
@@ -18,6 +19,7 @@ from engine_log import client_lines
 from models import PAGE_TOKENS
 from prometheus_client import REGISTRY
 from scheduler import ModellessScheduler
+from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchPrefixParams
 from sglang.srt.mem_cache.hicache_storage import STORAGE_BATCH_SIZE, HiCacheStorageExtraInfo, PoolName
@@ -360,8 +362,10 @@ def test_an_engine_cannot_clear_the_shared_store(engine, caplog):
     tokens = prompt()
     ours = engine()
     ours.save(tokens)
+    scheduler = ModellessScheduler(ours)
+    scheduler.inner.clear_hicache_storage_wrapped.side_effect = partial(Scheduler.clear_hicache_storage_wrapped, scheduler.inner)
     with caplog.at_level(logging.ERROR):
-        assert not ours.cache.clear_storage_backend()
+        assert not scheduler.send("ClearHiCacheReqInput").success
     assert "for all engines" in caplog.text
     assert ours.load(tokens)[1] == PROMPT_TOKENS
 
