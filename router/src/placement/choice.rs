@@ -66,9 +66,6 @@ pub struct Placement {
 /// The reason why a worker is excluded, whatever its cost.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum ExclusionReason {
-    /// The worker accepts no new requests.
-    #[error("it is draining")]
-    Draining,
     /// The worker does not respond.
     #[error("it does not answer")]
     Offline,
@@ -106,12 +103,10 @@ pub enum PlaceError {
     NoCandidates,
     /// All candidates are excluded.
     #[error(
-        "no worker can take the request: {draining} are draining, {offline} do not respond, {too_large} are too small, \
+        "no worker can take the request: {offline} do not respond, {too_large} are too small, \
          {memory} are full, and {queue} have too long a queue"
     )]
     AllExcluded {
-        /// Workers that are draining.
-        draining: usize,
         /// Workers that do not respond.
         offline: usize,
         /// Workers whose memory is too small for the request.
@@ -124,7 +119,7 @@ pub enum PlaceError {
 }
 
 impl PlaceError {
-    /// Returns whether all workers are offline or draining. Then waiting for free memory does not help.
+    /// Returns whether all workers are offline. Then waiting for free memory does not help.
     pub const fn has_no_available_worker(&self) -> bool {
         matches!(self, Self::NoCandidates | Self::AllExcluded { too_large: 0, memory: 0, queue: 0, .. })
     }
@@ -135,7 +130,7 @@ impl Classified for PlaceError {
         match self {
             Self::NoCandidates => ErrorKind::Retry,
             // If all workers are too small, a retry does not help.
-            Self::AllExcluded { draining: 0, offline: 0, memory: 0, queue: 0, .. } => ErrorKind::FixRequest,
+            Self::AllExcluded { offline: 0, memory: 0, queue: 0, .. } => ErrorKind::FixRequest,
             Self::AllExcluded { .. } => ErrorKind::Retry,
         }
     }
@@ -422,8 +417,6 @@ fn check_capacity(
 
     if worker.is_offline {
         Err(ExclusionReason::Offline)
-    } else if worker.is_draining {
-        Err(ExclusionReason::Draining)
     } else if blocks > blocks_max {
         Err(ExclusionReason::TooLarge { blocks, blocks_max })
     } else if blocks > blocks_free {
@@ -438,7 +431,6 @@ fn check_capacity(
 /// The numbers of excluded candidates by reason.
 #[derive(Default)]
 struct ExclusionCounts {
-    draining: usize,
     offline: usize,
     too_large: usize,
     memory: usize,
@@ -448,7 +440,6 @@ struct ExclusionCounts {
 impl ExclusionCounts {
     fn add(&mut self, reason: ExclusionReason) {
         let count = match reason {
-            ExclusionReason::Draining => &mut self.draining,
             ExclusionReason::Offline => &mut self.offline,
             ExclusionReason::TooLarge { .. } => &mut self.too_large,
             ExclusionReason::Memory { .. } => &mut self.memory,
@@ -458,7 +449,7 @@ impl ExclusionCounts {
     }
 
     fn error(self) -> PlaceError {
-        let Self { draining, offline, too_large, memory, queue } = self;
-        PlaceError::AllExcluded { draining, offline, too_large, memory, queue }
+        let Self { offline, too_large, memory, queue } = self;
+        PlaceError::AllExcluded { offline, too_large, memory, queue }
     }
 }

@@ -31,8 +31,6 @@ pub struct Worker {
     pub working_set_tokens: u64,
     /// Capacity of the GPU memory in blocks.
     pub blocks_max: u64,
-    /// True if it accepts no new requests.
-    pub is_draining: bool,
     /// True if it does not respond.
     pub is_offline: bool,
 }
@@ -52,13 +50,6 @@ pub struct WorkerLoad {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PrefillQueue {
     by_urgency: [PrefillWork; Urgency::ALL.len()],
-}
-
-impl Worker {
-    /// Returns whether the worker responds and accepts new requests.
-    pub(crate) const fn is_available(&self) -> bool {
-        !self.is_offline && !self.is_draining
-    }
 }
 
 impl WorkerLoad {

@@ -258,7 +258,6 @@ impl Fleet {
                 load: reserved_load,
                 working_set_tokens,
                 blocks_max: BLOCKS_MAX_UNKNOWN,
-                is_draining: false,
                 is_offline: false,
             };
         };
@@ -273,7 +272,6 @@ impl Fleet {
             load: state.load(reserved_load, now_ms),
             working_set_tokens,
             blocks_max: state.blocks_max.unwrap_or(BLOCKS_MAX_UNKNOWN),
-            is_draining: state.is_draining,
             is_offline: state.is_offline(now_ms),
         }
     }
@@ -338,7 +336,7 @@ impl Fleet {
         let mut settings = routing_request.settings(self.settings);
         // The cost of eviction is ignored if any worker's capacity is unknown. That worker would appear empty, and
         // receive all new sessions.
-        if workers.iter().any(|worker| worker.is_available() && worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
+        if workers.iter().any(|worker| !worker.is_offline && worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
             settings.eviction_percent = 0;
         }
 
@@ -505,7 +503,7 @@ fn worker_on_storing_host(
     workers: &[Worker],
     candidates: &[WorkerCandidate],
 ) -> Option<WorkerId> {
-    let available = workers.iter().zip(candidates).filter(|(worker, _)| worker.is_available());
+    let available = workers.iter().zip(candidates).filter(|(worker, _)| !worker.is_offline);
     let (worker, candidate) = available.min_by_key(|(worker, candidate)| {
         let blocks_in_engine = candidate.prefix.host_blocks;
         let blocks_in_engine_or_node = blocks_in_engine + candidate.stored.own_blocks();

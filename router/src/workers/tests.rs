@@ -324,24 +324,19 @@ fn each_request_counts_once_whether_it_is_reported_or_reserved() {
 }
 
 #[test]
-fn reports_mark_draining_and_full_workers() {
+fn reports_mark_full_workers() {
     let mut fleet = fleet();
-    fleet.apply_report(
-        worker(0),
-        &WorkerReport { is_draining: Some(true), ..WorkerReport::default() },
-        NOW_MS,
-    );
     let load = ReportedLoad { blocks: 1_990, ..ReportedLoad::default() };
     let full = WorkerReport { load: Some(load), blocks_max: Some(1_000), ..WorkerReport::default() };
-    fleet.apply_report(worker(1), &full, NOW_MS);
-    let outcome = fleet.place(&ask(1), &idle(3), NOW_MS).unwrap();
-    assert_eq!((outcome.placement.worker, outcome.placement.is_overloaded), (worker(2).id, false));
-    let overloaded = fleet.place(&ask(2), &idle(2), NOW_MS).unwrap().placement;
-    assert_eq!((overloaded.worker, overloaded.is_overloaded), (worker(1).id, true));
+    fleet.apply_report(worker(0), &full, NOW_MS);
+    let outcome = fleet.place(&ask(1), &idle(2), NOW_MS).unwrap();
+    assert_eq!((outcome.placement.worker, outcome.placement.is_overloaded), (worker(1).id, false));
+    let overloaded = fleet.place(&ask(2), &idle(1), NOW_MS).unwrap().placement;
+    assert_eq!((overloaded.worker, overloaded.is_overloaded), (worker(0).id, true));
     let refused = RoutingRequest { refuse_when_full: true, ..ask(3) };
-    let error = fleet.place(&refused, &idle(2), NOW_MS).unwrap_err();
+    let error = fleet.place(&refused, &idle(1), NOW_MS).unwrap_err();
     assert_eq!(hearth_proto::Classified::kind(&error), ErrorKind::Retry);
-    assert!(matches!(error, RoutingError::Place(PlaceError::AllExcluded { draining: 1, memory: 1, .. })));
+    assert!(matches!(error, RoutingError::Place(PlaceError::AllExcluded { memory: 1, .. })));
 }
 
 #[test]
@@ -356,7 +351,6 @@ fn invalid_reports_change_nothing() {
         load: Some(ReportedLoad { blocks: u64::MAX, ..ReportedLoad::default() }),
         blocks_max: Some(0),
         block_bytes: Some(u64::MAX),
-        is_draining: None,
     };
     let before = fleet.worker(worker(0), NOW_MS);
     let taken = fleet.apply_report(worker(0), &report, NOW_MS);

@@ -27,8 +27,6 @@ pub struct WorkerReport {
     pub blocks_max: Option<u64>,
     /// Bytes of a block over all ranks of the worker.
     pub block_bytes: Option<u64>,
-    /// True if the worker accepts no new requests.
-    pub is_draining: Option<bool>,
 }
 
 /// The load that a worker reports.
@@ -78,7 +76,6 @@ pub(super) struct WorkerState {
     load: Option<LatestLoad>,
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
-    pub(super) is_draining: bool,
     /// True if the port of the worker's events does not respond.
     has_lost_events: bool,
     /// The time until which the latest report shows that the worker runs.
@@ -100,7 +97,6 @@ impl WorkerState {
             load: None,
             blocks_max: None,
             block_bytes: None,
-            is_draining: false,
             has_lost_events: false,
             alive_until_ms: 0,
         }
@@ -120,7 +116,7 @@ impl WorkerState {
         self.has_lost_events && now_ms >= self.alive_until_ms
     }
 
-    /// Records the load, the capacity, the block size and the draining state from a report, and counts each value in
+    /// Records the load, the capacity and the block size from a report, and counts each value in
     /// `report_outcome`. If a value is out of range, the previous value stays. `reserved` is the sum of the worker's
     /// reservations.
     pub(super) fn update(
@@ -151,10 +147,6 @@ impl WorkerState {
                 self.block_bytes = Some(block_bytes);
             }
             report_outcome.count(outcome);
-        }
-        if let Some(is_draining) = report.is_draining {
-            self.is_draining = is_draining;
-            report_outcome.count(Ok(()));
         }
     }
 

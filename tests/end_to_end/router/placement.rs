@@ -107,21 +107,21 @@ async fn requests_follow_their_prefix_unless_its_worker_is_busy() {
         router.place_prompt(urgent).await.expect("a worker is chosen").into_inner().instance,
         "second"
     );
-    // A draining worker is excluded with the reason.
+    // A worker that is too small is excluded with the reason.
     let report = ReportMeasurementsRequest {
         model: "m".into(),
         instance: "second".into(),
-        is_draining: Some(true),
+        blocks_max: Some(1),
         ..ReportMeasurementsRequest::default()
     };
     router.report_measurements(report).await.expect("the report is accepted");
     let answer = explain(&mut router, 50).await;
     assert_eq!((answer.instance.as_str(), answer.candidates.len()), ("first", 2));
-    assert_eq!(answer.candidates[1].excluded, "it is draining");
+    assert!(answer.candidates[1].excluded.ends_with("the worker's memory has 1"), "{answer:?}");
     // The request may restrict the workers.
     let named = json!({ "chain": { "model": "m", "token_ids": tokens(0..4) }, "instances": ["second"] });
     let (code, answer) = post(port, "/v1/place", &named).await;
-    assert_eq!(code, 503, "{answer}");
+    assert!(code == 400 && answer.to_string().contains("1 are too small"), "{answer}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +139,7 @@ async fn unregistering_an_engine_forgets_the_state_of_its_ranks() {
         model: "m".into(),
         instance: "e".into(),
         dp_rank: 3,
-        is_draining: Some(true),
+        blocks_max: Some(1),
         ..ReportMeasurementsRequest::default()
     };
     router.report_measurements(report).await.expect("the report is accepted");
@@ -147,7 +147,7 @@ async fn unregistering_an_engine_forgets_the_state_of_its_ranks() {
         let rank = answer.candidates.iter().find(|candidate| candidate.dp_rank == 3);
         rank.expect("the router answers").excluded.clone()
     };
-    assert_eq!(excluded(&explain(&mut router, 9).await), "it is draining");
+    assert!(excluded(&explain(&mut router, 9).await).ends_with("the worker's memory has 1"));
     let gone = json!({ "modelname": "m", "instance_id": "e" });
     assert_eq!(post(port, "/unregister", &gone).await.0, 200);
     register(port, &engine, "e").await;

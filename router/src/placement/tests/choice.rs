@@ -27,16 +27,15 @@ fn worker() -> impl Strategy<Value = Worker> {
         sequences,
         blocks,
     });
-    let availability = (prop::bool::weighted(0.1), prop::bool::weighted(0.1));
-    (curve(), decode, load, 0..2_000_000_u64, 1_000..60_000_u64, availability).prop_map(
-        |(prefill, decode, load, working_set_tokens, blocks_max, (is_draining, is_offline))| Worker {
+    let is_offline = prop::bool::weighted(0.2);
+    (curve(), decode, load, 0..2_000_000_u64, 1_000..60_000_u64, is_offline).prop_map(
+        |(prefill, decode, load, working_set_tokens, blocks_max, is_offline)| Worker {
             id: WorkerId(0),
             prefill,
             decode,
             load,
             working_set_tokens,
             blocks_max,
-            is_draining,
             is_offline,
         },
     )
@@ -143,8 +142,8 @@ proptest! {
                 prop_assert_eq!(placement.worker, explained.candidates[0].worker);
                 prop_assert_eq!((&placement.terms, &placement.plan), (&first.terms, &first.plan));
             }
-            (Err(PlaceError::AllExcluded { draining, offline, too_large, memory, queue }), Err(_)) => {
-                prop_assert_eq!(draining + offline + too_large + memory + queue, workers.len());
+            (Err(PlaceError::AllExcluded { offline, too_large, memory, queue }), Err(_)) => {
+                prop_assert_eq!(offline + too_large + memory + queue, workers.len());
             }
             other => prop_assert!(false, "{:?}", other),
         }
@@ -175,7 +174,6 @@ fn idle(id: u64) -> Worker {
         load: WorkerLoad::default(),
         working_set_tokens: 0,
         blocks_max: 10_000,
-        is_draining: false,
         is_offline: false,
     }
 }
@@ -274,26 +272,24 @@ fn the_least_loaded_of_equal_workers_is_chosen() {
 
 #[test]
 fn excluded_workers_have_a_reason() {
-    let (mut draining, mut small, mut full, mut offline) = (idle(1), idle(2), idle(3), idle(5));
-    draining.is_draining = true;
+    let (mut small, mut full, mut offline) = (idle(2), idle(3), idle(5));
     offline.is_offline = true;
     small.blocks_max = 100;
     full.load.blocks = 9_900;
     let behind = with_queue(4, Urgency::Urgent, 2_000_000);
-    let workers: Vec<_> = [draining, small, full, behind, offline]
+    let workers: Vec<_> = [offline, small, full, behind]
         .into_iter()
         .map(|worker| (worker, WorkerPrefix::resident(0)))
         .collect();
     let explained = explain(&simple(), &candidates(&workers), &strict());
     let error = explained.placement.unwrap_err();
-    assert_eq!(error, PlaceError::AllExcluded { draining: 1, offline: 1, too_large: 1, memory: 1, queue: 1 });
+    assert_eq!(error, PlaceError::AllExcluded { offline: 1, too_large: 1, memory: 1, queue: 1 });
     assert_eq!(error.kind(), ErrorKind::Retry);
     let reasons: Vec<_> = explained.candidates.into_iter().map(|one| one.outcome.unwrap_err()).collect();
     // 8,000 tokens and 256 expected output tokens are 516 blocks.
-    assert_eq!(reasons[0], ExclusionReason::Draining);
+    assert_eq!(reasons[0], ExclusionReason::Offline);
     assert_eq!(reasons[1], ExclusionReason::TooLarge { blocks: 500, blocks_max: 100 });
     assert_eq!(reasons[2], ExclusionReason::Memory { blocks: 516, blocks_free: 100 });
-    assert_eq!(reasons[4], ExclusionReason::Offline);
     assert!(matches!(reasons[3], ExclusionReason::Queue { queue_s, queue_max_s: 60.0 } if queue_s > 60.0));
 
     let never = place(&simple(), &candidates(&workers[1..2]), &strict()).unwrap_err();
@@ -310,12 +306,12 @@ fn an_expected_output_beyond_the_memory_excludes_no_worker() {
 
 #[test]
 fn the_best_of_full_workers_is_chosen_unless_refused() {
-    let (mut draining, mut full, mut small) = (idle(1), idle(2), idle(3));
-    draining.is_draining = true;
+    let (mut offline, mut full, mut small) = (idle(1), idle(2), idle(3));
+    offline.is_offline = true;
     full.load.blocks = 9_900;
     small.blocks_max = 100;
     let behind = with_queue(4, Urgency::Urgent, 2_000_000);
-    let workers: Vec<_> = [draining, full, small, behind]
+    let workers: Vec<_> = [offline, full, small, behind]
         .into_iter()
         .map(|worker| (worker, WorkerPrefix::resident(0)))
         .collect();
@@ -323,7 +319,7 @@ fn the_best_of_full_workers_is_chosen_unless_refused() {
     let taken = place(&simple(), &candidates(&workers), &lenient).unwrap();
     assert_eq!((taken.worker, taken.is_overloaded), (WorkerId(2), true));
     assert!(place(&simple(), &candidates(&workers), &strict()).is_err());
-    // Draining and too small workers are never chosen.
+    // Offline and too small workers are never chosen.
     assert!(place(&simple(), &candidates(&[workers[0].clone(), workers[2].clone()]), &lenient).is_err());
     // A free worker with a higher cost is chosen only if full ones are excluded.
     let free =

@@ -248,7 +248,6 @@ fn a_placement_is_reserved_as_planned() {
         load: WorkerLoad::default(),
         working_set_tokens: 0,
         blocks_max: 10_000,
-        is_draining: false,
         is_offline: false,
     };
     let request = PlacementRequest::new(Prompt::new(1_000, 16, 1 << 20).unwrap());

@@ -384,7 +384,6 @@ fn parse_report(request: &ReportMeasurementsRequest, node: Option<NodeId>) -> Re
         load: request.load.as_ref().map(reported_load),
         blocks_max: request.blocks_max,
         block_bytes: request.block_bytes,
-        is_draining: request.is_draining,
     })
 }
 

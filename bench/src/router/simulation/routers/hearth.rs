@@ -103,7 +103,7 @@ impl RequestRouter for HearthRouter {
         let placed = self
             .fleet
             .place(&request, &candidates, now_ms)
-            .expect("placement also works when all workers are full, and no worker is draining or too small");
+            .expect("placement also works when all workers are full, and no worker is too small");
         if placed.placement.is_overloaded {
             self.crowded_requests += 1;
         }
