@@ -74,7 +74,7 @@ pub use nodes::{NODE_HEALTH_TARGET, is_own_address};
 pub use routing::{RouteError, Routing};
 pub use rpc::{
     Admin, CallError, ClaimGrant, ClaimResult, ClaimStatus, Claims, EngineRegistry, NodeRemoval, PinGrant,
-    PrefillDecision, WatchResult,
+    PrefillDecision, SaltSecret, WatchResult, combine_salts,
 };
 pub use store_breaker::StoreBreaker;
 pub use trace::{current_trace, new_trace, with_trace};

@@ -158,8 +158,8 @@ zone:
   image: quay.io/curl/curl:8.11.1
 
 tls:
-  # - certManager: cert-manager issues and renews the secrets hearth-node, hearth-operator, hearth-reader and
-  #   hearth-engine-NAMESPACE. Renewals need no restart.
+  # - certManager: cert-manager issues and renews the secrets hearth-node, hearth-operator, hearth-router, hearth-reader
+  #   and hearth-engine-NAMESPACE. Renewals need no restart.
   # - secrets: you create them, each with ca.crt, tls.crt and tls.key (docs/operations/security.md).
   # - none: every pod that reaches a node can read and write every block.
   # To change from or to none, delete all pods after the upgrade: nodes with and without TLS do not work together.

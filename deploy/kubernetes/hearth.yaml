@@ -612,6 +612,25 @@ spec:
 ---
 # Source: hearth/templates/certificates.yaml
 apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: hearth-router
+  namespace: "hearth"
+  labels:
+    app.kubernetes.io/name: hearth
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  secretName: hearth-router
+  commonName: hearth-router
+  uris: ["hearth://router"]
+  usages: [digital signature, client auth]
+  duration: 2160h
+  privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
+  issuerRef: {"kind":"Issuer","name":"hearth"}
+---
+# Source: hearth/templates/certificates.yaml
+apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: hearth-self-signed

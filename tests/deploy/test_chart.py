@@ -237,7 +237,7 @@ def test_gateway_settings_name_the_mounted_secrets() -> None:
     pod, settings = gateway_template(manifests)["spec"], gateway_settings(manifests)
     secrets = {volume["name"]: volume.get("secret", {}).get("secretName") for volume in pod["volumes"]}
     mounted = {mount["mountPath"]: secrets[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
-    assert mounted[settings["tls_dir"]] == "hearth-reader"
+    assert mounted[settings["tls_dir"]] == "hearth-router"
     assert mounted[settings["listen_tls_dir"]] == "public"
     assert mounted[settings["api_keys"].removesuffix("/keys")] == "clients"
     assert mounted[settings["metrics_keys"].removesuffix("/key")] == "prometheus"

@@ -87,8 +87,10 @@ async fn fields_are_passed_on_translated_or_refused() {
 #[tokio::test]
 async fn completions_and_embeddings_have_the_salt_and_the_priority_of_the_gateway() {
     let keys = tempfile::tempdir().expect("a temporary folder");
-    let settings =
-        format!("[tenants.a]\npriority_max = 2\nkeys = {:?}", Fixture::write_keys(keys.path(), "a", "key"));
+    let settings = format!(
+        "[tenants.a]\npriority_max = 2\ncache_salt = 'salt'\nkeys = {:?}",
+        Fixture::write_keys(keys.path(), "a", "key")
+    );
     let fixture = Fixture::start_with(1, &settings, yes).await;
     for (path, answer) in [("/v1/completions", "/choices/0/text"), ("/v1/embeddings", "/data/0/embedding")] {
         let body = request(path, "Well?", json!({ "priority": 9, "dimensions": 8 }));
@@ -103,7 +105,7 @@ async fn completions_and_embeddings_have_the_salt_and_the_priority_of_the_gatewa
         let sent = fixture.last().body;
         assert_eq!(
             [&sent["cache_salt"], &sent["priority"], &sent["dimensions"]],
-            [&json!("a"), &json!(-2), &json!(8)]
+            [&json!("salt"), &json!(-2), &json!(8)]
         );
     }
 }

@@ -131,10 +131,10 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn with_tls_an_engine_announces_itself_and_the_gateway_needs_only_a_reader() {
+async fn with_tls_an_engine_announces_itself_and_the_gateway_needs_only_the_role_router() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let authority = CertificateAuthority::new().expect("keys");
-    let [of_node, of_engine, reader] = ["hearth://node", "hearth://namespace/default", "hearth://reader"]
+    let [of_node, of_engine, of_router] = ["hearth://node", "hearth://namespace/default", "hearth://router"]
         .map(|uri| authority.issue_role("hearth", uri).expect("a certificate is issued"));
     let options = NodeOptions::minimal(&["--tls-dir", of_node.path().to_str().expect("a valid path")]);
     let node = NodeProcess::start(folder.path().join("node"), None, options).expect("the node starts");
@@ -162,7 +162,7 @@ async fn with_tls_an_engine_announces_itself_and_the_gateway_needs_only_a_reader
             "--addr",
             &node.control_address(),
         ])
-        .env("HEARTH_TLS_DIR", reader.path())
+        .env("HEARTH_TLS_DIR", of_router.path())
         .kill_on_drop(true)
         .spawn()
         .expect("the program starts");
@@ -192,16 +192,67 @@ async fn with_tls_an_engine_announces_itself_and_the_gateway_needs_only_a_reader
     engine_client.engines().report(impostor, None).await.expect("the report is valid");
     let tokens = engine.compute(&"A prompt after the report. ".repeat(9), false);
     let chain = Chain { model: MODEL.into(), token_ids: tokens, ..Chain::default() };
-    let reader = connect(reader.path()).await;
+    let router = connect(of_router.path()).await;
     until(async || {
         let request = PlacePromptRequest { chain: Some(chain.clone()), dry_run: true, ..Default::default() };
-        let placed = reader.routing().place(request, None).await.expect("the engine is available");
+        let placed = router.routing().place(request, None).await.expect("the engine is available");
         assert!(placed.instance == name && !placed.is_overloaded, "{placed:?}");
         placed.plan.expect("a plan").resident_blocks > 0
     })
     .await;
     let hint = HintPromptRequest { chain: Some(chain), demote_from: Some(0), ..Default::default() };
-    reader.routing().hint(hint, None).await.expect("a reader may pass hints on");
+    router.routing().hint(hint, None).await.expect("a router may pass hints on");
+}
+
+#[tokio::test]
+async fn gateways_of_a_cluster_share_default_salts_that_a_reader_cannot_learn() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let authority = CertificateAuthority::new().expect("keys");
+    let [of_node, of_router, of_reader] = ["hearth://node", "hearth://router", "hearth://reader"]
+        .map(|uri| authority.issue_role("hearth", uri).expect("a certificate is issued"));
+    let options = NodeOptions::minimal(&["--tls-dir", of_node.path().to_str().expect("a valid path")]);
+    let node = NodeProcess::start(folder.path().join("node"), None, options).expect("the node starts");
+    until(async || node.read_log().contains("hearthd is serving")).await;
+
+    let (engine, engine_port) = ScriptedEngine::start(folder.path(), 0, |_: &str| Ok("Yes.".into())).await;
+    let [keys, settings] = ["keys", "gateway.toml"].map(|name| folder.path().join(name));
+    std::fs::write(&keys, "key").expect("the folder is writable");
+    std::fs::write(&settings, format!("[tenants.research]\nkeys = {keys:?}"))
+        .expect("the folder is writable");
+    // Starts a gateway, and returns the salt that the engine receives once the gateway has logged `event`.
+    let salt_of_gateway = async |certificates: &Path, event: &str| {
+        let address = format!("127.0.0.1:{}", free_port());
+        let log = folder.path().join("gateway.log");
+        let _gateway = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
+            .args(["--engine", &format!("one=http://127.0.0.1:{engine_port}"), "--listen", &address])
+            .args(["--addr", &node.control_address(), "--config"])
+            .arg(&settings)
+            .env("HEARTH_TLS_DIR", certificates)
+            .stderr(File::create(&log).expect("a new file"))
+            .kill_on_drop(true)
+            .spawn()
+            .expect("the program starts");
+        until(async || std::fs::read_to_string(&log).expect("the log exists").contains(event)).await;
+        until(async || {
+            let response = reqwest::get(format!("http://{address}/ready")).await;
+            response.is_ok_and(|response| response.status().is_success())
+        })
+        .await;
+        let body = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }] });
+        let request = reqwest::Client::new().post(format!("http://{address}/v1/chat/completions"));
+        let response = request.bearer_auth("key").json(&body).send().await.expect("a response");
+        assert_eq!(response.status(), 200);
+        let sent = engine.requests().pop().expect("the engine has received the request");
+        sent.body["cache_salt"].as_str().expect("a salt").to_owned()
+    };
+
+    let shared = salt_of_gateway(of_router.path(), "now derive from the cluster's secret").await;
+    assert_eq!(salt_of_gateway(of_router.path(), "now derive from the cluster's secret").await, shared);
+    assert!(!shared.contains("research"), "{shared}");
+
+    let random = salt_of_gateway(of_reader.path(), "the default salts of tenants are random").await;
+    assert_ne!(random, shared);
+    assert_ne!(salt_of_gateway(of_reader.path(), "the default salts of tenants are random").await, random);
 }
 
 #[tokio::test]

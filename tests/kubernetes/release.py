@@ -120,7 +120,8 @@ class Release:
         """Creates the secrets for TLS with the commands of the guide."""
         environment = os.environ | {"PATH": f"{os.environ['BINARIES']}:{os.environ['PATH']}"}
         run("sh", "-ec", example("security.md", "hearth certs init"), cwd=self.folder, env=environment)
-        for secret, role in {"node": "node", "operator": "operator", "reader": "reader", "engine-default": "engine"}.items():
+        folders = {role: role for role in ("node", "operator", "router", "reader")} | {"engine-default": "engine"}
+        for secret, role in folders.items():
             self.kubectl("create", "secret", "generic", f"hearth-{secret}", f"--from-file={self.folder / role}")
 
     def kubectl(self, *arguments: str, **options: object) -> str:

@@ -19,6 +19,8 @@ REPLICAS = 2
 HITS_PER_STEP = 5
 """Rounds without a miss that each client must complete after each stop and each start of a node."""
 REPLICATED_HASHES = [key.hex() for key in load.REPLICATED_KEYS]
+UNKNOWN_MODEL = "no-such-model"
+"""Only the router names it in its error, so such an error shows that a call was allowed."""
 
 
 class LoadClient:
@@ -214,6 +216,15 @@ def check_release_is_refused(cluster: Cluster, next_release: Build) -> None:
         newcomer.kill()
 
 
+def look_up_prompt(cluster: Cluster, release: Build, role: str) -> str:
+    """Returns the error of a lookup with a certificate of this role."""
+    authority = cluster.folder / "certificates"
+    if not (authority / role).exists():
+        release.cli("certs", "issue", f"--authority={authority}", role, authority / role)
+    caller = release.with_certificate(authority / role)
+    return caller.run_cli(cluster.nodes[0].addr_flag, "lookup", f"--model={UNKNOWN_MODEL}", "--tokens=1,2,3").stderr
+
+
 def test_the_previous_release_is_upgraded_while_its_clients_use_it(previous_release: Build, release: Build, tmp_path: Path):
     with running_cluster(previous_release, tmp_path, has_tls=True) as cluster:
         first = cluster.nodes[0]
@@ -226,7 +237,12 @@ def test_the_previous_release_is_upgraded_while_its_clients_use_it(previous_rele
                 cluster.restart_node(node, build)
             assert cluster.metadata(first) == metadata
 
+        # Gateways keep their old role until the finalization. The operator's lookup waits for the election of a router.
+        until(lambda: UNKNOWN_MODEL in look_up_prompt(cluster, release, "operator"), TIMEOUT_SECONDS)
+        assert UNKNOWN_MODEL in look_up_prompt(cluster, release, "reader")
+        assert UNKNOWN_MODEL in look_up_prompt(cluster, release, "router")
         cluster.operator.cli(first.addr_flag, "upgrade", "finalize")
+        assert "use one with the role router" in look_up_prompt(cluster, release, "reader")
         for node in cluster.nodes:
             assert cluster.metadata(node) == metadata
         cluster.finish_clients()

@@ -10,6 +10,7 @@ pub const TENANT_URI_PREFIX: &str = "hearth://namespace/";
 
 const NODE_URI: &str = "hearth://node";
 const OPERATOR_URI: &str = "hearth://operator";
+const ROUTER_URI: &str = "hearth://router";
 const READER_URI: &str = "hearth://reader";
 /// Prefix of all URIs that Hearth interprets.
 const URI_SCHEME: &str = "hearth:";
@@ -21,8 +22,11 @@ pub enum CertificateRole {
     Node,
     /// A person or program that operates the cluster (`hearth://operator`).
     Operator,
-    /// A gateway, a request router or a dashboard (`hearth://reader`). It reads the status, places and reports requests,
-    /// and passes on their hints. It has no access to blocks.
+    /// A gateway or a request router (`hearth://router`). It reads the status, looks up, places and reports requests, and
+    /// passes on their hints. It has no access to blocks.
+    Router,
+    /// Prometheus or a viewer of the console (`hearth://reader`). It reads the status, and can neither steer requests nor
+    /// test whether a prompt is cached.
     Reader,
     /// An engine that can access only the blocks of the namespace with this name (`hearth://namespace/NAME`).
     Tenant(String),
@@ -36,14 +40,14 @@ pub enum RoleError {
     InvalidCertificate(String),
     /// The certificate has no URI.
     #[error(
-        "the certificate has no URI with a role: issue one with {NODE_URI}, {OPERATOR_URI}, {READER_URI} or \
-         {TENANT_URI_PREFIX}NAME"
+        "the certificate has no URI with a role: issue one with {NODE_URI}, {OPERATOR_URI}, {ROUTER_URI}, \
+         {READER_URI} or {TENANT_URI_PREFIX}NAME"
     )]
     MissingUri,
     /// The certificate has URIs, but none that names a role.
     #[error(
-        "the certificate has the URI {0:?}, which is no role: issue one with {NODE_URI}, {OPERATOR_URI}, {READER_URI} or \
-         {TENANT_URI_PREFIX}NAME"
+        "the certificate has the URI {0:?}, which is no role: issue one with {NODE_URI}, {OPERATOR_URI}, {ROUTER_URI}, \
+         {READER_URI} or {TENANT_URI_PREFIX}NAME"
     )]
     UnknownUri(String),
     /// The certificate names several roles.
@@ -76,6 +80,7 @@ impl CertificateRole {
         match uri {
             NODE_URI => Ok(Self::Node),
             OPERATOR_URI => Ok(Self::Operator),
+            ROUTER_URI => Ok(Self::Router),
             READER_URI => Ok(Self::Reader),
             _ => match uri.strip_prefix(TENANT_URI_PREFIX) {
                 Some(name) if !name.is_empty() => Ok(Self::Tenant(name.to_owned())),
@@ -98,6 +103,7 @@ impl CertificateRole {
         match self {
             Self::Node => "node",
             Self::Operator => "operator",
+            Self::Router => "router",
             Self::Reader => "reader",
             Self::Tenant(_) => "namespace",
         }
@@ -153,6 +159,7 @@ mod tests {
         for (uri, expected) in [
             ("hearth://node", CertificateRole::Node),
             ("hearth://operator", CertificateRole::Operator),
+            ("hearth://router", CertificateRole::Router),
             ("hearth://reader", CertificateRole::Reader),
             ("hearth://namespace/Team_a.eu-", CertificateRole::Tenant("Team_a.eu-".to_owned())),
         ] {

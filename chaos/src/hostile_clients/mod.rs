@@ -159,7 +159,7 @@ async fn measure_attack(
     let probe = target.probe.clone();
     let idle_bytes = resident_bytes(process_id)?;
 
-    let attacker = Attacker::new(target.reader.clone());
+    let attacker = Attacker::new(target.attacker_tls.clone());
     let address = attacked_address(target, attack);
     let runtime = AttackerRuntime::start()?;
     runtime.spawn(Arc::clone(&attacker).run(address, attack.connections, attack.script));
@@ -192,7 +192,7 @@ async fn measure_attack(
 fn attacked_address(target: &Target, attack: &Attack) -> ListenerAddress {
     match target.address {
         ListenerAddress::Tcp(port, _) if attack.tls == TlsUse::Certified => {
-            ListenerAddress::Tcp(port, target.reader.clone())
+            ListenerAddress::Tcp(port, target.attacker_tls.clone())
         }
         ListenerAddress::Tcp(port, _) => ListenerAddress::Tcp(port, None),
         ListenerAddress::Anonymous(..) | ListenerAddress::Unix(_) => target.address.clone(),

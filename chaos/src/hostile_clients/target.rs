@@ -232,7 +232,7 @@ pub(super) struct Target {
     /// The address of the port, with the certificate of an operator.
     pub(super) address: ListenerAddress,
     /// The certificate of an attacker.
-    pub(super) reader: Option<Tls>,
+    pub(super) attacker_tls: Option<Tls>,
     pub(super) process_id: u32,
     pub(super) probe: ReadinessProbe,
     /// `None` for a gateway.
@@ -262,7 +262,7 @@ impl Target {
         Ok(Self {
             kind,
             address: address.clone(),
-            reader: None,
+            attacker_tls: None,
             process_id: gateway.process.id().context("the process has ended")?,
             probe: ReadinessProbe { address, path: "/ready" },
             client: None,
@@ -283,7 +283,7 @@ impl Target {
         Ok(Self {
             kind,
             address: node.address(kind.port, config.tls.clone()),
-            reader: node.certificate("reader")?,
+            attacker_tls: node.certificate("router")?,
             process_id: node.process.process_id().context("the process has ended")?,
             probe: ReadinessProbe { address: ListenerAddress::Tcp(node.probe_port, None), path: "/readyz" },
             client: Some(Client::new(config)?),

@@ -42,7 +42,7 @@ pub(crate) enum CertsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct CertificateArgs {
-    /// What the owner may do: node, operator, reader, or namespace/NAME for engines.
+    /// What the owner may do: node, operator, router for gateways, reader for dashboards, or namespace/NAME for engines.
     #[arg(value_parser = parse_role)]
     pub(crate) role: CertificateRole,
     /// Folder of the certificate. Default: the name of the role or of the namespace.
@@ -75,7 +75,8 @@ fn parse_role(text: &str) -> Result<CertificateRole, String> {
     match text {
         "node" => Ok(CertificateRole::Node),
         "operator" => Ok(CertificateRole::Operator),
+        "router" => Ok(CertificateRole::Router),
         "reader" => Ok(CertificateRole::Reader),
-        _ => Err("a role is node, operator, reader or namespace/NAME; without tenants, engines have namespace/default".into()),
+        _ => Err("a role is node, operator, router, reader or namespace/NAME; without tenants, engines have namespace/default".into()),
     }
 }

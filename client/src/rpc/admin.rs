@@ -10,7 +10,7 @@ use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::v1::retention_client::RetentionClient;
 use hearth_proto::{NodeId, v1};
 
-use super::{CallError, ClusterCaller, Discovery, RetryPolicy};
+use super::{CallError, ClusterCaller, Discovery, RetryPolicy, SaltSecret};
 use crate::config::ClientConfig;
 use crate::error::{DiscoveryError, StatusError};
 use crate::health::FailureCause;
@@ -236,6 +236,17 @@ impl Admin {
     pub async fn directory(&self) -> Result<v1::ReadDirectoryResponse, CallError> {
         let call = async |channel, request| OperateClient::new(channel).read_directory(request).await;
         self.cluster.call_any(v1::ReadDirectoryRequest {}, None, RetryPolicy::FewNodes, call).await
+    }
+
+    /// Returns the secret that the cluster's gateways share.
+    ///
+    /// # Errors
+    /// [`CallError`]; a refusal names the missing role, or the upgrade that is not finalized.
+    pub async fn salt_secret(&self) -> Result<SaltSecret, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).read_salt_secret(request).await;
+        let request = v1::ReadSaltSecretRequest {};
+        let response = self.cluster.call_any(request, None, RetryPolicy::FewNodes, call).await?;
+        Ok(SaltSecret::new(&response.secret))
     }
 
     /// Allows the nodes to write commands up to `version` to the Raft logs, which completes an upgrade. Zero stands for

@@ -10,6 +10,7 @@ mod discovery;
 mod engines;
 mod peer_caller;
 mod pins;
+mod salts;
 mod seed_comparison;
 mod wrong_port;
 
@@ -34,6 +35,7 @@ pub use engines::EngineRegistry;
 pub(crate) use peer_caller::PeerCaller;
 pub use pins::PinGrant;
 pub(crate) use pins::Pins;
+pub use salts::{SaltSecret, combine_salts};
 pub(crate) use wrong_port::detect_block_ports;
 
 /// Maximum number of attempts for one client call, including the first.

@@ -4,6 +4,7 @@
 
 mod bootstrap;
 mod format;
+mod gateways;
 mod group_status;
 mod handover;
 mod member;

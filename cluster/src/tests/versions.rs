@@ -136,6 +136,32 @@ fn a_new_cluster_starts_at_the_version_of_its_founders() {
 }
 
 #[test]
+fn the_salt_secret_needs_version_2_and_is_the_same_on_all_nodes() {
+    let secret_of =
+        |member: &Member| member.block_on(async |cluster| cluster.salt_secret(Instant::now() + LIMIT).await);
+    let mut members = start_cluster(old_build());
+    for member in &mut members {
+        upgrade(member);
+    }
+    assert!(members[0].cluster().admits_first_release());
+    assert_refused(secret_of(&members[0]), "run `hearth upgrade finalize`");
+
+    finalize(&members[0], 2).unwrap();
+    assert!(!members[0].cluster().admits_first_release());
+    let secret = secret_of(&members[0]).unwrap();
+
+    // A proposal of a node that has not applied the first secret yet changes nothing.
+    let late = Body::CreateSaltSecret(v1::CreateSaltSecret { secret: vec![7; 16].into() });
+    let deadline = Instant::now() + LIMIT;
+    assert!(
+        !members[1].block_on(async |cluster| cluster.0.node.proposer.operate(late, deadline).await).unwrap()
+    );
+    for member in &members {
+        assert_eq!(secret_of(member).unwrap(), secret);
+    }
+}
+
+#[test]
 fn a_leader_refuses_commands_of_unknown_versions() {
     let members = start_cluster(steady());
     let leader = leader_of(&members, GroupId::CONTROL);

@@ -27,7 +27,7 @@ metadata:
 spec:
   ca: {secretName: hearth-authority}
 {{- end }}
-{{- $roles := dict "node" "node" "operator" "operator" "reader" "reader" }}
+{{- $roles := dict "node" "node" "operator" "operator" "router" "router" "reader" "reader" }}
 {{- range .Values.tls.engineNamespaces }}
   {{- $_ := set $roles (print "engine-" .) (print "namespace/" .) }}
 {{- end }}

@@ -5,7 +5,7 @@
 {{- /* Each secret is mounted at /etc/hearth/VOLUME. Its setting names that folder, or a file in it. */}}
 {{- $secrets := dict }}
 {{- range list
-  (dict "volume" "tls" "setting" "tls_dir" "secret" (and $hasTls "hearth-reader"))
+  (dict "volume" "tls" "setting" "tls_dir" "secret" (and $hasTls "hearth-router"))
   (dict "volume" "listen-tls" "setting" "listen_tls_dir" "secret" $gateway.tlsSecret)
   (dict "volume" "api-keys" "setting" "api_keys" "secret" $gateway.apiKeysSecret "file" "/keys")
   (dict "volume" "metrics-key" "setting" "metrics_keys" "secret" $gateway.metricsKeySecret "file" "/key")

@@ -4,6 +4,7 @@ mod capacity;
 mod discovery;
 mod model_files;
 mod served_model;
+mod shared_secret;
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
@@ -30,6 +31,7 @@ use discovery::Resolver;
 use model_files::ModelFiles;
 pub use served_model::ServedModel;
 use served_model::{DepartedEngine, EngineServing};
+pub use shared_secret::SharedSecret;
 
 /// Interval between two health checks of an engine, two resolutions of host names, and two reads of the nodes' capacity. A
 /// health check also reports the engine to the router.
@@ -75,6 +77,8 @@ pub struct FleetSettings {
 pub struct Fleet {
     /// The capacity of Hearth's nodes.
     pub capacity: StoreCapacity,
+    /// The secret of the tenants' default salts.
+    pub salt_secret: SharedSecret,
     hearth: Option<Client>,
     /// Replaces the default time for which a request waits for the router.
     router_timeout: Option<Duration>,
@@ -134,6 +138,7 @@ impl Fleet {
     pub fn new(hearth: Option<Client>, router_timeout: Option<Duration>) -> Self {
         Self {
             capacity: StoreCapacity::default(),
+            salt_secret: SharedSecret::random(),
             hearth,
             router_timeout,
             models: RwLock::default(),
@@ -194,6 +199,11 @@ impl Fleet {
     /// The list of engines is updated when the settings change, and at regular intervals, because host names may resolve
     /// to other addresses. The task of a removed engine ends after the engine's last request.
     pub async fn follow(self: Arc<Self>, mut settings: watch::Receiver<Arc<FleetSettings>>) {
+        // The secret is read before any model can be used, so that the first requests find the blocks of other gateways.
+        if let Some(hearth) = &self.hearth {
+            self.salt_secret.refresh(hearth).await;
+        }
+
         let mut resolver = Resolver::default();
         let mut followed: HashMap<NamedEngine, EngineHandle> = HashMap::new();
         // Dropping the set ends the checks.
@@ -253,13 +263,14 @@ impl Fleet {
         }
     }
 
-    /// Refreshes the capacity of Hearth's nodes regularly, until the future is dropped. Returns at once if the gateway
-    /// has no nodes.
-    pub async fn follow_capacity(self: Arc<Self>) {
+    /// Reads the capacity of the nodes and the secret of the salts at regular intervals. Returns only if the gateway has no
+    /// cluster.
+    pub async fn follow_cluster(self: Arc<Self>) {
         let Some(hearth) = &self.hearth else { return };
         loop {
             self.capacity.refresh(hearth).await;
             tokio::time::sleep(INTERVAL).await;
+            self.salt_secret.refresh(hearth).await;
         }
     }
 

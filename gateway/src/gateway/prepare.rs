@@ -195,7 +195,8 @@ impl Gateway {
             remove_attribution(request);
         }
 
-        request.hints.cache_salt = tenant.cache_salt(request.hints.cache_salt.as_deref());
+        let secret = self.fleet.salt_secret.current();
+        request.hints.cache_salt = tenant.cache_salt(&secret, request.hints.cache_salt.as_deref());
         if let Some(priority_max) = tenant.settings.priority_max {
             let tier_max = u32::try_from(priority_max.max(0)).unwrap_or(u32::MAX);
             let precedence = &mut request.hints.precedence;

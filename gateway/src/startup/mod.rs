@@ -180,7 +180,7 @@ async fn drain(
     end_requests.cancel();
 }
 
-/// Creates a gateway, and starts the background tasks that check its engines, read the capacity of the nodes, and reload
+/// Creates a gateway, and starts the background tasks that check its engines, read the state of the cluster, and reload
 /// the settings. The tasks run until the returned [`Tasks`] are dropped. The call does not wait for any engine, so the
 /// gateway has no models at first.
 ///
@@ -202,7 +202,7 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
 
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
     let tasks = [
-        tokio::spawn(Arc::clone(&fleet).follow_capacity()).abort_handle(),
+        tokio::spawn(Arc::clone(&fleet).follow_cluster()).abort_handle(),
         tokio::spawn(fleet.follow(receiver)).abort_handle(),
         tokio::spawn(reload::follow_files(settings, Arc::clone(&gateway), sender)).abort_handle(),
     ];

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use hearth_client::{SaltSecret, combine_salts};
 use serde::Deserialize;
 
 use crate::protocols::{ApiError, ErrorKind};
@@ -24,8 +25,6 @@ pub use unfinished_usage::UnfinishedUsage;
 const DEFAULT: &str = "default";
 /// Weight of a tenant whose settings have none.
 const DEFAULT_WEIGHT: f64 = 1.0;
-/// Length of the longest cache salt that vLLM accepts.
-const SALT_BYTES_MAX: usize = 128;
 
 /// The settings of a tenant, in a table `[tenants.NAME]`.
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
@@ -33,8 +32,8 @@ const SALT_BYTES_MAX: usize = 128;
 pub struct TenantSettings {
     /// File with the API keys of the tenant's clients, one per line.
     pub keys: PathBuf,
-    /// Separates the tenant's blocks from those of other tenants. The default is its name; tenants with an empty salt
-    /// share blocks.
+    /// Separates the tenant's blocks from those of other tenants. The default is derived from a secret. Tenants with
+    /// an empty salt share blocks.
     pub cache_salt: Option<String>,
     /// Names of the engines that serve it, such as those with a namespace of their own in the store. The default is all.
     #[serde(default)]
@@ -256,20 +255,10 @@ pub struct TenantShare {
 impl Tenant {
     /// Returns the salt for the blocks of a request, which combines the tenant's salt with the `requested` one of the
     /// client. Returns `None` if both are empty.
-    pub fn cache_salt(&self, requested: Option<&str>) -> Option<String> {
-        let tenant_salt = self.settings.cache_salt.as_deref().unwrap_or(&self.name);
-        let salt = match requested.unwrap_or_default() {
-            "" if tenant_salt.is_empty() => return None,
-            "" => tenant_salt.to_owned(),
-            // No tenant's salt contains a slash, so a client cannot produce the salt of another tenant.
-            requested => format!("{tenant_salt}/{requested}"),
-        };
-        // vLLM refuses salts that are longer or contain one of these characters, so they are replaced by their hash.
-        // Because of its slash, that includes every salt with a client's part.
-        if salt.len() > SALT_BYTES_MAX || salt.contains(['@', '/', '\\', '\0']) {
-            return Some(blake3::hash(salt.as_bytes()).to_string());
-        }
-        Some(salt)
+    pub fn cache_salt(&self, secret: &SaltSecret, requested: Option<&str>) -> Option<String> {
+        let tenant_salt = self.settings.cache_salt.clone().unwrap_or_else(|| secret.tenant_salt(&self.name));
+        let salt = combine_salts(&tenant_salt, requested.unwrap_or_default());
+        (!salt.is_empty()).then_some(salt)
     }
 
     /// Returns the tenant's sessions and its memory for requests.
@@ -349,8 +338,6 @@ mod tests {
             |limit| format!("[one]\nkeys = {one:?}\nrequests_per_minute = {limit}\n[two]\nkeys = {two:?}");
         let tenants = read(&settings(1), &Tenants::default()).expect("valid settings");
         assert_eq!(tenants.find("b").expect("a key").name, "one");
-        let salt = tenants.find("c").expect("a key").cache_salt(Some("x"));
-        assert_eq!(salt, Some(blake3::hash(b"two/x").to_string()));
         assert_eq!(tenants.find("").err().expect("no key").kind, ErrorKind::Unauthorized);
         tenants.find("a").and_then(|tenant| tenant.admit()).expect("the first request");
         let tenants = read(&settings(1), &tenants).expect("valid settings");
@@ -359,13 +346,29 @@ mod tests {
         file("two", "b");
         assert!(read(&settings(1), &tenants).is_err(), "both have the same key");
         assert!(Tenants::default().find("").is_err());
-        let shared = Tenant {
-            settings: TenantSettings { cache_salt: Some(String::new()), ..Default::default() },
+        assert!(read("", &tenants).expect("no tenants").find("").is_ok());
+    }
+
+    #[test]
+    fn a_default_salt_depends_on_the_secret_and_an_explicit_one_does_not() {
+        let tenant = |name: &str, salt: Option<&str>| Tenant {
+            name: name.to_owned(),
+            settings: TenantSettings { cache_salt: salt.map(str::to_owned), ..Default::default() },
             ..Default::default()
         };
-        assert_eq!(shared.cache_salt(None), None);
-        assert_eq!(shared.cache_salt(Some("one")), Some(blake3::hash(b"/one").to_string()));
-        assert!(read("", &tenants).expect("no tenants").find("").is_ok());
+        let [secret, other_secret] = [SaltSecret::random(), SaltSecret::random()];
+        for requested in [None, Some("x")] {
+            let salt = tenant("one", None).cache_salt(&secret, requested);
+            assert_eq!(salt, tenant("one", None).cache_salt(&secret, requested));
+            assert_ne!(salt, tenant("two", None).cache_salt(&secret, requested));
+            assert_ne!(salt, tenant("one", None).cache_salt(&other_secret, requested));
+        }
+
+        let hash_of = |text: &str| Some(blake3::hash(text.as_bytes()).to_string());
+        assert_eq!(tenant("one", Some("s")).cache_salt(&secret, None), Some("s".to_owned()));
+        assert_eq!(tenant("one", Some("s")).cache_salt(&secret, Some("x")), hash_of("s/x"));
+        assert_eq!(tenant("one", Some("")).cache_salt(&secret, None), None);
+        assert_eq!(tenant("one", Some("")).cache_salt(&secret, Some("s")), hash_of("/s"));
     }
 
     #[test]

@@ -19,8 +19,12 @@ pub(crate) enum CallGroup {
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
-    /// Placement of requests, hints for their prompts, and the router's view of the engines.
+    /// The list of the router's workers, which reveals no prompt.
+    Workers,
+    /// Calls that steer requests, or reveal whether a prompt is cached: lookups, placements, hints, reports and dumps.
     Routing,
+    /// The secret from which gateways derive the cache salts of their tenants.
+    Salts,
     /// Status and settings of the cluster.
     Status,
     /// Changes of the cluster. Each of these calls is logged with its caller.
@@ -29,10 +33,10 @@ pub(crate) enum CallGroup {
     Membership,
 }
 
-use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
+use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Salts, Status, Workers};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 93] = [
+pub(crate) const CALLS: [(&str, CallGroup); 94] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -61,6 +65,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 93] = [
     ("/hearth.v1.Operate/ReadDirectory", Status),
     ("/hearth.v1.Operate/ReadPolicy", Status),
     ("/hearth.v1.Operate/ReadProgress", Status),
+    ("/hearth.v1.Operate/ReadSaltSecret", Salts),
     ("/hearth.v1.Operate/RemoveNode", Operation),
     ("/hearth.v1.Operate/ResizeDirectory", Operation),
     ("/hearth.v1.Operate/StartPurge", Operation),
@@ -125,7 +130,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 93] = [
     ("/v1/lookup", Router),
     ("/v1/place", Router),
     ("/v1/report", Router),
-    ("/workers", Router),
+    ("/workers", Workers),
 ];
 
 /// Returns the entry of [`CALLS`] that equals `path`, if it is a client's call about blocks or placements. Only these
@@ -158,10 +163,11 @@ pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bo
         None => group == Public,
         Some(CertificateRole::Node) => true,
         Some(CertificateRole::Operator) => group != Membership,
-        Some(CertificateRole::Reader) => matches!(group, Public | Nodes | Router | Status),
+        Some(CertificateRole::Router) => matches!(group, Public | Nodes | Workers | Router | Salts | Status),
+        Some(CertificateRole::Reader) => matches!(group, Public | Nodes | Workers | Status),
         // The router knows only the engines of the default namespace, so only their certificates may call it.
         Some(role @ CertificateRole::Tenant(_)) => match role.tenant() {
-            None => matches!(group, Public | Nodes | Blocks | Router),
+            None => matches!(group, Public | Nodes | Blocks | Workers | Router),
             Some(_) => matches!(group, Public | Nodes | Blocks),
         },
     }
@@ -228,13 +234,23 @@ impl AccessControl {
         let Some(group) = group else {
             return Err(AccessError::not_allowed(format!("there is no call {path:?}")));
         };
-        if !has_access(Some(&role), group) {
+        if !has_access(Some(&role), group) && !self.has_access_until_finalized(&role, group) {
             let name = role.name();
+            let needed_role =
+                if matches!(group, Router | Salts) { "the role router" } else { "another role" };
             return Err(AccessError::not_allowed(format!(
-                "a certificate with the role {name} has no access to {path}; use one with another role"
+                "a certificate with the role {name} has no access to {path}; use one with {needed_role}"
             )));
         }
         self.namespace(&role)
+    }
+
+    /// Whether a role keeps its access of 0.1.0. Nodes of that release refuse the role `router`, so gateways need their
+    /// `reader` certificates until all nodes are upgraded (INV-WIRE).
+    fn has_access_until_finalized(&self, role: &CertificateRole, group: CallGroup) -> bool {
+        *role == CertificateRole::Reader
+            && group == Router
+            && self.cluster.get().is_some_and(Cluster::admits_first_release)
     }
 
     /// Returns the namespace whose blocks the owner of a certificate can access.
@@ -292,14 +308,15 @@ mod tests {
 
     #[test]
     fn roles_have_no_more_access_than_they_need() {
-        let groups = [Public, Nodes, Blocks, Router, Status, Operation, Membership];
+        let groups = [Public, Nodes, Blocks, Workers, Router, Salts, Status, Operation, Membership];
         let tenant = |name: &str| CertificateRole::Tenant(name.into());
         for (role, expected) in [
             (None, &groups[..1]),
             (Some(CertificateRole::Node), &groups[..]),
-            (Some(CertificateRole::Operator), &groups[..6]),
-            (Some(CertificateRole::Reader), &[Public, Nodes, Router, Status]),
-            (Some(tenant("default")), &[Public, Nodes, Blocks, Router]),
+            (Some(CertificateRole::Operator), &groups[..8]),
+            (Some(CertificateRole::Router), &[Public, Nodes, Workers, Router, Salts, Status]),
+            (Some(CertificateRole::Reader), &[Public, Nodes, Workers, Status]),
+            (Some(tenant("default")), &[Public, Nodes, Blocks, Workers, Router]),
             (Some(tenant("a")), &[Public, Nodes, Blocks]),
         ] {
             let allowed: Vec<CallGroup> =

@@ -183,6 +183,15 @@ impl Operate for OperateService {
         Ok(Response::new(self.cluster.policy()))
     }
 
+    async fn read_salt_secret(
+        &self,
+        request: Request<v1::ReadSaltSecretRequest>,
+    ) -> Result<Response<v1::ReadSaltSecretResponse>, Status> {
+        let secret = self.cluster.salt_secret(deadline_of(request.metadata())).await;
+        let secret = secret.map_err(|error| status_of(&error))?;
+        Ok(Response::new(v1::ReadSaltSecretResponse { secret }))
+    }
+
     async fn finalize_version(
         &self,
         request: Request<v1::FinalizeVersionRequest>,

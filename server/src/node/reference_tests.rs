@@ -128,22 +128,27 @@ fn permissions_page_is_current() {
     let roles = [
         CertificateRole::Node,
         CertificateRole::Operator,
+        CertificateRole::Router,
         CertificateRole::Reader,
         tenant("default"),
         tenant("team-a"),
     ];
     let rows = CALLS.iter().map(|(call, group)| {
         let access = |role| if has_access(role, *group) { "yes" } else { "" }.to_owned();
-        let [node, operator, reader, default, tenant] = roles.each_ref().map(|role| access(Some(role)));
-        [code(call), node, operator, reader, default, tenant, access(None)]
+        let [node, operator, router, reader, default, tenant] =
+            roles.each_ref().map(|role| access(Some(role)));
+        [code(call), node, operator, router, reader, default, tenant, access(None)]
     });
-    let calls =
-        table(["Call", "node", "operator", "reader", "namespace/default", "other namespaces", "none"], rows);
+    let calls = table(
+        ["Call", "node", "operator", "router", "reader", "namespace/default", "other namespaces", "none"],
+        rows,
+    );
     check_page(
         "permissions.md",
         &format!(
             "# Permissions\n\nWhat the owner of a certificate may call, by the role in its URI (`hearth://node`, \
-             `hearth://operator`, `hearth://reader`, `hearth://namespace/NAME`). `none` is a client without a certificate, or \
+             `hearth://operator`, `hearth://router`, `hearth://reader`, `hearth://namespace/NAME`). \
+             `none` is a client without a certificate, or \
              with one that names no role. [Security](../operations/security.md) explains how to issue certificates. Blocks over \
              the data port follow the rule of `/hearth.v1.Directory/LookupBlocks`.\n\n{calls}"
         ),

@@ -226,7 +226,7 @@ async fn certificates_that_expire_or_do_not_fit_are_reported() {
     let check = |dir: &Path| {
         doctor("", &format!("--only cluster --addr {} --tls-dir {}", node.control_address(), dir.display()))
     };
-    for role in ["operator", "reader"] {
+    for role in ["operator", "router", "reader"] {
         check(issue("client", role, 90 * DAY).path())
             .expect("certificates", "warning", "in 3 days")
             .expect_code(0);

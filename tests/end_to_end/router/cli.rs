@@ -1,10 +1,11 @@
 //! Tests of the router commands of `hearth`.
 
+use hearth_client::combine_salts;
 use hearth_harness::TestCluster;
 use hearth_router::catalog::hashes::local_hashes;
 use serde_json::json;
 
-use super::engine::Engine;
+use super::engine::{Engine, batch, message_pack};
 use super::{BLOCK, post};
 use crate::support::{CommandOutput, hearth, start_nodes, wait_until};
 
@@ -55,6 +56,25 @@ impl RouterFixture {
 /// Returns the tokens of `blocks` blocks as an argument.
 fn tokens(blocks: u32) -> String {
     (0..blocks * BLOCK).map(|token| token.to_string()).collect::<Vec<_>>().join(",")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_prompt_of_a_gateway_tenant_is_found_by_its_name_but_not_with_its_name_as_salt() {
+    let mut fixture = RouterFixture::start().await;
+    let client = fixture.cluster.client(0).await.expect("the node answers");
+    let secret = client.admin().salt_secret().await.expect("the cluster creates its secret");
+    let salt = combine_salts(&secret.tenant_salt("research"), "c");
+    let prompt: Vec<u32> = (0..BLOCK).collect();
+    let event = json!(["BlockStored", [9], null, prompt, BLOCK, null, "GPU", null, [[salt]]]);
+    fixture.second_engine.publish(batch(&[message_pack(&event)])).await;
+
+    let lookup = |flags: &[&str]| fixture.ask("lookup", &tokens(1), flags).code;
+    wait_until("the event is applied", async || {
+        lookup(&["--gateway-tenant=research", "--cache-salt=c"]) == Some(0)
+    })
+    .await;
+    assert_eq!(lookup(&["--gateway-tenant=production", "--cache-salt=c"]), Some(3));
+    assert_eq!(lookup(&["--cache-salt", &combine_salts("research", "c")]), Some(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]

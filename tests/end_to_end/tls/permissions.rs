@@ -67,15 +67,16 @@ async fn every_role_has_exactly_the_documented_permissions() {
     let callers = [
         (issue("hearth://node"), 0, ""),
         (issue("hearth://operator"), 1, ""),
-        (issue("hearth://reader"), 2, "use one with hearth://namespace/NAME"),
-        (issue("hearth://namespace/default"), 3, ""),
-        (issue("hearth://namespace/team-a"), 4, ""),
-        (anonymous, 5, "CertificateRequired"),
-        (issue("spiffe://cluster/engine"), 5, "which is no role: issue one"),
-        (latin, 5, "which is no role: issue one"),
+        (issue("hearth://router"), 2, "use one with hearth://namespace/NAME"),
+        (issue("hearth://reader"), 3, "use one with hearth://namespace/NAME"),
+        (issue("hearth://namespace/default"), 4, ""),
+        (issue("hearth://namespace/team-a"), 5, ""),
+        (anonymous, 6, "CertificateRequired"),
+        (issue("spiffe://cluster/engine"), 6, "which is no role: issue one"),
+        (latin, 6, "which is no role: issue one"),
         (
             authority.issue_without_role("engine-7").expect("a certificate is issued"),
-            5,
+            6,
             "has no URI with a role",
         ),
     ];
@@ -89,7 +90,7 @@ async fn every_role_has_exactly_the_documented_permissions() {
         rows.map(|row| row.split('|').skip(1).map(|cell| cell.trim_matches([' ', '`'])).collect()).collect();
     assert!(rows.len() > 60, "{rows:?}");
     // Calls without a rule.
-    rows.extend(["/new", "/hearth.v1.Admin/New"].map(|path| vec![path, "", "", "", "", "", ""]));
+    rows.extend(["/new", "/hearth.v1.Admin/New"].map(|path| vec![path, "", "", "", "", "", "", ""]));
     let lookup = rows.iter().find(|row| row[0] == "/hearth.v1.Directory/LookupBlocks").expect("a rule");
     for (index, (certificate, column, reason)) in callers.iter().enumerate() {
         let client = raw_client(certificate.path());
@@ -149,9 +150,17 @@ async fn a_forwarded_call_has_the_permissions_of_its_caller() {
     })
     .await;
     let lookup = "/hearth.router.v1.Router/LookupPrefix";
+    // A reader can neither test a prompt nor steer requests.
+    assert_eq!(grpc_status(connect(&reader, other.control_port).await, lookup).await, Code::PermissionDenied);
+    for path in ["/v1/lookup", "/v1/explain", "/query", "/dump", "/v1/place", "/v1/report", "/v1/hint"] {
+        assert!(is_refused_by_http(connect(&reader, other.http_port).await, path).await, "{path}");
+    }
+
+    let gateway = authority.issue_role("router", "hearth://router").expect("a certificate is issued");
+    let gateway = raw_client(gateway.path());
     // The router refuses the empty request.
-    assert_eq!(grpc_status(connect(&reader, other.control_port).await, lookup).await, Code::InvalidArgument);
-    assert!(is_refused_by_http(connect(&reader, other.http_port).await, "/register").await);
+    assert_eq!(grpc_status(connect(&gateway, other.control_port).await, lookup).await, Code::InvalidArgument);
+    assert!(is_refused_by_http(connect(&gateway, other.http_port).await, "/register").await);
 
     let tenant = authority.issue_to_tenant("team-a").expect("a certificate is issued");
     let tenant = raw_client(tenant.path());

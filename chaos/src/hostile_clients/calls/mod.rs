@@ -34,7 +34,8 @@ use super::tenants::{ModestTenant, create_namespaces};
 /// The table of permissions. The page is generated from the table in `hearth-server`, which is slow to compile.
 const PERMISSIONS: &str = include_str!("../../../../docs/reference/permissions.md");
 /// The roles in the order of the table's columns.
-const ROLES: [&str; 6] = ["node", "operator", "reader", "namespace/default", "namespace/greedy", NO_ROLE];
+const ROLES: [&str; 7] =
+    ["node", "operator", "router", "reader", "namespace/default", "namespace/greedy", NO_ROLE];
 /// Stands for a caller without a certificate.
 const NO_ROLE: &str = "none";
 /// Connections of each role to each port, and thus its concurrent requests.

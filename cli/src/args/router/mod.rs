@@ -105,7 +105,10 @@ pub(crate) struct ChainArgs {
     pub(crate) api_key: Option<String>,
     /// Salt of this prompt's block hashes. Only used with tokens.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
-    cache_salt: String,
+    pub(crate) cache_salt: String,
+    /// The gateway's tenant that sent the prompt, if it has the default salt.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) gateway_tenant: Option<String>,
     /// For blocks that no engine has stored: the id of their layout, or the --model name that `put` stored them
     /// under.
     #[arg(long, value_name = "HEX|NAME")]

@@ -139,9 +139,9 @@ async fn read_status(client: &Client, node: &v1::Node) -> Option<Result<v1::Read
     Some(answer.map_err(|error| error.problem))
 }
 
-/// Connects to a node over each transport. Returns `None` for the role reader, which may not transfer blocks.
+/// Connects to a node over each transport. Returns `None` for the roles router and reader, which may not transfer blocks.
 async fn check_transports(client: &Client, node: &v1::Node) -> Option<TransportFacts> {
-    if certificate_role(client) == Some(CertificateRole::Reader) {
+    if matches!(certificate_role(client), Some(CertificateRole::Router | CertificateRole::Reader)) {
         return None;
     }
     Some(TransportFacts::gather(client, node).await)

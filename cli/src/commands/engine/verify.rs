@@ -35,7 +35,7 @@ const ENGINE_FIX: &str = "check the address and the engine's log; with an API ke
 const CONFIG_FIX: &str = "start the engine with `hearth run`, with addresses of this cluster, and \
     search its log for warnings of `hearth`";
 const CLUSTER_FIX: &str =
-    "check the cluster with `hearth status`; with TLS, use a certificate of a reader or an operator";
+    "check the cluster with `hearth status`; with TLS, use a certificate of an operator or a router";
 const NO_OWN_NODE_WARNING: &str = "no node was found on the engine's host, so all its blocks cross the network; start \
     hearthd there, and in a container mount the folder of HEARTH_SOCKET_DIR";
 

@@ -2,7 +2,7 @@
 
 mod describe;
 
-use hearth_client::Client;
+use hearth_client::{Client, combine_salts};
 use hearth_proto::{hex, router};
 
 use self::describe::{
@@ -20,7 +20,7 @@ pub(crate) async fn lookup(
     format: OutputFormat,
     mut args: LookupArgs,
 ) -> anyhow::Result<ExitStatus> {
-    tokenize(&mut args.chain).await?;
+    resolve_prompt(client, &mut args.chain).await?;
     let lookup = client.routing().lookup(args.chain.chain()?, None).await?;
     if format == OutputFormat::Json {
         output::print_json(&lookup)?;
@@ -37,7 +37,7 @@ pub(crate) async fn place(
     format: OutputFormat,
     mut args: PlaceArgs,
 ) -> anyhow::Result<ExitStatus> {
-    tokenize(&mut args.chain).await?;
+    resolve_prompt(client, &mut args.chain).await?;
     let request = args.request()?;
     let is_dry_run = request.dry_run;
     let shows_candidates = request.explain;
@@ -85,7 +85,7 @@ pub(crate) async fn explain(
     format: OutputFormat,
     mut args: ExplainArgs,
 ) -> anyhow::Result<ExitStatus> {
-    tokenize(&mut args.chain).await?;
+    resolve_prompt(client, &mut args.chain).await?;
     let answer = client.routing().explain(args.chain.chain()?, None).await?;
     let lookup = answer.lookup.clone().unwrap_or_default();
     match format {
@@ -140,6 +140,16 @@ pub(crate) async fn complete(
         output::print_line("recorded the end of the request");
     }
     Ok(ExitStatus::Done)
+}
+
+/// Sets the tokens and the salt of `chain` to those that the engine receives.
+async fn resolve_prompt(client: &Client, chain: &mut ChainArgs) -> anyhow::Result<()> {
+    tokenize(chain).await?;
+    if let Some(tenant) = &chain.gateway_tenant {
+        let tenant_salt = client.admin().salt_secret().await?.tenant_salt(tenant);
+        chain.cache_salt = combine_salts(&tenant_salt, &chain.cache_salt);
+    }
+    Ok(())
 }
 
 /// If the prompt is text or a request, lets the engine of `--engine` convert it to tokens, and sets these in `chain`.
@@ -450,8 +460,8 @@ mod tests {
         assert_eq!(row[..9], ["a", "0", "1.00", "2.00", "100.00", "2000.00", "200.00", "-500.00", "1803.00"]);
         assert_eq!(row[9], "computes 8 tokens");
         let out =
-            Candidate { instance: "b".into(), excluded: "it is draining".into(), ..Candidate::default() };
+            Candidate { instance: "b".into(), excluded: "it does not answer".into(), ..Candidate::default() };
         let row = candidate_row(&out);
-        assert_eq!((row.len(), row[9].as_str()), (10, "excluded: it is draining"));
+        assert_eq!((row.len(), row[9].as_str()), (10, "excluded: it does not answer"));
     }
 }

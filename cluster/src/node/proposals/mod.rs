@@ -178,7 +178,7 @@ impl Proposer {
         }
     }
 
-    fn unknown_outcome_error(&self, group: GroupId) -> ProposeError {
+    pub(crate) fn unknown_outcome_error(&self, group: GroupId) -> ProposeError {
         ProposeError::Unknown { group, unreachable: self.leaders.unreachable_voters(group) }
     }
 

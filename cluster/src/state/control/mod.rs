@@ -152,6 +152,7 @@ impl Control {
             Body::FinalizeVersion(finalize) => self.finalize(finalize),
             Body::RecoverCluster(recover) => self.recover(stamp_ms, recover),
             Body::ResizeDirectory(resize) => self.resize(resize),
+            Body::CreateSaltSecret(create) => self.create_salt_secret(create),
 
             Body::StartPurge(purge) => self.start_purge(purge),
             Body::ReportPurges(report) => self.report_purges(report),
@@ -282,6 +283,19 @@ impl Control {
             Some(node) => outcome::admitted(NodeId(node.node_id)),
             None => self.admit(stamp_ms, first_node),
         }
+    }
+
+    /// Stores the secret of the gateways' salts. The first secret stays, so that concurrent proposers agree on it.
+    fn create_salt_secret(&mut self, create: &v1::CreateSaltSecret) -> v1::Outcome {
+        let Some(cluster) = &mut self.cluster else { return outcome::not_bootstrapped() };
+        if create.secret.len() != ID_BYTES {
+            return refused(RefusalReason::Malformed, "a secret must be 16 bytes");
+        }
+        if !cluster.salt_secret.is_empty() {
+            return outcome::done(false);
+        }
+        cluster.salt_secret = create.secret.clone();
+        outcome::done(true)
     }
 
     /// Admits a node that asks to join, and returns its id. A node whose uuid is known keeps its id. An admitted node

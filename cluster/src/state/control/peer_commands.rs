@@ -113,6 +113,7 @@ impl Control {
                 | Body::PutEngine(_)
                 | Body::RemoveEngine(_)
                 | Body::PutLayout(_)
+                | Body::CreateSaltSecret(_)
                 | Body::ClaimPrefill(_)
                 | Body::RenewClaim(_)
                 | Body::ReleaseClaim(_),
