@@ -129,6 +129,7 @@ def test_the_unit_of_the_package_is_valid_and_hardened_and_starts_a_node(dist, t
     assert "hearthd.service" not in run("systemd-analyze", "verify", "--man=no", unit, stderr=subprocess.STDOUT)
     # The exposure is 0 to 100; a unit without hardening has more than 90.
     run("systemd-analyze", "security", "--offline=true", "--threshold=30", unit)
+    assert "MemorySwapMax=0" in unit.read_text().splitlines(), "an erasure cannot reach the swap space"
     (start,) = (line for line in unit.read_text().splitlines() if line.startswith("ExecStart="))
     with running_node(shlex.split(start.removeprefix("ExecStart=")), {}, tmp_path):
         assert list((tmp_path / "run/hearth").iterdir()), "the socket is in the runtime directory"

@@ -198,6 +198,14 @@ def test_a_network_policy_without_clients_admits_only_the_pods_of_the_chart() ->
     assert policy["ingress"] == [{"from": [{"podSelector": {"matchLabels": common}}]}]
 
 
+def test_only_pods_of_their_namespace_reach_the_engines_of_the_example() -> None:
+    objects = {item["kind"]: item for item in yaml.safe_load_all((CHART / "examples/vllm.yaml").read_text())}
+    kubernetes_validate.validate(objects["NetworkPolicy"], "1.27", strict=True)
+    policy = objects["NetworkPolicy"]["spec"]
+    assert policy["podSelector"] == objects["Deployment"]["spec"]["selector"]
+    assert policy["ingress"] == [{"from": [{"podSelector": {}}]}]
+
+
 def test_only_settings_that_need_a_restart_replace_pods() -> None:
     default = pod_templates(render({}))
     assert pod_templates(render({"settings": {"log_level": "debug"}})) == default

@@ -27,7 +27,7 @@ DEADLINE_FLAGS = "--lookup-timeout-ms 20000 --load-timeout-ms 20000"
 LONG_DEADLINES = Substitution("hearth run", f"hearth run {DEADLINE_FLAGS}")
 LONG_SGLANG_DEADLINES = Substitution("hearth run", f"hearth run --engine sglang {DEADLINE_FLAGS} --prefetch-timeout-base 20")
 
-OWN_DISCOVERY_FOLDER = Substitution("/tmp/dynamo", "$PWD/dynamo-discovery")
+OWN_DISCOVERY_FOLDER = Substitution("$HOME/.cache/dynamo", "$PWD/dynamo-discovery")
 
 # Each host of the deployment guide is a network namespace with a folder. tests/deploy tests the Debian package and its unit.
 WITHOUT_SYSTEMD = (

@@ -1,13 +1,25 @@
 """The examples that need no engine, and checks of the other examples that take no time."""
 
+import os
+import re
 import shlex
+import tomllib
 
 import pytest
 from pages import ROOT, Guide
-from substitutions import GUIDES, PYTHON, QUICKSTART, README
+from substitutions import AGENTS, DEPLOY, GUIDES, PYTHON, QUICKSTART, README
 from terminals import Terminals
 
 pytestmark = pytest.mark.environment("python")
+
+SLURM_COMMANDS = {
+    "scontrol": "echo 127.0.0.1",
+    # The node's step gets a process group of its own, as in Slurm.
+    "srun": 'while [[ $1 == --* ]]; do shift; done; echo $$ >step; exec setsid "$@"',
+    # Slurm kills a step that has not ended in time.
+    "scancel": 'kill -KILL -- "-$(cat step)"',
+}
+"""Stand-ins for a job on one host."""
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=lambda guide: guide.path)
@@ -48,3 +60,46 @@ def test_the_readme_starts_with_commands_of_the_quickstart():
 def test_the_program_in_the_readme_runs(terminals: Terminals):
     _targets_of_make, _start, program = README.read_blocks()
     terminals.run(f"python -c {shlex.quote(program)}")
+
+
+def test_the_engines_of_an_example_on_one_host_listen_only_on_loopback():
+    """An engine has no keys by default, and its hits show which prompts the cluster has."""
+    commands = []
+    for guide in GUIDES:
+        if guide is not DEPLOY:
+            script = "".join(Guide(guide.path, section_count=guide.section_count).read_blocks())
+            commands += re.findall(r"(?:vllm serve|api_server|dynamo\.frontend).*", script.replace("\\\n", ""))
+    assert commands
+    assert [command for command in commands if "host 127.0.0.1" not in command] == []
+
+
+def test_the_examples_for_several_hosts_encrypt_prompts_and_blocks():
+    assert "rdma_unencrypted" not in (ROOT / DEPLOY.path).read_text().lower()
+    assert "--set gateway.tlsSecret=" in (ROOT / "docs/operations/kubernetes.md").read_text()
+    (settings,) = re.findall(r"```toml\n(.*?)```", (ROOT / AGENTS.path).read_text(), re.DOTALL)
+    gateway = tomllib.loads(settings)
+    assert {"tls_dir", "listen_tls_dir", "engine_key"} <= gateway.keys()
+    assert all("=https://" in engine for engine in gateway["engine"])
+
+
+def test_a_killed_slurm_job_leaves_no_block_on_the_drive(terminals: Terminals):
+    programs, disk = terminals.folder / "slurm", terminals.folder / "disk"
+    programs.mkdir()
+    for name, script in SLURM_COMMANDS.items():
+        (programs / name).write_text(f"#!/usr/bin/env bash\n{script}\n")
+        (programs / name).chmod(0o755)
+    block = os.urandom(1 << 16)
+    (terminals.folder / "block").write_bytes(block)
+
+    job = f"test-{os.getpid()}"
+    output = terminals.run(f"""
+        export PATH={programs}:$PATH SLURM_JOB_ID={job} SLURM_JOB_NUM_NODES=1 LOCAL_DISK={disk}
+        hearth certs init && hearth certs issue node
+        export HEARTH_HOST_CAPACITY=256MiB HEARTH_NVME_CAPACITY=256MiB HEARTH_TLS_DIR=$PWD/node HEARTH_ADVERTISE_HOST=127.0.0.1
+        bash {ROOT}/examples/slurm/hearth.sbatch sh -c 'hearth put --ack durable block >&2 && echo stored'
+        rm -r /tmp/hearth-sockets-{job}
+    """)
+    assert "stored" in output
+    files = [path for path in disk.rglob("*") if path.is_file() and not path.is_symlink()]
+    assert files, "the node had no time to delete its folder"
+    assert [file for file in files if block[:64] in file.read_bytes()] == []

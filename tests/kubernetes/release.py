@@ -62,7 +62,7 @@ def example(guide: str, beginning: str) -> str:
 
 def example_pod(name: str) -> dict:
     """Returns a pod of the chart's example for vLLM, without the parts that only vLLM itself needs."""
-    deployment, _service = yaml.safe_load_all((ROOT / "deploy/chart/examples/vllm.yaml").read_text())
+    deployment, _service, _policy = yaml.safe_load_all((ROOT / "deploy/chart/examples/vllm.yaml").read_text())
     spec = deployment["spec"]["template"]["spec"]
     [container] = spec["containers"]
     for key in ("command", "readinessProbe", "resources"):

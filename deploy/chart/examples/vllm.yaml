@@ -51,3 +51,16 @@ spec:
   selector: {app: vllm}
   ports:
     - {name: http, port: 8000}
+---
+# vLLM has no keys of its own here, and its hits show which prompts are cached. So only the pods of this namespace may connect,
+# such as the gateway. Add your other clients to `from`.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: vllm, namespace: hearth}
+spec:
+  podSelector:
+    matchLabels: {app: vllm}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {}
