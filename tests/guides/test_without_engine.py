@@ -6,7 +6,7 @@ import shlex
 import tomllib
 
 import pytest
-from pages import ROOT, Guide
+from pages import CODE_BLOCK, ROOT, Guide
 from substitutions import AGENTS, DEPLOY, GUIDES, PYTHON, QUICKSTART, README
 from terminals import Terminals
 
@@ -80,6 +80,15 @@ def test_the_examples_for_several_hosts_encrypt_prompts_and_blocks():
     gateway = tomllib.loads(settings)
     assert {"tls_dir", "listen_tls_dir", "engine_key"} <= gateway.keys()
     assert all("=https://" in engine for engine in gateway["engine"])
+
+
+def test_other_users_cannot_read_a_backup(terminals: Terminals):
+    blocks = CODE_BLOCK.findall((ROOT / "docs/operations/maintenance.md").read_text())
+    (backup,) = (block for block in blocks if "tar --create" in block)
+    terminals.run("umask 022; sudo() { echo secret; }\n" + backup)
+    archive = terminals.folder / "hearth-metadata.tar.gz"
+    assert archive.read_text() == "secret\n"
+    assert archive.stat().st_mode & 0o077 == 0
 
 
 def test_a_killed_slurm_job_leaves_no_block_on_the_drive(terminals: Terminals):
