@@ -5,6 +5,7 @@ harmless. The texts here are part of the keys: changing them makes stored pages 
 """
 
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
 import sglang
@@ -17,10 +18,18 @@ from ..engine.classification import Classification
 from ..engine.reports.compatibility import format_traits
 from ..engine.settings import EngineSettings
 from ..layout import Layout
-from .host_pool import Shard
 from .settings import Settings
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
+
+
+@dataclass(frozen=True)
+class Shard:
+    """The place of one rank among the ranks that have distinct pages in a pool."""
+
+    position: int
+    count: int
+    """Number of the ranks with distinct pages."""
 
 
 def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Settings) -> dict[str, str]:
@@ -44,11 +53,12 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Setting
 
 
 def argument_traits(settings: EngineSettings) -> dict[str, str]:
-    """Returns the traits from the server's arguments and environment variables."""
+    """Returns the traits that both adapters have: those from the server's arguments and environment variables."""
     classification = Classification(CLASSIFICATION, settings.harmless)
     arguments = get_context().resolved_server_args_dict()
     variables = classification.variables(os.environ, "SGLANG_", "SGL_")
-    return classification.traits((arguments | variables).items())
+    # Earlier releases of Hearth stored pages without this check, which must be misses.
+    return classification.traits((arguments | variables).items()) | {"checked for NaN": "yes"}
 
 
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:

@@ -14,7 +14,6 @@ from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
 from sglang.srt.runtime_context import get_context, get_disagg, get_exec, get_lora, get_model, get_serving, get_spec
-from sglang.srt.utils import async_probe
 
 from ..engine.identity.identity import EngineIdentity
 from ..engine.identity.weight_versions import WeightVersions
@@ -23,6 +22,7 @@ from ..engine.reports.causes import EngineProblem
 from ..engine.reports.problem_reporter import ProblemReporter
 from ..engine.settings import EngineSettings
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
+from .nan_check import NanCheck
 
 log = logging.getLogger("hearth")
 
@@ -86,9 +86,6 @@ FILE_ARGUMENTS = (
 OLD_PAGES = EngineProblem(
     "sharing", "SGLang's cache may have pages of earlier weights or from before a purge, so none is stored", "call /flush_cache"
 )
-COMPUTED_NAN = EngineProblem(
-    "sharing", "it has computed NaN, and stores no pages because SGLang reports that only once", "check its GPUs, and restart it"
-)
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -137,6 +134,7 @@ class WeightChanges:
         self._has_warned = False
         self._adapter_ids = tuple(lora.lora_id for lora in get_lora().lora_paths or ())
 
+        self.nan_check = NanCheck()
         clear = pool.clear
         is_engine_running = _observe_dispatcher()
         # Updates before this moment were not observed, so neither the weights nor the cached pages can be trusted.
@@ -149,7 +147,9 @@ class WeightChanges:
             # SGLang has emptied its tree and stopped the threads that call the backend.
             clear(*args, **kwargs)
             self.identity.record_emptied()
+            self.nan_check.record_emptied()
             self._problems.set_problem("own cache", None)
+            self._problems.set_problem("NaN", None)
 
         pool.clear = clear_and_record
 
@@ -168,7 +168,7 @@ class WeightChanges:
         """Refreshes the identity, and returns whether pages may be loaded now, or saved if `is_save`. Thread-safe.
 
         They may not until the identity is known, and during an update. They may not be saved either while the caches may have
-        stale pages, because SGLang computes new pages from those, nor after SGLang has reported NaN.
+        stale pages, because SGLang computes new pages from those, nor while they may have NaN.
         """
         with self._lock:
             # A save shows that the caches have pages, even if no observed request has computed them.
@@ -184,9 +184,10 @@ class WeightChanges:
             self._problems.set_problem("own cache", problem)
             if not is_save:
                 return True
-            if has_computed_nan():
-                problem = COMPUTED_NAN
-                self._problems.set_problem("NaN", problem)
+            nan_problem = self.nan_check.problem
+            self._problems.set_problem("NaN", nan_problem)
+            if nan_problem:
+                problem = nan_problem
             elif self._check_foreign_pages():
                 return False
             if problem and not self._has_warned:
@@ -347,13 +348,6 @@ class WeightChanges:
             self._versions.record_change(self._pending_change)
         self._pending_change = None
         self._pending_version = None
-
-
-def has_computed_nan() -> bool:
-    """Returns whether a finished step had NaN in its logits, if `SGLANG_SANITIZE_NAN_LOGITS` is set (ADR 59). Never waits."""
-    # The device writes this count to host memory after each step.
-    count = async_probe._nan_warner._host
-    return count is not None and bool(count[0])
 
 
 def _further_paths() -> dict[str, str]:

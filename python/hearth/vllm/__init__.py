@@ -34,11 +34,11 @@ join_logger("vllm")
 
 
 def install_plugin() -> None:
-    """Wraps the initialisation of vLLM's workers, so that a worker with a `HearthConnector` reserves GPU memory for Hearth.
+    """Wraps the initialisation of vLLM's workers, so that a worker with Hearth reserves GPU memory and counts NaN.
 
-    vLLM calls this entry point in each of its processes when it loads its plugins. The connector must take its GPU memory
-    before vLLM measures how much is left for the KV cache, and vLLM creates connectors only after that. Engines without a
-    `HearthConnector` are not affected.
+    vLLM calls this entry point in each of its processes when it loads its plugins. It creates connectors too late for both: the
+    connector must take its GPU memory before vLLM measures how much is left for the KV cache, and the kernel that counts has to
+    be compiled during vLLM's warm-up. Engines without Hearth are not affected.
     """
     hide_hearth_from_embedding_inputs()
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
@@ -50,13 +50,20 @@ def install_plugin() -> None:
             # vLLM may load its plugins several times.
             return
 
-        def init_device_and_reserve(wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+        def init_device_for_hearth(wrapper: Any, *args: Any, **kwargs: Any) -> Any:
             result = init_device(wrapper, *args, **kwargs)
             with Guard("vLLM", consequence=WITHOUT_RESERVATION):
+                _enable_nan_counts(wrapper)
                 _reserve(wrapper)
             return result
 
-        wrapper_class.init_device = init_device_and_reserve
+        wrapper_class.init_device = init_device_for_hearth
+
+
+def _enable_nan_counts(wrapper: Any) -> None:
+    """Makes the worker in a `WorkerWrapperBase` count NaN, if its engine uses a connector of this package."""
+    if f"'{__name__}'" in str(wrapper.vllm_config.kv_transfer_config):
+        import_module(".requests.nan_counts", __name__).enable_nan_counts(wrapper.worker)
 
 
 def _reserve(wrapper: Any) -> None:

@@ -469,6 +469,20 @@ def running_core() -> Any:
     return _find_caller(EngineCore)
 
 
+def running_worker() -> Any:
+    """Returns the worker that is creating its connector; `None` if there is none."""
+    from vllm.v1.worker.worker_base import WorkerBase
+
+    return _find_caller(WorkerBase)
+
+
+def is_stepped_by_caller(core: Any) -> bool:
+    """Returns whether an `EngineCore` has no loop of its own, and runs steps only while its caller waits for a request."""
+    from vllm.v1.engine.core import EngineCoreProc
+
+    return not isinstance(core, EngineCoreProc)
+
+
 def creating_scheduler() -> Any:
     """Returns the scheduler that is creating its connector; `None` if there is none."""
     from vllm.v1.core.sched.interface import SchedulerInterface
@@ -606,15 +620,13 @@ class EmptySteps:
 
     def run_step(self) -> None:
         """Runs one step."""
-        from vllm.v1.engine.core import EngineCoreProc
-
         try:
             outputs, _ = self._core.step_fn()
         except Exception as error:
             # An engine must not continue after a failed step, but it does after a failed control call.
             self._undelivered.append(error)
             raise
-        if outputs and isinstance(self._core, EngineCoreProc):
+        if outputs and not is_stepped_by_caller(self._core):
             for client_outputs in outputs.items():
                 self._core.output_queue.put_nowait(client_outputs)
         elif outputs:

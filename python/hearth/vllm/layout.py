@@ -213,6 +213,8 @@ def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
     traits = classification.traits(values.items())
     traits["revision"] = settings.revision
     traits["vLLM"] = vllm.__version__
+    # Earlier releases of Hearth stored blocks without this check, which must be misses.
+    traits["checked for NaN"] = "yes"
     traits["model runner"] = str(model_runner(config))
     # That library then prepares the media or implements the model, so its release may affect the blocks.
     if model.is_multimodal_model or model.using_transformers_backend():

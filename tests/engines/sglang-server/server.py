@@ -1,5 +1,6 @@
 """An SGLang server on the CPU, and the requests that the tests send to it."""
 
+import json
 import os
 import signal
 import subprocess
@@ -12,6 +13,7 @@ from typing import Any
 import httpx
 
 from hearth_testkit import free_port, until
+from hearth_testkit.faulty_hook import HOOKS
 
 MODEL = "served"
 PAGE_TOKENS = 64
@@ -29,6 +31,7 @@ COMMON_FLAGS = (
     *("--hicache-io-backend", "direct", "--hicache-mem-layout", "page_first_direct"),
     # Otherwise each idle scheduler occupies a processor.
     "--sleep-on-idle",
+    *("--forward-hooks", json.dumps(HOOKS)),
 )
 
 

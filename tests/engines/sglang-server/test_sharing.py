@@ -6,6 +6,7 @@ from deployment import STORED_TOKENS, Deployment, new_prompt
 from server import ANSWER_SECONDS_MAX, PAGE_TOKENS, Server
 
 from hearth_testkit import until
+from hearth_testkit.faulty_hook import NAN_SUFFIX
 
 VERIFIED_TOKENS = 2_048
 """The complete pages in a prompt of `hearth verify`."""
@@ -31,6 +32,15 @@ def test_a_prompt_that_branches_loads_only_the_common_pages(deployment: Deployme
     prompt = deployment.store_new_prompt(deployment.first)
     branch = prompt[: 5 * PAGE_TOKENS + 10] + new_prompt()
     assert deployment.check_answer(deployment.second, branch).loaded_tokens == 5 * PAGE_TOKENS
+
+
+def test_pages_with_nan_stay_in_their_engine_which_keeps_serving(deployment: Deployment):
+    faulty, prompt = deployment.first, new_prompt()
+    faulty.post("generate", input_ids=prompt + NAN_SUFFIX, sampling_params={"temperature": 0, "max_new_tokens": 1})
+    until(lambda: "has computed NaN" in str(deployment.node.findings()), ANSWER_SECONDS_MAX)
+    deployment.check_computed(deployment.second, prompt)
+    faulty.flush()
+    deployment.check_loaded(deployment.second, deployment.store_new_prompt(faulty))
 
 
 def test_a_killed_engine_loads_its_prompt_after_the_restart(deployment: Deployment):

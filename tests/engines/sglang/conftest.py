@@ -11,8 +11,9 @@ import torch
 from engine import Engine
 from models import write_checkpoint
 from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
+from sglang.srt.model_executor.model_runner import ModelRunner
 
-from hearth.sglang import weight_changes
+from hearth.sglang import nan_check, weight_changes
 from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
 
 CAPACITIES = {"host_capacity": "512MiB", "nvme_capacity": "1GiB"}
@@ -51,6 +52,7 @@ def own_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets a copy of the adapter install its own hooks in the scheduler, and removes them after the test."""
     monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
     monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
+    monkeypatch.setattr(ModelRunner, "forward", ModelRunner.forward.__wrapped__)
     for name in ("_process_input_request", "process_input_requests"):
         monkeypatch.setattr(Scheduler, name, getattr(Scheduler, name).__wrapped__)
 
@@ -65,6 +67,7 @@ def engine(cluster: list[Node], tmp_path: Path) -> Iterator[Callable[..., Engine
         # Each engine stands for a new process. Only the last one may receive requests, because SGLang's settings are global.
         weight_changes.STARTED_NS = options.pop("started_ns", time.time_ns())
         weight_changes._observers.clear()
+        nan_check._checks.clear()
         options.setdefault("model", model)
         if addr is None:
             # A late answer is a miss, so the defaults would make results depend on the machine's load.

@@ -20,10 +20,11 @@ from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
 from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs, without_epochs
 from renaming import PACKAGE, attribute_names, imported_names, renamed
-from scheduler import ModellessScheduler, finish_request, sample_logits
+from scheduler import ModellessScheduler, finish_request
 from sglang.srt.managers.req import Req
 from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
+from sglang_passes import logits, run_forward_pass
 from slow_weights import slow_digests
 
 from hearth import Client, ConfigError, Job
@@ -212,7 +213,7 @@ def pending_step(patch: pytest.MonkeyPatch) -> Mock:
 @pytest.mark.parametrize(("logit", "is_saved"), [(1.0, True), (float("nan"), False)])
 def test_a_save_depends_on_the_logits_of_the_step_that_it_awaits(linked, puts, monkeypatch, logit: float, *, is_saved: bool):
     ours = linked()
-    pending_step(monkeypatch).synchronize.side_effect = lambda: sample_logits(monkeypatch, logit)
+    pending_step(monkeypatch).synchronize.side_effect = lambda: run_forward_pass(logits(logit))
     ours.compute(prompt(SEGMENT_TOKENS))
     puts.wait()
     assert bool(puts.jobs) == is_saved

@@ -4,12 +4,15 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+import torch
 from engine import PROMPT_TOKENS, Engine, of_rank, prompt
 from models import PAGE_TOKENS
 from renaming import renamed
-from scheduler import finish_request, sample_logits
+from scheduler import finish_request
+from sglang_passes import logits, run_forward_pass
 
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
+from hearth.sglang.nan_check import NO_NAN_CHECK
 from hearth_testkit import Node, until
 
 
@@ -86,16 +89,27 @@ def test_saves_that_do_not_arrive_are_a_finding_until_one_does(named_engine, nod
     until(lambda: SAVES_FAIL.cause not in node.findings().get("engine_limited", ""))
 
 
-def test_nan_is_a_finding_and_ends_all_saves(named_engine, node, monkeypatch):
-    ours, before, after = named_engine(), prompt(), prompt()
-    sample_logits(monkeypatch, 1.0)
+def test_nan_is_a_finding_and_ends_all_saves_until_a_flush(named_engine, node):
+    ours, before, after, flushed = named_engine(), prompt(), prompt(), prompt()
     ours.save(before)
-    sample_logits(monkeypatch, float("nan"))
+    run_forward_pass(logits(torch.nan))
+    run_forward_pass(logits(1.0))
     with of_rank(0, 1):
         ours.save(after)
     until(lambda: "has computed NaN" in node.findings().get("engine_limited", ""))
+    ours.cache.reset()
+    ours.save(flushed)
+    until(lambda: "has computed NaN" not in node.findings().get("engine_limited", ""))
     other = named_engine()
-    assert (other.load(before)[1], other.load(after)[1]) == (PROMPT_TOKENS, 0)
+    assert [other.load(tokens)[1] for tokens in (before, after, flushed)] == [PROMPT_TOKENS, 0, PROMPT_TOKENS]
+
+
+def test_an_engine_whose_passes_are_not_checked_stores_nothing_and_is_a_finding(named_engine, node):
+    ours, tokens = named_engine(has_model_runner=False), prompt()
+    with of_rank(0, 1):
+        ours.save(tokens)
+    assert ours.load(tokens)[1] == 0
+    until(lambda: NO_NAN_CHECK.cause in node.findings().get("engine_limited", ""))
 
 
 def test_a_release_without_a_hook_is_a_finding(named_engine, node):

@@ -14,22 +14,27 @@ from unittest.mock import Mock, patch
 
 import pytest
 import torch
-from engine import PROMPT_TOKENS, hashes_of, prompt
+from engine import PROMPT_TOKENS, hashes_of, of_rank, prompt
 from engine_log import client_lines
 from models import PAGE_TOKENS
 from prometheus_client import REGISTRY
 from scheduler import ModellessScheduler
+from sglang.srt.layers.logits_processor import LogitsProcessorOutput
+from sglang.srt.layers.pooler import EmbeddingPoolerOutput
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchPrefixParams
 from sglang.srt.mem_cache.hicache_storage import STORAGE_BATCH_SIZE, HiCacheStorageExtraInfo, PoolName
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.utils import get_storage_hash_str
+from sglang.srt.model_executor.forward_batch_info import ForwardMode, PPProxyTensors
+from sglang_passes import BATCH_TOKENS, logits, run_forward_pass
 
 from hearth import Client
 from hearth.engine.jobs import cutoff
-from hearth.sglang import host_pool
-from hearth.sglang.host_pool import key_of
+from hearth.sglang import layout
+from hearth.sglang.hicache import host_pool
+from hearth.sglang.hicache.host_pool import key_of
 from hearth_testkit import until
 
 HEADS = 2
@@ -398,3 +403,63 @@ def test_a_hint_retains_pages_that_are_stored_after_the_lookup(engine):
         until(lambda: retain.call_count == pool.blocks)
     assert {key for call in retain.call_args_list for key in call.args[1]} == set(map(key_of, hashes_of(tokens)[:2]))
     assert retain.call_args.kwargs["priority"] == 80
+
+
+def stage_output(nan_row: int) -> PPProxyTensors:
+    """Returns the output of a pipeline stage, with one row of padding."""
+    hidden_states = torch.zeros(BATCH_TOKENS + 1, 4)
+    hidden_states[nan_row] = torch.nan
+    return PPProxyTensors({"hidden_states": hidden_states})
+
+
+def scores(value: float) -> LogitsProcessorOutput:
+    return LogitsProcessorOutput(next_token_logits=None, input_token_ids_logprobs_val=[torch.tensor([value])])
+
+
+PASSES = {
+    "finite logits": (logits(1.0), {}, True),
+    "logits": (logits(torch.nan), {}, False),
+    "verification of drafts": (logits(torch.nan), {"mode": ForwardMode.TARGET_VERIFY}, False),
+    "draft model": (logits(torch.nan), {"is_draft": True}, True),
+    "idle batch": (logits(torch.nan), {"mode": ForwardMode.IDLE}, True),
+    "pipeline stage": (stage_output(nan_row=BATCH_TOKENS - 1), {}, False),
+    "padding of a pipeline stage": (stage_output(nan_row=BATCH_TOKENS), {}, True),
+    "finite embeddings": (EmbeddingPoolerOutput([torch.ones(4)]), {}, True),
+    "embeddings": (EmbeddingPoolerOutput(torch.full((1, 4), torch.nan)), {}, False),
+    "finite scores": (scores(-1.0), {}, True),
+    "scores": (scores(torch.nan), {}, False),
+    "no logits": (LogitsProcessorOutput(next_token_logits=None), {}, False),
+    "unknown output": (object(), {}, False),
+}
+
+
+@pytest.mark.parametrize("name", PASSES)
+def test_a_save_depends_on_the_output_of_the_earlier_passes(engine, name: str):
+    output, options, is_saved = PASSES[name]
+    ours, tokens = engine(), prompt()
+    run_forward_pass(output, **options)
+    with of_rank(0, 1):
+        ours.save(tokens)
+    assert ours.load(tokens)[1] == (PROMPT_TOKENS if is_saved else 0)
+
+
+def test_the_check_leaves_the_logits_unchanged(engine):
+    engine()
+    output = logits(torch.nan)
+    run_forward_pass(output)
+    torch.testing.assert_close(output.next_token_logits, logits(torch.nan).next_token_logits, equal_nan=True)
+
+
+def test_pages_that_were_stored_unchecked_are_misses(engine, monkeypatch):
+    tokens, argument_traits = prompt(), layout.argument_traits
+
+    def earlier_traits(settings: object) -> dict[str, str]:
+        traits = argument_traits(settings)
+        del traits["checked for NaN"]
+        return traits
+
+    with monkeypatch.context() as patch:
+        patch.setattr(layout, "argument_traits", earlier_traits)
+        earlier = engine()
+        assert earlier.save(tokens) == earlier.load(tokens)
+    assert engine().load(tokens)[1] == 0

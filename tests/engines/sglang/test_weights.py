@@ -16,7 +16,7 @@ from sglang.srt.runtime_context import get_context
 from slow_weights import slow_digests
 
 from hearth import Client
-from hearth.sglang.host_pool import key_of
+from hearth.sglang.hicache.host_pool import key_of
 from hearth.sglang.weight_changes import COMPUTING_REQUESTS, PASSIVE_REQUESTS
 from hearth_testkit import until
 

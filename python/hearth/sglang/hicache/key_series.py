@@ -6,7 +6,7 @@ from dataclasses import replace
 from sglang.srt.mem_cache.hicache_storage import PoolName
 
 from ...engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
-from ..host_pool import PagePool
+from .host_pool import PagePool
 from .radix_tree import TreeSettings
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from ... import Job
 from ...client import AdapterClient, key_batches
 from ..control_calls import cutoff
-from ..host_pool import PagePool, key_of
+from .host_pool import PagePool, key_of
 
 PageHashes = Mapping[str, list[str]]
 """SGLang's hashes of some pages, by the name of their pool."""

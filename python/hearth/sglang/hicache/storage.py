@@ -40,13 +40,13 @@ from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
 from ...engine.traces import new_traceparent
 from ..control_calls import cutoff, install_control_hooks
-from ..host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
 from ..releases import check_release
 from ..reports import PROMPT_END, record_causes, start_reports
 from ..settings import Settings
 from ..weight_changes import WeightChanges
+from .host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from .key_series import describe_layout
 from .page_jobs import BlockBatch, PageFailures, PageHashes, PageMemory, PageResults, run_jobs, successes
 from .prefix_hits import loadable_prefixes, prefix_length

@@ -16,7 +16,7 @@ from ...engine.device.saver import SegmentSaver
 from ...engine.device.transfer import SegmentTransfer, WorkerPart
 from ...engine.reports.causes import LostSaves
 from ..control_calls import cutoff
-from ..weight_changes import has_computed_nan
+from ..nan_check import NanCheck
 
 WAIT_SECONDS_MAX = 1
 """Time after its submission for which a save may wait until earlier puts release staging memory. It is short,
@@ -28,7 +28,8 @@ POLL_SECONDS = 0.002
 class RankSaves:
     """Saves segments from the device's pool. The public methods are for the scheduler's thread, and only `close` waits."""
 
-    def __init__(self, saver: SegmentSaver, device: torch.device, lost_saves: LostSaves) -> None:
+    def __init__(self, saver: SegmentSaver, device: torch.device, lost_saves: LostSaves, nan_check: NanCheck) -> None:
+        self._nan_check = nan_check
         self._saver = saver
         self._lost_saves = lost_saves
         self._device = device
@@ -61,7 +62,7 @@ class RankSaves:
         for event in start_events:
             event.synchronize()
         # The step may still have been running when the save was submitted.
-        if has_computed_nan():
+        if self._nan_check.problem:
             return False
 
         while True:

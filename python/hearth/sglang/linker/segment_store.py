@@ -30,7 +30,7 @@ from ...engine.segments import count_segment_blocks
 from ...engine.traces import new_traceparent
 from ...engine.weights import digest_of
 from ...layout import Layout
-from ..host_pool import key_of
+from ..hicache.host_pool import key_of
 from ..layout import argument_traits
 from ..releases import check_release
 from ..reports import PROMPT_END, record_causes, start_reports
@@ -192,7 +192,8 @@ class SegmentStore:
         # The end of the engine waits only briefly for puts that are still running.
         resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
         self._loads = RankLoads(self._transfers.loader)
-        self._saves = RankSaves(self._transfers.saver, cache.device, LostSaves(self._problems.set_problem))
+        lost_saves = LostSaves(self._problems.set_problem)
+        self._saves = RankSaves(self._transfers.saver, cache.device, lost_saves, self._weights.nan_check)
         resources.callback(self._saves.close)
 
     def _stored_ends(self, request_id: str, jobs: list[Job], ends: range, pages_before: int) -> list[int]:

@@ -31,10 +31,12 @@ from ..internals import (
     have_experts_failed,
     ignores_failed_experts,
     running_core,
+    running_worker,
     stores_states,
 )
 from ..layout import export_engine_id
 from ..names import names_of
+from ..requests.nan_counts import enable_nan_counts
 from ..settings import Settings
 from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
 from .plan import TransferPlan, WorkerReport
@@ -102,6 +104,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                     vllm_config, kv_cache_config, settings, in_multi_connector=self._is_in_multi_connector
                 )
             else:
+                enable_nan_counts(running_worker())
                 self._failures = StepFailures(vllm_config)
                 self._worker = Worker(vllm_config, kv_cache_config, settings)
 

@@ -27,7 +27,7 @@ class TransferPlan(KVConnectorMetadata):
     cancelled_loads: set[str] = field(default_factory=set)
     """The requests whose loads have to end now, because of a control call."""
     held_step: int | None = None
-    """The number of this step, if its saves have to wait until a later plan releases them."""
+    """The number of this step. Its saves wait until a later plan releases them, after the output has shown no NaN."""
     released_steps: dict[int, set[str]] = field(default_factory=dict)
     """The earlier steps whose output is known, each with the requests whose held saves are to be stored."""
 

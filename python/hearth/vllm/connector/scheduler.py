@@ -46,6 +46,7 @@ from ..internals import (
 )
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, check_adapter_files, has_adapter
+from ..requests.held_saves import HeldSaves
 from ..requests.media import record_media, shared_tokens
 from ..requests.nan_reports import IsAffected, NanReports
 from ..requests.step_outputs import StepOutputs
@@ -57,7 +58,6 @@ from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
 from .scheduling.checkpoints import GENERATION_PROMPT_TOKENS, CheckpointPlaces, CheckpointQueue, count_interval_tokens, is_branch
-from .scheduling.held_saves import HeldSaves
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
@@ -205,7 +205,7 @@ class Scheduler:
         self._counter = PromptCounter(self._reporter, self._cost.compute)
         self._control_calls = ControlCalls(self._forget_load)
         self._held_saves = HeldSaves()
-        self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests, self._held_saves.finish)
+        self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests, self._held_saves)
         # The requests whose loads have ended before the answer to their claims was read.
         self._loaded_early: list[TrackedRequest] = []
         self._step_outputs = StepOutputs(self.finish_step, self._settle_claims)
@@ -697,8 +697,7 @@ class Scheduler:
             saves += self._plan_states(output)
         for tracked in self._ended:
             saves += self._plan_last_saves(tracked)
-        if self._nan_reports.is_enabled:
-            self._hold(saves, output)
+        self._hold(saves, output)
         self._ended.clear()
         # This starts the measurement of the step's duration, which `finish_step` ends. The time to compute a prompt is
         # estimated from such durations, as a function of the step's tokens and its attention work (`count_pairs`).
@@ -715,7 +714,7 @@ class Scheduler:
             needs_registrations=self._lacks_workers,
             needs_report=self._has_skipped_saves,
             cancelled_loads=cancelled_loads,
-            held_step=self._planned_steps if self._nan_reports.is_enabled else None,
+            held_step=self._planned_steps,
             released_steps=self._held_saves.take_released(),
         )
 
@@ -1184,7 +1183,7 @@ class Scheduler:
         if self._identity.has_foreign_blocks(tracked.request.block_hashes[:1]):
             return False
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
-        return self._is_producer and self._format is not None and is_current
+        return self._is_producer and self._nan_reports.is_checking and self._format is not None and is_current
 
     def _plan_saves(
         self, tracked: TrackedRequest, save_queue: SaveQueue, end: int, retried_segments_max: int

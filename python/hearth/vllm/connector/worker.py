@@ -7,7 +7,6 @@ from functools import partial
 from math import ceil
 
 import torch
-from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
@@ -167,7 +166,8 @@ class Worker:
         limits = self._config.scheduler_config
         step_blocks = ceil(limits.max_num_batched_tokens / block_tokens)
         step_bytes = step_blocks * self.registration.block_bytes
-        held_steps = self._config.max_concurrent_batches if envs.VLLM_COMPUTE_NANS_IN_LOGITS else 0
+        # The blocks of a step are held until its output has shown no NaN.
+        held_steps = self._config.max_concurrent_batches
         # Besides, each running request may complete a segment and a checkpoint.
         needed_bytes = (STEPS_IN_FLIGHT + held_steps) * step_bytes + limits.max_num_seqs * sizes.segment_and_checkpoint_bytes
         save_bytes = min(sizes.save_bytes, pinned_size(needed_bytes))

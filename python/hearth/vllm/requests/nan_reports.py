@@ -1,4 +1,4 @@
-"""The reaction to NaN in the logits of a request, which vLLM counts with `VLLM_COMPUTE_NANS_IN_LOGITS=1` (ADR 59).
+"""The scheduler's reaction to NaN in the logits of a request, which the workers count with `nan_counts` (ADR 59).
 
 vLLM keeps the blocks of such a request in its own cache, so its prompt becomes stale. Connectors do not receive the counts,
 and this module therefore wraps the method that passes the output of a step to vLLM's scheduler.
@@ -9,16 +9,18 @@ from collections.abc import Callable
 from functools import partial, update_wrapper
 from typing import Any
 
-from vllm import envs
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
 from ...engine.identity.identity import EngineIdentity
 from ...engine.identity.own_cache import CachedPrompts
-from ...engine.interface import require_parameters
+from ...engine.interface import Guard, require_parameters
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.reporter import EngineReporter
 from ..internals import observable_scheduler
+from .final_steps import FinalSteps
+from .held_saves import HeldSaves
+from .nan_counts import WITHOUT_COUNTS
 
 log = logging.getLogger("hearth")
 
@@ -27,41 +29,48 @@ COMPUTED_NAN = EngineProblem(
     "it has computed NaN, and shares no prompt that may reuse those blocks from its own cache",
     "check its GPUs and its log, then restart it, or empty its caches with /pause?mode=wait and /resume",
 )
+NO_NAN_CHECK = EngineProblem(
+    "sharing",
+    "it saves nothing, because vLLM does not check its steps for NaN",
+    "look for a warning of Hearth in its log; pooling models, diffusion models and --monokernel have no such check",
+)
 
 IsAffected = Callable[[Request], bool]
 """Returns whether a request may have blocks with NaN, or blocks that were computed from them."""
 
 
 class NanReports:
-    """Observes the steps of the engine that is being constructed, if it counts NaN."""
+    """Observes the steps of the engine that is being constructed."""
 
     def __init__(
         self,
         identity: EngineIdentity,
         reporter: EngineReporter,
         on_nan: Callable[[IsAffected], None],
-        on_checked: Callable[[SchedulerOutput], None] = lambda _: None,
+        held_saves: HeldSaves | None = None,
     ) -> None:
-        """`on_nan` is called for a step with NaN, and then `on_checked` for every step, before vLLM processes its output."""
+        """`on_nan` is called for a step with NaN, before vLLM processes its output. `held_saves` then gets each step's result."""
+        self.is_checking = True
+        """Whether all steps so far had counts. Otherwise any cached block may have NaN, and the adapter must save nothing."""
         self._identity = identity
         self._reporter = reporter
         self._on_nan = on_nan
-        self._on_checked = on_checked
+        self._held_saves = held_saves
         self._has_problem = False
         # The requests in the last step with NaN. vLLM may have dropped them when the output of their next step arrives.
         self._last_names: set[str] = set()
-        self._scheduler: Any = None
-        # `VLLM_RAISE_ON_LOGIT_NANS` implies this variable. A step with NaN then has no output.
-        self.is_enabled = bool(envs.VLLM_COMPUTE_NANS_IN_LOGITS)
-        if self.is_enabled:
-            self._scheduler = observable_scheduler()
-            update = self._scheduler.update_from_output
-            hook = partial(self._check_and_update, update)
-            require_parameters("Scheduler.update_from_output", update, hook)
-            self._scheduler.update_from_output = update_wrapper(hook, update)
+        self._guard = Guard("vLLM", self._stop_checking, consequence=WITHOUT_COUNTS)
+        self._final_steps = FinalSteps(held_saves) if held_saves else None
+        self._scheduler = observable_scheduler()
+        update = self._scheduler.update_from_output
+        hook = partial(self._check_and_update, update)
+        require_parameters("Scheduler.update_from_output", update, hook)
+        self._scheduler.update_from_output = update_wrapper(hook, update)
 
     def close(self) -> None:
-        """Removes the wrapper, so that no reference from this object keeps the engine's memory allocated."""
+        """Removes the wrappers, so that no reference from this object keeps the engine's memory allocated."""
+        if self._final_steps:
+            self._final_steps.close()
         if self._scheduler is not None:
             vars(self._scheduler).pop("update_from_output", None)
             self._scheduler = None
@@ -70,14 +79,26 @@ class NanReports:
         self, update: Callable[..., Any], scheduler_output: SchedulerOutput, model_runner_output: Any, *args: Any, **kwargs: Any
     ) -> Any:
         """The hook for `update_from_output`. `update` is the original."""
-        counts = model_runner_output.num_nans_in_logits or {}
+        with self._guard:
+            self._check(scheduler_output, model_runner_output.num_nans_in_logits or {})
+        if self._held_saves:
+            self._held_saves.finish(scheduler_output, is_checked=self.is_checking)
+        return update(scheduler_output, model_runner_output, *args, **kwargs)
+
+    def _check(self, step: SchedulerOutput, counts: dict[str, int]) -> None:
+        """Processes the counts of NaN that the output of a step has for its requests."""
+        if self.is_checking and not step.num_scheduled_tokens.keys() <= counts.keys():
+            self._stop_checking()
         if any(counts.values()):
             self._record_nan({name for name, count in counts.items() if count})
         elif self._has_problem and self._identity.cache.stale.is_empty:
             self._has_problem = False
             self._reporter.set_problem("NaN", None)
-        self._on_checked(scheduler_output)
-        return update(scheduler_output, model_runner_output, *args, **kwargs)
+
+    def _stop_checking(self) -> None:
+        self.is_checking = False
+        log.warning("this engine only loads blocks: %s; %s", NO_NAN_CHECK.cause, NO_NAN_CHECK.fix)
+        self._reporter.set_problem("NaN check", NO_NAN_CHECK)
 
     def _record_nan(self, names: set[str]) -> None:
         """Makes the requests with these names stale, and all that may share blocks or embeddings with them."""

@@ -17,9 +17,10 @@ from vllm.v1.request import Request
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
-from ..internals import begins_with_full_attention, running_core
+from ..internals import begins_with_full_attention, running_core, running_worker
 from ..layout import export_engine_id
 from ..names import names_of
+from ..requests.nan_counts import enable_nan_counts
 
 PREFILL_CONNECTORS = {"MoRIIOConnector", "MooncakeConnector", "NixlConnector", "NixlPullConnector", "NixlPushConnector"}
 """The connectors that only pass prompts from prefill engines to decode engines. Any other connector counts as a store."""
@@ -44,6 +45,8 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         guard.report_to(self._problems)
         with guard:
             choose_chunk_length(vllm_config, kv_cache_config)
+            if role == KVConnectorRole.WORKER:
+                enable_nan_counts(running_worker())
         if guard.has_failed:
             transfer.kv_connector_extra_config = without_hearth_tiers(given_options)
         # The constructor creates the tiers, which can read the configuration only from this context.

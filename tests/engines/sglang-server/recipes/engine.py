@@ -25,10 +25,11 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import PortArgs, prepare_server_args
 from sglang.srt.speculative.eagle_info import EagleDraftInput
 from sglang.srt.speculative.eagle_worker_v2 import EagleDraftWorker, EAGLEWorkerV2
+from sglang_passes import logits, run_forward_pass
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from hearth.sglang import weight_changes
-from hearth.sglang.host_pool import key_of
+from hearth.sglang.hicache.host_pool import key_of
 
 from .checked_cache import CheckedCache
 
@@ -127,6 +128,7 @@ class RecipeEngine(Scheduler):
         self._cache.compute(batch)
         (self._last_request,) = batch.reqs
         token = torch.tensor([100])
+        run_forward_pass(logits(1.0))
         result = GenerationBatchResult(logits_output=LogitsProcessorOutput(next_token_logits=None), next_token_ids=token)
         if self.draft_worker:
             hidden_states = torch.zeros(1, self.model_config.spec_hidden_size)

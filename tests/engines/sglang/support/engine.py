@@ -23,6 +23,7 @@ from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.srt.server_args import ServerArgs, set_global_server_args_for_scheduler
+from sglang_passes import logits, run_forward_pass
 
 TIMEOUT_S = 30
 PROMPT_TOKENS = 8 * PAGE_TOKENS
@@ -55,6 +56,7 @@ class Engine:
         has_metrics: bool = False,
         served: Mapping[str, Any] | None = None,
         is_eagle: bool = False,
+        has_model_runner: bool = True,
         heads: int = 2,
         model: str | None = None,
         **extra: Any,
@@ -93,6 +95,8 @@ class Engine:
             pool.pin_memory = False
         # This is the first step of the scheduler.
         self.cache.check_hicache_events()
+        if has_model_runner:
+            run_forward_pass(logits(1.0))
 
     def save(self, prompt: list[int]) -> tuple[Pages, int]:
         """Stores the pages of a prompt. Returns them, and the number of tokens that SGLang considers stored."""

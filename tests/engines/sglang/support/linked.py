@@ -22,6 +22,7 @@ from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang.srt.runtime_context import get_context
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import ServerArgs, set_global_server_args_for_scheduler
+from sglang_passes import logits, run_forward_pass
 
 SEGMENT_TOKENS = 4 * PAGE_TOKENS
 Result = TypeVar("Result")
@@ -71,6 +72,7 @@ class LinkedEngine:
                 arguments, parameters, backend="dynamic", config=config, components=components
             )
         self.cache.init_cache_linker(self.linker)
+        run_forward_pass(logits(1.0))
 
     def compute(self, prompt: list[int], seed: int = 0) -> list[bytes]:
         """Adds the missing pages of a prompt to the cache, and waits until SGLang has collected their saves. Returns all

@@ -1,14 +1,11 @@
 """SGLang's scheduler with its dispatcher and its handlers for weights, but with a worker that has no model."""
 
-import os
 from array import array
 from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, patch
 
-import pytest
-import torch
 from engine import Engine, of_rank
 from sglang.srt.managers import io_struct
 from sglang.srt.managers.req import FINISH_LENGTH, Req
@@ -16,7 +13,6 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import weight_updater
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.sampling.sampling_params import SamplingParams
-from sglang.srt.utils import async_probe
 
 LOADS = (
     *(f"update_weights_from_{source}" for source in ("disk", "distributed", "ipc", "tensor")),
@@ -81,18 +77,6 @@ class ModellessScheduler:
     def flush(self) -> None:
         """Empties the engine's own caches."""
         self.send("FlushCacheReqInput")
-
-
-def sample_logits(patches: pytest.MonkeyPatch, value: float) -> None:
-    """Passes logits through the check of `SGLANG_SANITIZE_NAN_LOGITS`, which examines only tensors on a GPU."""
-
-    class GpuTensor(torch.Tensor):
-        is_cuda = True
-
-    for name in ("_dev", "_host"):
-        patches.setattr(async_probe._nan_warner, name, torch.zeros(1, dtype=torch.int32))
-    with patch.dict(os.environ, SGLANG_SANITIZE_NAN_LOGITS="1"):
-        async_probe.sanitize_nan_logits(torch.tensor([value]).as_subclass(GpuTensor))
 
 
 def finish_request(request_id: str, prompt: list[int], **fields: Any) -> None:

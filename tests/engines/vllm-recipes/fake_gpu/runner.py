@@ -77,6 +77,9 @@ class StampingRunner(GPUModelRunner):
             request.known_tokens += len(tokens)
             sampled.append(tokens)
         output = ModelRunnerOutput(list(plan.num_scheduled_tokens), sampled)
+        # The sampler does not run, but the connector saves only if Hearth has hooked the method that would.
+        if "sample" in vars(self):
+            output.num_nans_in_logits = dict.fromkeys(output.req_ids, 0)
         has_drafter = self.speculator is not None
         output.kv_connector_output = self.kv_connector.post_forward(plan.finished_req_ids, defer_finalize=has_drafter)
         if has_drafter:

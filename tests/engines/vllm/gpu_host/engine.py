@@ -166,6 +166,7 @@ class Engine:
         names = list(step.plan.num_scheduled_tokens)
         rank_outputs = [ModelRunnerOutput(names, step.sampled, kv_connector_output=step.outputs[rank]()) for rank in range(RANKS)]
         output = self._aggregator.aggregate(rank_outputs)
+        output.num_nans_in_logits = dict.fromkeys(names, 0)
 
         for name in output.kv_connector_output.finished_recving or ():
             self.load_ended_at[name] = now()

@@ -1,4 +1,4 @@
-"""The part of vLLM's second model runner that calls the connector. Tests use it so that their order of calls is the real one."""
+"""The parts of vLLM that create and call the connector. Tests use them so that their order of calls is the real one."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -9,8 +9,10 @@ import torch
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
+from vllm.v1.request import Request
 from vllm.v1.worker.gpu import kv_connector
 
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
@@ -24,6 +26,17 @@ class Model(Protocol):
 
     def forward(self, plan: SchedulerOutput) -> None:
         """Computes the tokens of the step."""
+
+
+class CreatingScheduler(Scheduler):
+    """A scheduler that only creates a connector, a tier or a part of them, and that discards the outputs of steps."""
+
+    def __init__(self, create: Callable[[], Any], requests: dict[str, Request] | None = None) -> None:
+        self.requests = {} if requests is None else requests
+        self.created = create()
+
+    def update_from_output(self, scheduler_output: SchedulerOutput, model_runner_output: Any) -> None:
+        pass
 
 
 class Runner:

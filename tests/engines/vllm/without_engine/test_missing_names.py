@@ -6,6 +6,7 @@ import ast
 import importlib
 import os
 import select
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ import torch
 import vllm
 from configuration import attention, cache_of, served
 from renaming import PACKAGE, attribute_names, imported_names, probed_names, renamed, syntax_of
+from runner import CreatingScheduler
 from test_segments import PAGE_TOKENS, Engine, StandInCore, engine, prompt
 from test_tier import STORE_OPTIONS, Memory
 from vllm import SamplingParams
@@ -203,8 +205,9 @@ class OffloadingEngine(Memory):
         config.kv_transfer_config.kv_connector = "OffloadingConnector"
         config.kv_transfer_config.kv_connector_extra_config = options
         cache = cache_of(config, {"a": attention()})
-        core = StandInCore(config, lambda: KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, cache))
-        self.connector = core.scheduler
+        create = partial(KVConnectorFactory.create_connector, config, KVConnectorRole.SCHEDULER, cache)
+        core = StandInCore(config, lambda: CreatingScheduler(create))
+        self.connector = core.scheduler.created
         core.scheduler = SimpleNamespace(pause_state=PauseState.UNPAUSED)
 
     def serve(self, hashes: list[bytes]) -> LookupResult:

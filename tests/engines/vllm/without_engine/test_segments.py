@@ -185,10 +185,12 @@ class Engine:
         until(lambda: self.step() or all(each._worker._transfers.saver.is_idle for each in self.workers))
 
     def wait_for_puts(self) -> None:
-        """Waits for the saves that the workers have started. Unlike `finish_saves`, this runs no step."""
+        """Waits for the saves that the scheduler has released. Unlike `finish_saves`, this runs no step."""
         for worker in self.workers:
             saver = worker._worker._transfers.saver
-            until(lambda saver=saver: saver.process_completions() or saver.is_idle)
+            # The saver's thread submits the puts in order.
+            saver._sender.submit(lambda: None).result()
+            until(lambda saver=saver: saver.process_completions() or not saver._sent)
 
     def close(self) -> None:
         for connector in (self.scheduler.connector, *self.workers):
@@ -215,7 +217,9 @@ class Engine:
             # Newer releases derive the indices.
             indices = {} if HAS_GROUP_MANAGERS else {"req_id_to_index": {name: index for index, name in enumerate(names)}}
             outputs.append(ModelRunnerOutput(names, **indices, sampled_token_ids=sampled, kv_connector_output=report))
-        return output, self._aggregator.aggregate(outputs)
+        combined = self._aggregator.aggregate(outputs)
+        combined.num_nans_in_logits = dict.fromkeys(names, 0)
+        return output, combined
 
     def _prepare_pages(self, rank: int, output: SchedulerOutput) -> None:
         for name, cache in self._tensors[rank].items():
@@ -514,6 +518,7 @@ def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_compute
         until(lambda step_end=step_end: second.step() or time.monotonic() > step_end)
         first.step()
         first.wait_for_puts()
+    first.finish_saves()
     until(lambda: second.step() or waiting.is_finished())
     assert second.computed_tokens <= PAGE_TOKENS
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from configuration import attention, cache_of, caches_of, served, write_model
+from runner import CreatingScheduler
 from slow_weights import slow_digests
 from vllm import SamplingParams
 from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
@@ -95,7 +96,8 @@ class Memory:
             canonical_layout=is_canonical,
         )
         with set_current_vllm_config(engine):
-            self.manager: TieringOffloadingManager = TieringOffloadingSpec(config).get_manager()
+            self.scheduler = CreatingScheduler(TieringOffloadingSpec(config).get_manager, REQUESTS)
+        self.manager: TieringOffloadingManager = self.scheduler.created
         self.rows = np.asarray(self.manager.primary_tier.get_kv_memoryview())
 
     def add(self, context: ReqContext) -> None:

@@ -134,24 +134,24 @@ def flood_cache(cluster: Cluster) -> None:
         engine.kill()
 
 
-def detect_nan(cluster: Cluster) -> None:
-    """Starts all engines with `VLLM_COMPUTE_NANS_IN_LOGITS=1`, without which vLLM does not notice NaN."""
+def use_faulty_workers(cluster: Cluster) -> None:
+    """Starts all engines with a worker that computes NaN on demand."""
     for engine in cluster.engines:
-        engine.variables = {"VLLM_COMPUTE_NANS_IN_LOGITS": "1", "NAN_FILE": str(engine.host.processes.folder / "nan")}
+        engine.variables = {"NAN_FILE": str(engine.host.processes.folder / "nan")}
         engine.options = ("--worker-cls", "hearth_testkit.faulty_worker.FaultyWorker")
 
 
 def compute_nan(cluster: Cluster) -> None:
     """One engine computes NaN in 12 second turns, and is replaced. Only the later answers count, all from healthy engines."""
     engine = cluster.engines[0]
+    demand = Path(engine.variables["NAN_FILE"])
     for session in NAN_SESSIONS:
-        # The worker miscomputes its next step.
-        Path(engine.variables["NAN_FILE"]).write_text("0")
+        # The worker miscomputes its next step, and then removes the file.
+        demand.write_text("0")
         cluster.send_prompt(engine, generate_turn(session, SECOND_TURN_TOKENS))
+        if demand.exists():
+            raise RunError(f"the engine has not computed NaN in session {session}")
     cluster.store.wait_until_stored()
-    corrupted_count = engine.read_counter("corrupted_requests")
-    if corrupted_count != len(NAN_SESSIONS):
-        raise RunError(f"vLLM reports NaN in {corrupted_count:.0f} of {len(NAN_SESSIONS)} requests")
     cluster.group.start([engine])
 
 
@@ -274,7 +274,7 @@ EVENTS = {
             "mooncake": "`--enable_multi_tenants`, whose quotas limit only memory",
         },
     ),
-    "nan": Event("an engine computes NaN", compute_nan, prepare=detect_nan),
+    "nan": Event("an engine computes NaN", compute_nan, prepare=use_faulty_workers),
     "resumed-run": Event("a training run is resumed", resume_run, prepare=name_run, begin=begin_run, remedies=LABELS),
 }
 README_EVENTS = ("new-weights", "damaged-disk", "frozen-store")

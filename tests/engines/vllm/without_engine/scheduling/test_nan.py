@@ -5,10 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 from test_segments import Engine, engine, prompt
-from test_tier import REQUESTS, asked, chunks, memory
-from vllm.v1.core.sched.scheduler import Scheduler
+from test_tier import asked, chunks, memory
 from vllm.v1.kv_offload.base import LookupResult
 from vllm.v1.request import Request, RequestStatus
+
+from hearth.vllm import layout
+from hearth.vllm.requests.nan_reports import NO_NAN_CHECK
+from hearth_testkit import until
 
 __all__ = ["engine", "memory"]
 
@@ -17,8 +20,7 @@ STEP_TOKENS = 512
 
 @pytest.fixture
 def ours(engine, monkeypatch) -> Engine:
-    """An engine that counts NaN, and whose requests start in their first step."""
-    monkeypatch.setenv("VLLM_COMPUTE_NANS_IN_LOGITS", "1")
+    """An engine whose requests start in their first step."""
     ours = engine(ranks=1, step_tokens=STEP_TOKENS)
     ours.serve(prompt(20))
     monkeypatch.setattr(ours.scheduler.connector._scheduler, "_decide_load", lambda *_: 0)
@@ -27,7 +29,6 @@ def ours(engine, monkeypatch) -> Engine:
 
 def finish_step(ours: Engine, step: tuple, with_nan: Request | None = None) -> None:
     scheduled, output = step
-    output.num_nans_in_logits = dict.fromkeys(output.req_ids, 0)
     if with_nan:
         assert with_nan.request_id in output.req_ids
         output.num_nans_in_logits[with_nan.request_id] = 1
@@ -100,27 +101,65 @@ def test_a_step_without_output_saves_nothing_and_releases_its_memory(ours: Engin
     assert count_stored_tokens(ours, tokens) == 0
 
 
-class SchedulerWithTier(Scheduler):
-    """A scheduler that only creates a tier."""
+def test_an_engine_without_counts_loads_but_saves_nothing(engine, cluster):
+    stored, tokens = prompt(600), prompt(2 * STEP_TOKENS + 1)
+    engine(ranks=1).serve(stored)
+    ours = engine(ranks=1, step_tokens=STEP_TOKENS)
+    ours.serve(prompt(20))
+    execute_step = ours.execute_step
 
-    def __init__(self, memory) -> None:
-        self.requests = REQUESTS
-        self.tier = memory()
+    def execute_without_counts() -> tuple:
+        scheduled, output = execute_step()
+        output.num_nans_in_logits = None
+        return scheduled, output
 
-    def update_from_output(self, scheduler_output, model_runner_output) -> None:
-        pass
+    ours.execute_step = execute_without_counts
+    ours.serve(tokens)
+    assert count_stored_tokens(ours, tokens) == 0
+    assert ours.serve(stored) == 592
+    until(lambda: NO_NAN_CHECK.cause in str(cluster[0].findings()))
 
 
-@pytest.mark.parametrize(("count", "found"), [(0, LookupResult.HIT), (1, LookupResult.MISS)])
-def test_the_tier_refuses_the_chunks_of_a_running_request_with_nan(memory, monkeypatch, count: int, found: LookupResult):
-    other, hashes = memory(), [os.urandom(32)]
-    monkeypatch.setenv("VLLM_COMPUTE_NANS_IN_LOGITS", "1")
-    ours, context, stored = SchedulerWithTier(memory), asked([1], hashes), chunks(1, hashes)
-    ours.tier.add(context)
-    ours.update_from_output(None, SimpleNamespace(num_nans_in_logits={context.req_id: count}))
+def test_blocks_that_were_stored_unchecked_are_misses(engine, monkeypatch):
+    tokens, engine_traits = prompt(600), layout.engine_traits
+
+    def earlier_traits(*arguments: object) -> dict[str, str]:
+        traits = engine_traits(*arguments)
+        del traits["checked for NaN"]
+        return traits
+
+    with monkeypatch.context() as patch:
+        patch.setattr(layout, "engine_traits", earlier_traits)
+        earlier = engine(ranks=1)
+    earlier.serve(tokens)
+    assert engine(ranks=1).answer(tokens) == 0
+    assert count_stored_tokens(earlier, tokens) == 512
+
+
+def test_a_caller_that_stops_after_the_last_token_loses_no_save(ours: Engine):
+    """The class `LLM` does that if the engine is in its process."""
+    tokens = prompt(300)
+    ours.core.check_for_draft_tokens = False
+    ours.core.step_fn = lambda: (ours.step(), False)
+    ours.answer(tokens)
+    ours.core.post_step(model_executed=True)
+    ours.wait_for_puts()
+    assert count_stored_tokens(ours, tokens) == 256
+
+
+@pytest.mark.parametrize(("count", "found"), [(0, LookupResult.HIT), (1, LookupResult.MISS), (None, LookupResult.MISS)])
+def test_the_tier_stores_the_chunks_of_a_running_request_only_after_a_count_of_zero(
+    memory, monkeypatch, count: int | None, found: LookupResult
+):
+    ours, other, hashes = memory(), memory(), [os.urandom(32)]
+    context, stored = asked([1], hashes), chunks(1, hashes)
+    ours.add(context)
+    step = SimpleNamespace(num_scheduled_tokens={context.req_id: 1})
+    counts = None if count is None else {context.req_id: count}
+    ours.scheduler.update_from_output(step, SimpleNamespace(num_nans_in_logits=counts))
     # `store` would begin the request again.
-    monkeypatch.setattr(ours.tier, "add", lambda _: None)
-    ours.tier.store(context, stored)
+    monkeypatch.setattr(ours, "add", lambda _: None)
+    ours.store(context, stored)
     later = asked([1], hashes)
     other.add(later)
     assert other.lookup(later, list(stored)) == [found]

@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from configuration import served
+from runner import CreatingScheduler
 from vllm import PoolingParams, SamplingParams
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
@@ -75,7 +76,7 @@ def make_scheduler(
     config = config or served()
     config.scheduler_config.max_num_batched_tokens, config.parallel_config.tensor_parallel_size = STEP_TOKENS, 2
     options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms}
-    scheduler = Scheduler(config, make_cache(config, **cache), Settings.read(options))
+    scheduler = CreatingScheduler(lambda: Scheduler(config, make_cache(config, **cache), Settings.read(options))).created
     blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
     scheduler.cache_manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
     if is_registered:

@@ -42,13 +42,17 @@ class HeldSaves:
         for step in self._steps:
             step.requests = [request for request in step.requests if not is_affected(request)]
 
-    def finish(self, scheduled: "SchedulerOutput") -> None:
-        """Accepts the remaining saves of a step. Outputs arrive in order, so earlier steps without one have failed."""
+    def finish(self, scheduled: "SchedulerOutput", *, is_checked: bool) -> None:
+        """Accepts the remaining saves of a step if `is_checked`, and otherwise rejects them.
+
+        Outputs arrive in order, so earlier steps without one have failed.
+        """
         while self._steps:
             step = self._steps.popleft()
             has_output = step.scheduled is scheduled
             if step.has_saves:
-                self._released[step.number] = {request.request_id for request in step.requests} if has_output else set()
+                accepted = step.requests if has_output and is_checked else []
+                self._released[step.number] = {request.request_id for request in accepted}
             if has_output:
                 return
 

@@ -4,7 +4,6 @@ import ctypes
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
@@ -13,22 +12,14 @@ from sglang.srt.mem_cache.hicache_storage import l3_page_span
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.mem_cache.pool_host.base import shared_host_layout_domains
 
-from ..client import BLOCK_BYTES_MAX, PARTS_MAX, AdapterClient
-from ..engine.interface import UnsupportedError
+from ...client import BLOCK_BYTES_MAX, PARTS_MAX, AdapterClient
+from ...engine.interface import UnsupportedError
+from ..layout import Shard
 
 SEPARATE_PARTS_MAX = 2
 """K and V are one block each, and are sent without a copy. A page with more parts, such as one per layer, is a single block if it
 fits into one. The client must then gather the parts."""
 PAGE_HASH = re.compile("[0-9a-f]{64}")
-
-
-@dataclass(frozen=True)
-class Shard:
-    """The place of one rank among the ranks that have distinct pages in a pool."""
-
-    position: int
-    count: int
-    """Number of the ranks with distinct pages."""
 
 
 class PagePool:
