@@ -45,7 +45,7 @@ from ..internals import (
     stops_at_pages_after_partial_hits,
 )
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
-from ..requests.adapters import adapter_of, check_adapter_files, has_adapter
+from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.held_saves import HeldSaves
 from ..requests.media import record_media, shared_tokens
 from ..requests.nan_reports import IsAffected, NanReports
@@ -809,12 +809,10 @@ class Scheduler:
     def _record_start(self, tracked: TrackedRequest, first_token: int) -> None:
         """Records that a request runs from `first_token` on: for the first time, or again after vLLM has preempted it.
 
-        This counts its prompt in the hit rate, and checks that its adapter and its loaded blocks are of the current weights.
+        This counts its prompt in the hit rate, and checks that its loaded blocks are of the current weights.
         """
         # A preempted request computes its tokens again, so `_prepare_queues` has to choose its checkpoints from the new start.
         tracked.checkpoint_queue = None
-        # The workers may read the adapter's files only now, and these may have been replaced while the request waited.
-        check_adapter_files(tracked.request)
         if not tracked.is_counted:
             tracked.is_counted = True
             tracked.first_token = first_token
@@ -903,6 +901,7 @@ class Scheduler:
 
     def finish_step(self, output: SchedulerOutput) -> None:
         """Records that the step which vLLM has scheduled as `output` has ended. Its duration shows the speed of the engine."""
+        self._held_saves.reject(was_adapter_replaced)
         # Steps without tokens are not measured, and must not end the measurement of a step that was planned later.
         if output.total_num_scheduled_tokens == 0:
             return

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
@@ -45,6 +46,8 @@ _paths_by_number: dict[int, str] = {}
 """The path of each adapter by its number in the engine."""
 _paths_by_name: dict[str, str] = {}
 """The paths of the recently used adapters, the latest last."""
+_ids_by_request: WeakKeyDictionary[Request, bytes] = WeakKeyDictionary()
+"""The last result of `adapter_of` for each request with an adapter."""
 
 
 def adapter_of(request: Request) -> bytes:
@@ -54,7 +57,9 @@ def adapter_of(request: Request) -> bytes:
     """
     if request.lora_request is None:
         return b""
-    return _identify(request.lora_request).id
+    adapter = _identify(request.lora_request)
+    _ids_by_request[request] = adapter.id
+    return adapter.id
 
 
 def has_adapter(request: Request, adapter: bytes) -> bool:
@@ -65,13 +70,14 @@ def has_adapter(request: Request, adapter: bytes) -> bool:
     return request.lora_request is None or _adapters[request.lora_request.path].id == adapter
 
 
-def check_adapter_files(request: Request) -> None:
-    """Gives the LoRA adapter of a request a new random id if its files have changed since they were last checked.
+def was_adapter_replaced(request: Request) -> bool:
+    """Checks the files of a request's LoRA adapter, and returns whether its id has changed since `adapter_of`.
 
-    The scheduler calls this when the request starts to run, because the workers may read the files only then.
+    Call this between the computation of blocks and their storage, because the workers may read the files in any step.
     """
-    if request.lora_request is not None:
-        _adapter_at(request.lora_request.path)
+    if request.lora_request is None:
+        return False
+    return _adapter_at(request.lora_request.path).id != _ids_by_request.get(request)
 
 
 def add_adapter(lora: LoRARequest, load: Callable[[], Any]) -> Any:

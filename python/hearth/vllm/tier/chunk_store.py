@@ -39,7 +39,7 @@ from ..control_calls import ControlCalls
 from ..internals import claim_chunks, has_remote_prefill, hints_of, must_skip_store
 from ..layout import start_reports, tier_registration, with_hashing
 from ..names import engine_id_of
-from ..requests.adapters import adapter_of, has_adapter
+from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
 from ..requests.nan_reports import IsAffected, NanReports
 from ..settings import TierSettings
@@ -260,7 +260,8 @@ class ChunkStore:
         """
         context = job_metadata.req_context
         keys = [key for key in job_metadata.keys if self._is_shared(key, context)] if self._is_current(context) else []
-        if not keys or not self._nan_reports.is_checking or self._has_foreign_blocks(context):
+        is_replaced = bool(keys) and was_adapter_replaced(self._requests[context.req_id].request)
+        if not keys or is_replaced or not self._nan_reports.is_checking or self._has_foreign_blocks(context):
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
 

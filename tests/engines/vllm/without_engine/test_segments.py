@@ -38,6 +38,7 @@ from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.lora.request import LoRARequest
 from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -159,10 +160,10 @@ class Engine:
             patch.setattr(part._cost.compute, "record", lambda *_: None)
         self._aggregator, self.computed_tokens, self.counters = KVOutputAggregator(ranks), 0, {}
 
-    def add(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> Request:
+    def add(self, tokens: list[int], new_tokens: int = 1, adapter: LoRARequest | None = None, **options: Any) -> Request:
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True, **options)
         hasher = get_request_block_hasher(self._hash_tokens, sha256_cbor)
-        request = Request(os.urandom(8).hex(), tokens, sampling, None, block_hasher=hasher)
+        request = Request(os.urandom(8).hex(), tokens, sampling, None, lora_request=adapter, block_hasher=hasher)
         self.scheduler.add_request(request)
         return request
 

@@ -384,23 +384,12 @@ def test_a_request_stores_nothing_after_its_adapter_was_replaced(scheduler, aske
     assert not step(scheduler, asked, STEP_TOKENS, STEP_TOKENS)
 
 
-@pytest.mark.parametrize("moment", ["while it is added", "while its request waits"])
-def test_an_adapter_that_is_overwritten_before_it_is_used_has_no_digest(scheduler, asked, tmp_path: Path, moment: str):
+def test_an_adapter_that_is_overwritten_while_it_is_added_has_no_digest(asked, tmp_path: Path):
     file = tmp_path / "adapter_model.safetensors"
     file.write_text("old")
-    began_ns, asked.lora_request = file.stat().st_ctime_ns, LoRARequest("adapter", 102 + len(moment), str(tmp_path))
-
-    def overwrite() -> None:
-        until(lambda: file.write_text("new") and file.stat().st_ctime_ns > began_ns)
-
-    if moment == "while it is added":
-        add_adapter(asked.lora_request, overwrite)
-        assert adapter_of(asked).hex() != adapter_id(str(tmp_path))
-    else:
-        loadable(scheduler, asked)
-        scheduler.plan_load(asked, PAGES, 0)
-        overwrite()
-        assert not step(scheduler, asked, 0, STEP_TOKENS)
+    began_ns, asked.lora_request = file.stat().st_ctime_ns, LoRARequest("adapter", 102, str(tmp_path))
+    add_adapter(asked.lora_request, lambda: until(lambda: file.write_text("new") and file.stat().st_ctime_ns > began_ns))
+    assert adapter_of(asked).hex() != adapter_id(str(tmp_path))
 
 
 @pytest.mark.parametrize("tokens", [BLOCK_TOKENS - 1, STEP_TOKENS])
