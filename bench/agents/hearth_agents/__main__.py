@@ -16,7 +16,7 @@ STORES = ["none", "hearth", "lmcache", "mooncake", "files"]
 STORES_HELP = "stores to measure; files is vLLM's own file tier"
 EVENTS = [
     *("control", "new-weights", "updated-weights", "other-settings", "damaged-disk", "full-disk", "frozen-store"),
-    *("slow-network", "lost-node", "lost-leader", "rolling-restart", "flood", "nan", "resumed-run"),
+    *("slow-network", "lost-node", "lost-leader", "rolling-restart", "flood", "nan", "resumed-run", "resumed-trainer"),
 ]
 """The keys of `commands.faults.events.EVENTS`. That module needs packages which `--help` does without."""
 ENVIRONMENT = {

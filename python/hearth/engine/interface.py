@@ -163,6 +163,17 @@ def require_overrides(adapter: type, *own_names: str) -> None:
         raise InterfaceError(f"{engine_bases[0].__name__} has the unknown methods {', '.join(sorted(abstract_names))}")
 
 
+def find_caller(kind: type) -> Any:
+    """Returns the innermost instance of a class whose method is on the call stack; `None` if there is none."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        caller = frame.f_locals.get("self")
+        if isinstance(caller, kind):
+            return caller
+        frame = frame.f_back
+    return None
+
+
 def _named_parameters(function: Callable[..., Any]) -> list[str]:
     """Returns the names of a function's parameters, without those that have `*` or `**`."""
     parameters = inspect.signature(function).parameters.values()

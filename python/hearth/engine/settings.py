@@ -25,10 +25,10 @@ class EngineSettings:
     """How long the storage of a block may take. No request waits for it."""
     revision: str = ""
     """Only engines with the same value share blocks. It also names weights whose files Hearth cannot read, such as those
-    in a bucket: give it a new value whenever they are replaced."""
+    in a bucket. The checksums of their parameters must then be equal too."""
     run: str = ""
-    """Name of a training run, unique in the namespace. Engines of a run share blocks while they have the same weight
-    version and have last loaded the same files. Without it, versions are not compared, because unrelated runs use the same
+    """Name of a training run. Engines of a run share blocks while they have the same weight version, the same checksums of their
+    parameters, and have last loaded the same files. Without it, versions are not compared, because unrelated runs use the same
     ones."""
     harmless: Sequence[str] = ()
     """Names of further settings, variables and worker methods of the engine that do not affect blocks. A wrong entry

@@ -7,16 +7,17 @@ name is missing, the older one is required, so that a further renaming raises an
 
 import inspect
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
+import torch
 import vllm
 from vllm.config import VllmConfig
-from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
+from vllm.distributed.parallel_state import get_ep_group, get_pcp_group, get_pp_group, get_tp_group
 from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.utils import hashing
 from vllm.v1 import kv_cache_interface
@@ -27,7 +28,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MLAAttentionS
 from vllm.v1.request import Request, RequestStatus
 
 from ..engine.hints import Envelope, envelope_of
-from ..engine.interface import InterfaceError, require_members
+from ..engine.interface import InterfaceError, find_caller, require_members
 from ..engine.reports.compatibility import report_untested
 from ..engine.reports.state import EngineLoad, EventPorts, is_wildcard, port_of
 from ..engine.segments import Window
@@ -466,14 +467,14 @@ def running_core() -> Any:
     """
     from vllm.v1.engine.core import EngineCore
 
-    return _find_caller(EngineCore)
+    return find_caller(EngineCore)
 
 
 def running_worker() -> Any:
     """Returns the worker that is creating its connector; `None` if there is none."""
     from vllm.v1.worker.worker_base import WorkerBase
 
-    return _find_caller(WorkerBase)
+    return find_caller(WorkerBase)
 
 
 def is_stepped_by_caller(core: Any) -> bool:
@@ -487,7 +488,7 @@ def creating_scheduler() -> Any:
     """Returns the scheduler that is creating its connector; `None` if there is none."""
     from vllm.v1.core.sched.interface import SchedulerInterface
 
-    return _find_caller(SchedulerInterface)
+    return find_caller(SchedulerInterface)
 
 
 def observable_scheduler() -> Any:
@@ -534,17 +535,6 @@ def event_ports(scheduler: Any, config: VllmConfig) -> EventPorts | None:
     # These addresses include the offset of the rank, and the port that the system has chosen for port 0.
     bound = scheduler.kv_event_publisher.get_publisher_config()
     return EventPorts(port_of(bound.endpoint), port_of(bound.replay_endpoint), event_block_tokens(config))
-
-
-def _find_caller(kind: type) -> Any:
-    """Returns the innermost instance of a class whose method is on the call stack; `None` if there is none."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        caller = frame.f_locals.get("self")
-        if isinstance(caller, kind):
-            return caller
-        frame = frame.f_back
-    return None
 
 
 def holds_pages_for_connector(scheduler: Any) -> bool:
@@ -655,8 +645,9 @@ class WeightMethods:
 
     call_workers: EngineMethod
     reset_prefix_cache: EngineMethod
-    reset_for_pause: EngineMethod
     set_version: EngineMethod
+    schedule: EngineMethod
+    """It starts each step, before which the changes have to be known."""
     load_weights: EngineMethod | None
     """Trainers that have the engine in their own process call its model directly."""
 
@@ -673,10 +664,55 @@ def weight_methods_of(core: Any) -> WeightMethods:
     return WeightMethods(
         call_workers=EngineMethod(executor, "collective_rpc"),
         reset_prefix_cache=EngineMethod(core, "reset_prefix_cache"),
-        reset_for_pause=EngineMethod(core, "_reset_caches"),
         set_version=EngineMethod(core, "set_weight_version"),
+        schedule=EngineMethod(creating_scheduler(), "schedule"),
         load_weights=load_weights,
     )
+
+
+def models_of_worker(worker: Any) -> torch.nn.Module:
+    """Returns a module that contains the model of a worker, and its draft model if it has one."""
+    return torch.nn.ModuleDict({"target": worker.get_model(), "draft": worker.get_draft_model()})
+
+
+def partitions_of(parameter: torch.Tensor) -> list[torch.Tensor]:
+    """Returns the tensors that have the values of a parameter. Some quantization methods keep them in several."""
+    from vllm.model_executor.parameter import SharedWeightParameter
+
+    if isinstance(parameter, SharedWeightParameter):
+        return list(parameter.partitions.values())
+    return [parameter]
+
+
+def offloaded_parameters() -> list[torch.Tensor]:
+    """Returns the parameters of this worker that are in host memory, and that vLLM prefetches during each step."""
+    from vllm.model_executor.offloader import PrefetchOffloader, get_offloader
+
+    offloader = get_offloader()
+    if not isinstance(offloader, PrefetchOffloader):
+        return []
+    return [each._param for layer in offloader.module_offloaders for each in layer._param_offloaders.values()]
+
+
+def balanced_experts(worker: Any) -> Iterator[tuple[str, Sequence[torch.Tensor], list[int]]]:
+    """Yields the fields of `MovableExperts` for each layer of a worker, if the engine has `--enable-eplb`."""
+    if not worker.parallel_config.enable_eplb or worker.model_runner.eplb_state is None:
+        return
+    for state in worker.model_runner.eplb_state.model_states.values():
+        # The model's name is a path, which may differ between hosts.
+        stage = f"{type(state.model).__name__}, stage {get_pp_group().rank_in_group}"
+        logical_ids = state.physical_to_logical_map.tolist()
+        for layer, tensors in enumerate(state.model.expert_weights):
+            slot_count = len(tensors[0])
+            first_slot = get_ep_group().rank_in_group * slot_count
+            yield f"{stage}, layer {layer}", tensors, logical_ids[layer][first_slot : first_slot + slot_count]
+
+
+def cpu_linear_module() -> Any:
+    """Returns the module in which vLLM for CPUs looks up the function that prepares the weights of a linear layer."""
+    from vllm.model_executor.layers import utils
+
+    return utils
 
 
 def frontend_classes() -> tuple[Any, Any]:

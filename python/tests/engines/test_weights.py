@@ -228,52 +228,57 @@ def identifying(checkpoint: Checkpoint | None) -> Callable[[], Checkpoint]:
 
 
 def after(versions: WeightVersions, events: str) -> str:
-    """Returns the id after events that are separated by spaces."""
+    """Returns the id after events that are separated by spaces. `=a` is a checksum, and `=loaded` that of the last files."""
     actions = {
         "reload": lambda: versions.record_checkpoint(identifying(SECOND)),
         "partial": lambda: versions.record_checkpoint(identifying(Checkpoint("part", "", frozenset({"a"})))),
         "larger": lambda: versions.record_checkpoint(identifying(Checkpoint("larger", "", frozenset("abc")))),
         "update": lambda: versions.record_change("a trainer has sent tensors"),
-        "after-purge": lambda: versions.record_reset(includes_store=True, follows_purge=True),
-        "reset": lambda: versions.record_reset(includes_store=False),
-        "external": lambda: versions.record_reset(includes_store=True),
     }
     for event in events.split():
-        actions[event]() if event in actions else versions.record_version(event)
+        if event in actions:
+            actions[event]()
+        elif event.startswith("="):
+            versions.record_checksums({"rank 0": event}, loaded={"rank 0": "=loaded"})
+        else:
+            versions.record_version(event)
     return versions.id
 
 
 @pytest.mark.parametrize(
     ("run", "events", "others", "shares"),
     [
-        ("", "reset", "", True),
-        ("", "external", "external", False),
         ("", "reload", "", False),
-        ("", "reload v1 external", "update reload reset", True),
+        ("", "reload v1", "update reload", True),
         ("", "partial", "partial", True),
         ("", "partial", "reload partial", False),
         ("", "larger reload", "reload", False),
         ("", "v1", "v1", False),
         ("", "update v1", "update v1", False),
-        ("run", "update v1 external external", "v1", True),
+        ("run", "update v1 =a", "v1 =a", True),
         ("run", "reload v1", "v1", False),
         ("run", "reload update v2", "update v2", False),
         ("run", "partial v1", "v1", False),
         ("run", "v1 reload update v2", "reload v2", True),
-        ("", "external reset external", "", False),
-        ("", "external partial", "external partial", False),
-        ("", "external reload", "reload", True),
-        ("run", "external v1", "v1", True),
         ("run", "update v1 update v2 update v1", "update v1", False),
         ("run", "update v1 update v2 update v1 update v3", "update v3", True),
         ("run", "reload v1 update v2 reload v1", "reload", True),
-        ("", "after-purge", "", True),
-        ("", "after-purge external", "", False),
-        ("", "external after-purge", "", False),
         ("run", "update v1", "v1", True),
         ("run", "update v1", "update v2", False),
         ("run", "v1 update", "v1", False),
         ("run", "v1 update v1", "v1", False),
+        ("", "=loaded =loaded", "", True),
+        ("", "=a", "=a", False),
+        ("", "=a =loaded", "", False),
+        ("", "=a reload =loaded", "reload", True),
+        ("", "reload =a", "reload", False),
+        ("", "update =a", "update =a", False),
+        ("run", "update v1 =a", "update v1 =b", False),
+        ("run", "update v1 =a", "update v1", False),
+        ("run", "v1 =loaded", "v1 =a", False),
+        ("run", "v1 =a =a", "v1 =a", True),
+        ("run", "v1 =a =b", "v1 =b", False),
+        ("run", "=a v1 =a", "v1 =a", True),
     ],
 )
 def test_engines_share_only_weights_that_are_known_to_be_equal(run: str, events: str, others: str, *, shares: bool):
@@ -284,6 +289,23 @@ def test_names_do_not_join_other_files():
     names = {"run": "run", "revision": "7"}
     assert engine(FIRST, **names).id != engine(SECOND, **names).id
     assert after(engine(FIRST, **names), "update v1") != after(engine(SECOND, **names), "update v1")
+
+
+@pytest.mark.parametrize(
+    ("first", "events", "shares"),
+    [(FIRST, "", True), (FIRST, "reload v1", True), (FIRST, "partial", False), (None, "", False), (None, "v1", False)],
+)
+def test_only_complete_files_join_parameters_with_other_checksums(first: Checkpoint | None, events: str, *, shares: bool):
+    """The checksums differ with the number of ranks, but also if the weights behind a revision are replaced."""
+
+    def id_with(checksum: str) -> str:
+        versions = engine(first, run="run", revision="7")
+        after(versions, events)
+        versions.record_checksums({"rank 0": checksum}, loaded={"rank 0": checksum})
+        return versions.id
+
+    assert id_with("a") == id_with("a")
+    assert (id_with("a") == id_with("b")) == shares
 
 
 def test_the_versions_of_a_run_are_one_family():
@@ -302,7 +324,7 @@ def test_versions_of_other_runs_are_unrelated():
 def test_unknown_weights_are_shared_only_under_a_revision_and_logged_once(caplog: pytest.LogCaptureFixture):
     assert engine(None, revision="7").id == engine(None, revision="7").id and not caplog.text
     unknown = engine(None)
-    assert len({unknown.id, after(unknown, "reset"), after(unknown, "update")}) == 3
+    assert len({unknown.id, after(unknown, "=loaded"), after(unknown, "=a"), after(unknown, "update")}) == 3
     assert caplog.text.count("shares no blocks") == 1
     assert engine(None).id != engine(None).id
 
@@ -352,7 +374,6 @@ def test_a_late_digest_names_only_weights_that_are_unchanged(monkeypatch: pytest
     monkeypatch.setattr(weight_versions, "START_WAIT_SECONDS", 0)
     ours = WeightVersions(Settings("unused"), identify)
     assert not ours.poll_identity()
-    ours.record_reset(includes_store=False)
     if is_replaced:
         ours.record_change("a trainer has sent tensors")
     may_continue.set()

@@ -13,7 +13,8 @@ from models import write_checkpoint
 from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
 from sglang.srt.model_executor.model_runner import ModelRunner
 
-from hearth.sglang import nan_check, weight_changes
+from hearth.sglang import nan_check
+from hearth.sglang.weights import changes as weight_changes
 from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
 
 CAPACITIES = {"host_capacity": "512MiB", "nvme_capacity": "1GiB"}

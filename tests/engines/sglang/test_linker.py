@@ -31,9 +31,10 @@ from hearth import Client, ConfigError, Job
 from hearth.engine.device import pages, reserve
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.reports.causes import SAVES_FAIL
-from hearth.sglang import install_plugin, weight_changes
+from hearth.sglang import install_plugin
 from hearth.sglang.linker import device_pool, saver
 from hearth.sglang.linker.linker import HearthLinker
+from hearth.sglang.weights import changes as weight_changes
 from hearth_testkit import Node, until
 from hearth_testkit.cuda import Driver
 
@@ -535,8 +536,6 @@ def test_an_engine_serves_without_a_name(linked, stored_prompt, own_hooks, monke
 
 
 class TestPurges(VersionScenarios):
-    empty_implies_new_weights = False
-
     @pytest.fixture
     def start(self, linked, node):
         def start_engine():

@@ -14,9 +14,9 @@ from renaming import PACKAGE, attribute_names, imported_names, probed_names, ren
 from scheduler import ModellessScheduler
 
 from hearth.sglang.hicache.storage import HearthHiCache
-from hearth.sglang.weight_changes import MESSAGE_FIELDS
+from hearth.sglang.weights.changes import MESSAGE_FIELDS
 
-FILES = {*PACKAGE.glob("sglang/*.py"), *PACKAGE.glob("sglang/hicache/*.py")} - {PACKAGE / "sglang/hicache/no_storage.py"}
+FILES = {*PACKAGE.glob("sglang/**/*.py")} - {*PACKAGE.glob("sglang/linker/*.py"), PACKAGE / "sglang/hicache/no_storage.py"}
 OVERRIDES = {name for name in vars(HearthHiCache) if not name.startswith("_")} - {"clear", "close", "get", "set"}
 """Python's classes also have methods with the omitted names."""
 HOOKS = {"TypeBasedDispatcher", "__call__", *MESSAGE_FIELDS, *(name for names in MESSAGE_FIELDS.values() for name in names)}
@@ -29,7 +29,7 @@ WARNING = f"does not work with SGLang {sglang.__version__}, so this engine serve
 def stored(cluster, tmp_path_factory) -> tuple[str, list[list[int]]]:
     """A checkpoint, and two prompts that were stored with it."""
     model, prompts = write_checkpoint(tmp_path_factory.mktemp("stored") / "model"), [prompt(), prompt()]
-    importlib.import_module("hearth.sglang.weight_changes").STARTED_NS = time.time_ns()
+    importlib.import_module("hearth.sglang.weights.changes").STARTED_NS = time.time_ns()
     first = Engine([node.addr for node in cluster], model=model)
     assert [first.save(tokens)[1] for tokens in prompts] == [PROMPT_TOKENS] * 2
     first.close()

@@ -271,6 +271,7 @@ def test_a_control_call_ends_all_transfers(engine, node, monkeypatch, tmp_path, 
     scheduler.receive(kind, **fields)
     assert not tree.transfers_in_flight() and not any(had_transfers)
     if not is_frozen:
+        ours.owner.run_batch()
         assert ours.controller.storage_backend.batch_exists(hashes_of(tokens)) == PROMPT_TOKENS // PAGE_TOKENS
 
 

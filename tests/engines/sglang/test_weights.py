@@ -2,22 +2,27 @@
 shares again as soon as its new weights are known (INV-SAME).
 """
 
-from unittest.mock import patch
+from collections.abc import Callable
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
-from engine import PROMPT_TOKENS, hashes_of, prompt
+import torch
+from engine import PROMPT_TOKENS, Engine, hashes_of, prompt
 from models import write_checkpoint
 from purge_scenarios import PurgedEngine, VersionScenarios
 from scheduler import UPDATES, ModellessScheduler
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
-from sglang.srt.runtime_context import get_context
+from sglang.srt.runtime_context import get_context, get_parallel
 from slow_weights import slow_digests
 
 from hearth import Client
 from hearth.sglang.hicache.host_pool import key_of
-from hearth.sglang.weight_changes import COMPUTING_REQUESTS, PASSIVE_REQUESTS
+from hearth.sglang.weights import parameters
+from hearth.sglang.weights.changes import COMPUTING_REQUESTS, PASSIVE_REQUESTS
+from hearth.sglang.weights.parameters import ReportBoard
 from hearth_testkit import until
 
 MISS = {}, 0
@@ -183,9 +188,116 @@ def test_a_resumed_run_shares_a_version_only_after_the_same_files(engine, tmp_pa
     assert resumed("other", 2).load(tokens) == MISS
 
 
-class TestPurges(VersionScenarios):
-    empty_implies_new_weights = False
+def send_step_12(ours: Engine, value: float) -> Engine:
+    """Sends weights to the engine that was created last, under the version `step-12`."""
+    ours.owner.weight[0, 0] = value
+    ModellessScheduler(ours).update("tensor", weight_version="step-12")
+    return ours
 
+
+def test_a_restarted_run_shares_a_version_only_for_the_same_parameters(engine):
+    tokens = prompt()
+    stored = send_step_12(engine(run="a"), 1).save(tokens)
+    assert send_step_12(engine(run="a"), 2).load(tokens) == MISS
+    assert send_step_12(engine(run="a"), 1).load(tokens) == stored
+
+
+@pytest.mark.parametrize("kind", ["FlushCacheReqInput", "ContinueGenerationReqInput"])
+@pytest.mark.parametrize("is_reloaded", [False, True])
+def test_weights_that_are_written_directly_get_no_earlier_pages(engine, tmp_path, kind: str, *, is_reloaded: bool):
+    tokens, later = prompt(), prompt()
+    engine().save(tokens)
+    ours = engine()
+    scheduler = ModellessScheduler(ours)
+    if is_reloaded:
+        scheduler.update_from_disk(write_checkpoint(tmp_path / "copy"))
+    ours.owner.weight.neg_()
+    scheduler.send(kind)
+    assert ours.load(tokens) == MISS
+    ours.save(later)
+    assert engine().load(later) == MISS
+
+
+def test_the_parameters_are_read_at_the_start_and_once_before_the_first_step(engine, monkeypatch):
+    reads = Mock(wraps=parameters.checksum_rank)
+    monkeypatch.setattr(parameters, "checksum_rank", reads)
+    ours = engine(run="a")
+    scheduler = ModellessScheduler(ours)
+    ours.save(prompt())
+    scheduler.update("tensor", parts=3, weight_version="1")
+    ours.owner.weight_updater.offload_tags.add("weights")
+    scheduler.send("ContinueGenerationReqInput")
+    assert reads.call_count == 1
+
+    ours.owner.weight_updater.offload_tags.clear()
+    ours.save(prompt())
+    ours.save(prompt())
+    assert reads.call_count == 2
+
+
+@pytest.fixture
+def two_ranks(engine, monkeypatch) -> Callable[..., list[Engine]]:
+    """Starts the ranks of an engine with latent attention, which have equal pages, and trains each with one of the `values`."""
+
+    def start(*values: float) -> list[Engine]:
+        store = torch.distributed.HashStore()
+        ranks = []
+        for rank, value in enumerate(values):
+            monkeypatch.setattr(ReportBoard, "of_engine", Mock(return_value=ReportBoard(store, rank, len(values))))
+            ranks.append(send_step_12(engine("mla", rank=(rank, len(values)), run="a"), value))
+        return ranks
+
+    return start
+
+
+def test_all_ranks_derive_one_id_from_the_parameters_of_all_without_waiting(two_ranks):
+    def after_step(*values: float) -> list[Engine]:
+        ranks = two_ranks(*values)
+        for rank in ranks:
+            rank.owner.run_batch()
+        return ranks
+
+    early, tokens = prompt(), prompt()
+    first, second = two_ranks(1, 2)
+    first.save(early)
+    second.owner.run_batch()
+    assert second.load(early) == MISS, "the second rank had not reported"
+    stored = first.save(tokens)
+    assert [rank.load(tokens) for rank in after_step(1, 2)] == [stored, stored]
+    assert [rank.load(tokens) for rank in after_step(1, 3)] == [MISS, MISS]
+
+
+def test_after_a_mere_flush_a_rank_loads_before_the_others_have_reported(two_ranks):
+    tokens = prompt()
+    first, second = two_ranks(1, 2)
+    first.owner.run_batch()
+    second.owner.run_batch()
+    stored = first.save(tokens)
+    assert second.load(tokens) == stored
+    ModellessScheduler(second).flush()
+    assert second.load(tokens) == stored
+
+
+def test_a_move_of_experts_is_no_change(engine, monkeypatch):
+    ours, tokens = engine(run="a"), prompt()
+    slots, placement = ours.owner.weight, torch.arange(8).view(1, 8)
+    ours.owner.model.routed_experts_weights_of_layer = {0: [slots]}
+    metadata = SimpleNamespace(physical_to_logical_map_cpu=placement)
+    monkeypatch.setattr("sglang.srt.eplb.expert_location.get_global_expert_location_metadata", lambda: metadata)
+    get_context().override("test", enable_eplb=True)
+    with get_parallel().override(moe_ep_rank=0, moe_tp_rank=0):
+        send_step_12(ours, 1).save(tokens)
+        placement.copy_(placement.roll(3))
+        slots.copy_(slots.roll(3, dims=0))
+        ModellessScheduler(ours).flush()
+        assert ours.load(tokens)[1] == PROMPT_TOKENS
+
+        slots.copy_(slots.roll(3, dims=0))
+        ModellessScheduler(ours).flush()
+        assert ours.load(tokens) == MISS
+
+
+class TestPurges(VersionScenarios):
     @pytest.fixture
     def start(self, engine, node):
         def start_engine():

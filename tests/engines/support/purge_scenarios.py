@@ -67,8 +67,6 @@ def without_epochs(identity: EngineIdentity) -> Iterator[None]:
 class PurgeScenarios:
     """Needs the fixtures `node`, which only this test uses, and `start`, which starts an engine of a named run on it."""
 
-    empty_implies_new_weights = True
-
     def test_nothing_from_before_a_purge_is_saved_until_the_engine_is_emptied(self, node: Node, start: StartEngine):
         first, second = new_turn(), new_turn()
         emptied, late = start(), start()
@@ -105,11 +103,7 @@ class PurgeScenarios:
         until(lambda: not node.engines_to_empty(model))
         assert ours.load(turn) == 0
         ours.compute(turn)
-        if self.empty_implies_new_weights:
-            until(lambda: "possibly because the weights" in node.findings().get("engine_alone", ""))
-            assert start().load(turn) == 0
-        else:
-            assert start().load(turn) == TURN_TOKENS
+        assert start().load(turn) == TURN_TOKENS
 
     def test_a_start_without_a_node_and_a_purge_of_another_model_keep_the_own_cache_valid(self, node: Node, start: StartEngine):
         node.kill()

@@ -15,6 +15,7 @@ from ..reports.causes import EngineProblem
 from ..reports.layouts import EngineLayout, model_tag_of
 from ..reports.reporter import EngineReporter
 from ..weights import digest_of
+from .checksums import Checksums
 from .epochs import Epochs, EpochWatcher
 from .origin import BlockOrigin
 from .own_cache import OwnCache
@@ -65,6 +66,7 @@ class EngineIdentity:
         self._further_weights = further_weights
         self._all_weights = [weights, *further_weights.values()]
         self._on_stale = on_stale
+        self._has_checksums = False
         self._watcher: EpochWatcher | None = None
         # The epochs that `refresh` has applied. The watcher may have later ones.
         self._epochs: Epochs | None = None
@@ -134,7 +136,7 @@ class EngineIdentity:
                 return None
             if epochs is not self._epochs:
                 self._apply_epochs(epochs)
-            inputs = (self.weights.id, dict(self.changed_settings), epochs)
+            inputs = ([weights.id for weights in self._all_weights], dict(self.changed_settings), epochs)
             if inputs != self._inputs:
                 self._inputs = inputs
                 model = self._model()
@@ -144,12 +146,28 @@ class EngineIdentity:
     @contextmanager
     def changing(self) -> Iterator[None]:
         """A context in which an adapter updates `weights` or `changed_settings`. If they differ then, the cache is stale."""
-        # A purge may explain the reset that the adapter is about to record.
+        # A late digest of the first checkpoint would otherwise count as a change.
         self.refresh()
         former_traits = self.traits()
         yield
         with self.lock:
             if self.traits() != former_traits:
+                self.make_cache_stale()
+            self.refresh()
+
+    def record_checksums(self, current: Checksums | None, loaded: Checksums | None) -> None:
+        """Applies the checksums of the parameters; see `WeightVersions.record_checksums`. `current` is `None` after a failure."""
+        with self.lock:
+            if current is None:
+                with self.changing():
+                    self.weights.record_change("the checksum of the parameters cannot be computed")
+                return
+            if not self._has_checksums:
+                self._has_checksums = True
+                # The checksums include a draft model, whose id may be only a `revision`.
+                for weights in self._further_weights.values():
+                    weights.record_checksums(current, current)
+            if self.weights.record_checksums(current, loaded):
                 self.make_cache_stale()
             self.refresh()
 

@@ -1,7 +1,9 @@
 """The id of the weights of a running engine, which changes when they are replaced (INV-SAME).
 
 The adapter of each engine detects the changes and reports them here. Weights have one of three kinds of id: the digest of
-their checkpoint, that digest with a version within a run that the operator has named, or a random id that no other engine has.
+their checkpoint, a name from the operator (a revision, or a version within a run), or a random id that no other engine has.
+A name may be used twice, so its id includes the checksum of the parameters. The id of a checkpoint does not, so that engines with
+other shards or kernels can share it; it is valid while the parameters have the checksums with which they were loaded.
 """
 
 import logging
@@ -13,6 +15,7 @@ from ..reports.causes import EngineProblem
 from ..reports.reporter import EngineReporter
 from ..settings import EngineSettings
 from ..weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of, run_in_background
+from .checksums import Checksums, are_unchanged
 
 log = logging.getLogger("hearth")
 
@@ -22,6 +25,8 @@ host, which would exceed the timeouts of engines and of their probes."""
 STILL_READING = EngineProblem(
     "off", "Hearth is still reading the files of the model to identify its weights", "wait; the engine's log shows the progress"
 )
+UNREAD = "before the first step"
+"""The substitute for a checksum that is not computed yet. No block is saved under it."""
 
 
 class WeightVersions:
@@ -55,14 +60,16 @@ class WeightVersions:
         self._tensors: frozenset[str] = frozenset()
         self.problem: EngineProblem | None = None
         """Why `id` is random, for the engine's reports; `None` if it is not."""
-        self._reset_problem = self._problem_of_change(
-            "the external caches were reset, possibly because the weights were replaced"
-        )
         self._has_warned = False
-        # A new version or a reset of external caches only implies a change. These are the values of `_changes` after the last
-        # of each, which show whether a recorded change explains the next one.
+        # A new version only implies a change. This is the value of `_changes` after the last one, which shows whether a recorded
+        # change explains the next one.
         self._changes_at_version = 0
-        self._changes_at_reset = 0
+        # Whether all tensors were last loaded from `_files`, and whether they still have the values of the last load.
+        self._has_complete_files = False
+        self._equals_loaded = True
+        # The checksums of the parameters since the last change, and a digest of the first of them.
+        self._checksums: Checksums | None = None
+        self._checksum_digest = UNREAD
         self._revision = settings.revision
 
         identification = run_in_background(identify)
@@ -91,8 +98,9 @@ class WeightVersions:
     @property
     def id(self) -> str:
         """Blocks with equal ids were computed with equal weights."""
-        # A resumed run repeats its versions with other files. Their digest may become known only after the version.
-        return f"{self._id} after {self._files}" if self._is_version else self._id
+        if self.problem or (self._has_complete_files and self._equals_loaded):
+            return self._name
+        return f"{self._name} with parameters {self._checksum_digest}"
 
     @property
     def family(self) -> str:
@@ -113,16 +121,18 @@ class WeightVersions:
             self.record_change(f"the new checkpoint cannot be identified, because {error}")
             return
 
-        self._changes += 1
+        self._count_change()
         replaces_all_tensors = bool(self._tensors) and checkpoint.tensors >= self._tensors
         if replaces_all_tensors:
             self._set_id(checkpoint.weights, problem=None)
             self._files = checkpoint.weights
         else:
             # Engines accept a checkpoint without some tensors, and keep the former values of those.
-            self._set_id(digest_of([self.id, checkpoint.weights]), self.problem)
+            self._set_id(digest_of([self._name, checkpoint.weights]), self.problem)
             self._files = digest_of([self._files, checkpoint.weights])
         self._has_versions = False
+        self._has_complete_files = replaces_all_tensors
+        self._equals_loaded = True
         # The set stays empty if the tensors of the first checkpoint are unknown, because no later checkpoint is then known to
         # replace them all.
         if self._tensors:
@@ -130,7 +140,7 @@ class WeightVersions:
 
     def record_change(self, cause: str) -> None:
         """Gives the weights a random id, because they may have changed in an unknown way. `cause` is a clause for the log."""
-        self._changes += 1
+        self._count_change()
         self._make_unknown(self._problem_of_change(cause))
 
     def record_version(self, version: str, *, has_new_tensors: bool = False) -> None:
@@ -146,38 +156,52 @@ class WeightVersions:
         if version != self._version:
             self._version = version
             if self._run:
-                self._use_run_version(version, equals_files=not has_new_tensors and bool(self._files) and self.id == self._files)
+                has_id_of_files = bool(self._files) and self._name == self._files
+                self._use_run_version(version, equals_files=has_id_of_files and not has_new_tensors)
             elif self._changes == self._changes_at_version:
                 self.record_change("the weight version was changed without an update that Hearth has seen")
         self._changes_at_version = self._changes
 
-    def record_reset(self, *, includes_store: bool, follows_purge: bool = False) -> None:
-        """Records that the engine has emptied its own cache, which trainers request after they have replaced the weights.
+    def record_checksums(self, current: Checksums, loaded: Checksums | None) -> bool:
+        """Records the checksums of the parameters, before the first step after the start, a version, a change or a reset.
 
-        `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless a recorded change, a
-        purge or the version of a named run explains such a reset, it is the only sign of a change that has bypassed the engine's
-        interfaces, so the id becomes random. An id that is already random is renewed at every reset.
+        `loaded` are their checksums directly after the start or the last checkpoint, if they were computed then.
 
-        `follows_purge` is whether the cache had revoked blocks, so that the operator was asked to empty it.
+        Returns whether the parameters have changed although no change was recorded. The id is then random.
         """
-        has_version = bool(self._run) and self._version is not None
-        follows_known_change = self._changes != self._changes_at_reset
-        is_sign_of_change = includes_store and not (has_version or follows_known_change or follows_purge)
-        # Unknown weights may have been replaced again, and the engine would then load its own outdated blocks. A new random id
-        # costs no sharing.
-        if self.problem or is_sign_of_change:
-            self._changes += 1
-            self._make_unknown(self._reset_problem)
-        # One change explains only one reset of external caches. A reset of the engine's own cache does not use it up.
-        if includes_store:
-            self._changes_at_reset = self._changes
+        expected = self._checksums
+        if expected is None and self._equals_loaded:
+            expected = loaded
+        has_changed = expected is not None and not are_unchanged(expected, current)
+        if has_changed:
+            self.record_change("the parameters have changed without an update that Hearth has seen")
+
+        if self._checksums is None:
+            self._checksums = {}
+            self._checksum_digest = digest_of(current)
+            self._equals_loaded = are_unchanged(loaded, current)
+        self._checksums |= current
+        return has_changed
+
+    @property
+    def _name(self) -> str:
+        """The id without the checksum."""
+        # A resumed run repeats its versions with other files. Their digest may become known only after the version.
+        return f"{self._id} after {self._files}" if self._is_version else self._id
+
+    def _count_change(self) -> None:
+        """Records that the parameters may differ from all that are known so far."""
+        self._changes += 1
+        self._equals_loaded = False
+        self._checksums = None
+        self._checksum_digest = UNREAD
 
     def _use_run_version(self, version: str, *, equals_files: bool) -> None:
         """Names the weights by a version. `equals_files` is whether they are unchanged since they were loaded from files."""
         used_versions = self._used_versions.setdefault(self._files, set())
         if version not in used_versions:
             used_versions.add(version)
-            self._changes += 1
+            self._count_change()
             self._set_id(f"version {digest_of([self._run, version])}", problem=None, is_version=True)
             self._has_versions = True
         elif not equals_files:
@@ -198,6 +222,7 @@ class WeightVersions:
             self.other_files = checkpoint.other_files or self.other_files
             self._tensors = checkpoint.tensors
             self._files = checkpoint.weights
+            self._has_complete_files = True
             self._used_versions[self._files] = self._used_versions.pop("", set())
             if self._changes == 0:
                 self._id = checkpoint.weights

@@ -45,7 +45,7 @@ from ..problems import report_failure
 from ..releases import check_release
 from ..reports import PROMPT_END, record_causes, start_reports
 from ..settings import Settings
-from ..weight_changes import WeightChanges
+from ..weights.changes import WeightChanges
 from .host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from .key_series import describe_layout
 from .page_jobs import BlockBatch, PageFailures, PageHashes, PageMemory, PageResults, run_jobs, successes

@@ -25,7 +25,7 @@ from ...errors import ConfigError
 from ..control_calls import install_control_hooks
 from ..problems import report_failure
 from ..settings import LinkerSettings
-from ..weight_changes import WeightChanges
+from ..weights.changes import WeightChanges
 from .device_pool import DevicePool
 from .hooks import caller_of_lookup, install_hooks, slots_up_to_save
 from .lookup import LookupFuture

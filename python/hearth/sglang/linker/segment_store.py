@@ -35,7 +35,7 @@ from ..layout import argument_traits
 from ..releases import check_release
 from ..reports import PROMPT_END, record_causes, start_reports
 from ..settings import LinkerSettings
-from ..weight_changes import WeightChanges
+from ..weights.changes import WeightChanges
 from .device_pool import DevicePool
 from .loader import RankLoads
 from .saver import WAIT_SECONDS_MAX, RankSaves, completed_save

@@ -51,7 +51,7 @@ from ..requests.media import record_media, shared_tokens
 from ..requests.nan_reports import IsAffected, NanReports
 from ..requests.step_outputs import StepOutputs
 from ..settings import Settings
-from ..weight_changes import EngineWeights
+from ..weights.changes import EngineWeights
 from .caches import LayerGroups
 from .geometry import round_down
 from .metrics import HearthStats

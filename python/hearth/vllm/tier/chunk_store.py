@@ -43,7 +43,7 @@ from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
 from ..requests.nan_reports import IsAffected, NanReports
 from ..settings import TierSettings
-from ..weight_changes import EngineWeights
+from ..weights.changes import EngineWeights
 from .kv_events import PublishedChunks
 from .offloading import current_request, has_other_stores
 

@@ -28,8 +28,9 @@ from sglang.srt.speculative.eagle_worker_v2 import EagleDraftWorker, EAGLEWorker
 from sglang_passes import logits, run_forward_pass
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from hearth.sglang import weight_changes
 from hearth.sglang.hicache.host_pool import key_of
+from hearth.sglang.weights import changes as weight_changes
+from hearth.sglang.weights.parameters import ReportBoard
 
 from .checked_cache import CheckedCache
 
@@ -162,6 +163,7 @@ def _imitate_other_ranks() -> None:
     dist.init_process_group = lambda world_size, **_: init_process_group("fake", world_size=world_size, rank=0, store=FakeStore())
     dist.new_group = lambda ranks, **_: new_group(ranks, backend="fake")
     dist.monitored_barrier = Mock()
+    ReportBoard.of_engine = lambda _: ReportBoard(dist.HashStore(), rank=0, rank_count=1)
     patch("sglang.srt.distributed.device_communicators.pynccl.PyNcclCommunicator", return_value=None).start()
     # SGLang would wait for the other ranks in shared memory, and demand a NUMA node for each.
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"

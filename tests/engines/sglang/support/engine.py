@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 from models import PAGE_TOKENS, WINDOW_TOKENS, cache_of
+from parameters import ParameterOwner
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchPrefixParams
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 from sglang.srt.mem_cache.pool_host import base, common
@@ -86,9 +87,10 @@ class Engine:
         # With any other path in its arguments, SGLang needs a real model.
         get_context().override("test", model_path=model or "dummy")
         parameters = cache_of(kind, dtype, heads, enable_metrics=has_metrics, is_eagle=is_eagle)
+        self.owner = ParameterOwner()
         with of_rank(*rank):
             self.cache = UnifiedRadixCache(params=parameters)
-            self.cache.init_hicache(arguments, parameters)
+            self.owner.create(lambda: self.cache.init_hicache(arguments, parameters))
         self.controller = self.cache.cache_controller
         self.pools = {entry.name: entry.host_pool for entry in self.controller.mem_pool_host.entries}
         for pool in self.pools.values():
@@ -100,6 +102,7 @@ class Engine:
 
     def save(self, prompt: list[int]) -> tuple[Pages, int]:
         """Stores the pages of a prompt. Returns them, and the number of tokens that SGLang considers stored."""
+        self.owner.run_batch()
         hashes = hashes_of(prompt)
         indices, pages = self._allocate_pages(hashes, PoolName.KV)
         other_transfers = []
@@ -119,6 +122,7 @@ class Engine:
 
     def load(self, prompt: list[int], request_id: str | None = None, **options: Any) -> tuple[Pages, int]:
         """Loads a prompt as for a new request. Returns the pages of the tree's last node and the tokens found."""
+        self.owner.run_batch()
         request = CacheRequestHandle(request_id or str(next(_requests)), 0)
         key = array("q", prompt)
         self.cache.prefetch_from_storage(request, self.cache.root_node_handle(), key, **options)

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import torch
 from engine import TIMEOUT_S, of_rank
 from models import PAGE_TOKENS, cache_of
+from parameters import ParameterOwner
 from sglang.srt.managers.req import Req
 from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
@@ -66,11 +67,11 @@ class LinkedEngine:
         self.allocator = parameters.token_to_kv_pool_allocator
         self.pool = self.allocator.get_kvcache()
         self.cache = UnifiedRadixCache(params=parameters)
+        self.owner = ParameterOwner()
         with of_rank(*rank):
             components = set(self.cache.components)
-            self.linker = create_unified_cache_linker(
-                arguments, parameters, backend="dynamic", config=config, components=components
-            )
+            selection = {"backend": "dynamic", "config": config, "components": components}
+            self.linker = self.owner.create(lambda: create_unified_cache_linker(arguments, parameters, **selection))
         self.cache.init_cache_linker(self.linker)
         run_forward_pass(logits(1.0))
 
@@ -78,6 +79,7 @@ class LinkedEngine:
         """Adds the missing pages of a prompt to the cache, and waits until SGLang has collected their saves. Returns all
         pages of the prompt.
         """
+        self.owner.run_batch()
         cached = self._slots_of(prompt)
         new = self.allocator.alloc(len(prompt) - len(cached))
         generator = torch.Generator().manual_seed(hash((seed, *prompt)) % 2**63)
@@ -91,6 +93,7 @@ class LinkedEngine:
 
     def enqueue(self, prompt: list[int]) -> Req:
         """Receives a request that continues a prompt with one token."""
+        self.owner.run_batch()
         request = Req(str(next(_requests)), "", array("q", [*prompt, 0]), SamplingParams())
         self.cache.linker.prefetch(request)
         return request

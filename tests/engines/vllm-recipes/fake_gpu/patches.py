@@ -80,6 +80,8 @@ def patch_hearth() -> None:
     )
     # The child would lack these patches. The worker still runs the self-test in its own process.
     replace("hearth.engine.device.self_test.check_in_child", lambda *_: SelfTestResult())
+    # The fake driver would really copy all weights, which take hundreds of gigabytes.
+    replace("hearth.engine.identity.device_checksums._pieces_of", _first_element)
     compute_copies_on_host()
 
 
@@ -90,6 +92,11 @@ def replace(name: str, value: object) -> None:
 
 def do_nothing(*_arguments: object, **_options: object) -> None:
     """Ignores a call."""
+
+
+def _first_element(tensor: Any) -> list[Any]:
+    """Returns a view of the first element of a tensor, if it has one."""
+    return [tensor[(0,) * tensor.dim()]] if tensor.numel() else []
 
 
 def _omit_other_ranks() -> None:

@@ -10,20 +10,23 @@ from pathlib import Path
 import pytest
 from conftest import print_engine_flags
 from models import write_checkpoint
+from safetensors.torch import load_file, save_file
 from server import Server
 
 from hearth_testkit import Node, until
 
 PROMPT_TOKENS = 530
 TRAINER = """
-class Extension:
+from hearth_testkit.trainer import TrainerExtension
+
+class Extension(TrainerExtension):
     def update_of_a_trainer(self):
         self.get_model().model.embed_tokens.weight.data.neg_()
 
     def toggle_fault(self):
         self.update_of_a_trainer()
 """
-"""A method of workers, as frameworks for reinforcement learning add them, and one that imitates a fault of the hardware."""
+"""Methods of workers, as frameworks for reinforcement learning add them, and one that writes to the tensors unnoticed."""
 
 
 @dataclass
@@ -163,10 +166,10 @@ def test_after_an_unknown_change_engines_share_again_with_an_equal_version(fleet
         assert is_loaded(fleet.second, asked, stored_answer(fleet.first, asked)) == shares
 
 
-def test_a_pause_and_a_plain_reset_keep_the_blocks(fleet: Fleet):
+def test_a_pause_and_a_mere_reset_keep_the_blocks(fleet: Fleet):
     asked = prompt()
     expected = stored_answer(fleet.first, asked)
-    for paths in [("pause", "resume"), ("reset_prefix_cache",), ("pause", "resume")]:
+    for paths in [("pause", "resume"), ("reset_prefix_cache",), ("reset_prefix_cache?reset_external=true",), ("pause", "resume")]:
         for path in paths:
             fleet.first.post(path)
         assert is_loaded(fleet.first, asked, expected)
@@ -191,6 +194,47 @@ def test_a_resumed_run_does_not_load_the_blocks_of_its_former_version(fleet: Fle
     assert not is_loaded(fleet.second, asked, new)
 
 
+def test_a_restarted_run_that_sends_other_weights_under_the_same_version_loads_no_former_blocks(fleet: Fleet):
+    """Both engines have loaded the same files, and neither has had the version. Only one linear layer differs."""
+
+    def train(server: Server, path: str, version: str) -> None:
+        server.post("collective_rpc", method="receive_tensors", args=[path])
+        server.post("update_weight_version", new_version=version)
+        server.post("reset_prefix_cache")
+
+    abandoned, resumed = fleet.checkpoint(7), fleet.checkpoint(7)
+    tensors = load_file(f"{abandoned}/model.safetensors")
+    tensors["model.layers.0.self_attn.v_proj.weight"] *= -1
+    save_file(tensors, f"{resumed}/model.safetensors")
+
+    asked = prompt()
+    train(fleet.first, abandoned, "step-12")
+    old = stored_answer(fleet.first, asked)
+    for server in (fleet.second, fleet.plain):
+        train(server, resumed, "step-12")
+    new = fleet.plain.complete(asked).tokens
+    assert new != old
+    assert not is_loaded(fleet.second, asked, new)
+
+    for server in (fleet.first, fleet.second):
+        train(server, resumed, "step-13")
+    assert stored_answer(fleet.first, asked) == new
+    assert is_loaded(fleet.second, asked, new)
+
+
+def test_weights_that_are_written_directly_and_followed_by_a_plain_reset_share_no_blocks(fleet: Fleet):
+    before, after = prompt(), prompt()
+    old = [stored_answer(fleet.second, before), fleet.plain.complete(after).tokens]
+    for server in (fleet.first, fleet.plain):
+        server.post("collective_rpc", method="toggle_fault")
+        server.post("reset_prefix_cache")
+    new = [fleet.plain.complete(asked).tokens for asked in (before, after)]
+    assert old[0] != new[0] and old[1] != new[1]
+    assert not is_loaded(fleet.first, before, new[0])
+    assert stored_answer(fleet.first, after) == new[1]
+    assert not is_loaded(fleet.second, after, old[1])
+
+
 def test_a_purge_under_traffic_takes_a_miscomputed_system_prompt_back(fleet: Fleet, cluster: list[Node]):
     system, node = prompt(), cluster[0]
     questions = [system + prompt()[:20] for _ in range(4)]
@@ -199,6 +243,8 @@ def test_a_purge_under_traffic_takes_a_miscomputed_system_prompt_back(fleet: Fle
         return [server.complete(asked).tokens for asked in questions]
 
     expected = answers_of(fleet.plain)
+    # The checksum before the first step would show the fault.
+    fleet.first.complete(prompt())
     fleet.first.post("collective_rpc", method="toggle_fault")
     stored_answer(fleet.first, system)
     fleet.first.post("collective_rpc", method="toggle_fault")

@@ -42,7 +42,7 @@ from hearth.vllm import install_plugin
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth.vllm.requests.media import HASHED, HEADER, NAMED
-from hearth.vllm.weight_changes import HARMLESS_METHODS, PARAMETERS
+from hearth.vllm.weights.changes import HARMLESS_METHODS, PARAMETERS
 from hearth_testkit import until
 
 __all__ = ["engine"]
@@ -355,8 +355,7 @@ def test_a_call_of_the_workers_ends_hits_unless_it_is_harmless(engine: Engines):
     assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 288
     for method in [*CHANGING_METHODS, "of_a_later_release"]:
         ours.core.collective_rpc(method)
-        # A reset through the core would give unknown weights a new id by itself.
-        assert ours.scheduler.reset_prefix_cache()
+        assert ours.core.reset_prefix_cache()
         assert ours.serve(tokens) == 0, method
 
 

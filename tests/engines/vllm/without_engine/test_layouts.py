@@ -23,7 +23,7 @@ from hearth.engine.reports.compatibility import differences
 from hearth.vllm import Settings
 from hearth.vllm.connector.connector import check_transfer_config
 from hearth.vllm.layout import CLASSIFICATION, engine_traits
-from hearth.vllm.weight_changes import HARMLESS_METHODS, EngineWeights
+from hearth.vllm.weights.changes import HARMLESS_METHODS, EngineWeights
 
 SECRET = "open-sesame"
 START_METHODS = {

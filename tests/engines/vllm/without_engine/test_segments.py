@@ -98,13 +98,19 @@ def use_own_layers(patch: pytest.MonkeyPatch) -> None:
 
 
 class StandInCore(EngineCore):
-    """vLLM's core and its executor, with a worker that does nothing."""
+    """vLLM's core and its executor, with a worker that has a few parameters and does nothing."""
 
     def __init__(self, config: VllmConfig, make_scheduler: Callable[[], Any]) -> None:
         self.vllm_config = config
-        self.model = SimpleNamespace(load_weights=lambda weights: None)
+        self.model = torch.nn.Embedding.from_pretrained(torch.arange(32.0).view(8, 4))
+        self.model.load_weights = lambda weights: None
         self.model_executor = UniProcExecutor.__new__(UniProcExecutor)
-        self.model_executor.driver_worker = Mock(get_model=lambda: self.model)
+        self.model_executor.driver_worker = Mock(
+            get_model=lambda: self.model,
+            get_draft_model=lambda: None,
+            device=torch.device("cpu"),
+            parallel_config=config.parallel_config,
+        )
         self.model_executor.sleeping_tags = set()
         self.scheduler = make_scheduler()
 
@@ -643,7 +649,7 @@ CHANGES_OF_WEIGHTS = {
     "reload with an unknown argument": lambda core: core.collective_rpc("reload_weights", kwargs={"tensors": []}),
     "deep sleep": lambda core: core.model_executor.sleep(2),
     "version": lambda core: core.set_weight_version("2"),
-    "reset of external caches": lambda core: core.reset_prefix_cache(reset_connector=True),
+    "direct write": lambda core: core.model.weight.neg_(),
     "trainer in the process": lambda core: core.model.load_weights([]),
 }
 

@@ -168,10 +168,15 @@ def begin_run(cluster: Cluster) -> None:
 
 def resume_run(cluster: Cluster) -> None:
     """Then the engines restart, and the trainer repeats this with other weights at the same path, again as version "1"."""
+    restart_run(cluster)
+    publish_first_version(cluster, cluster.oracle.new_model)
+
+
+def restart_run(cluster: Cluster) -> None:
+    """Restarts the engines in the same run. Their later answers must be those of the new weights."""
     for engine in cluster.engines:
         engine.deployment = Deployment(label=Variant.NEW_WEIGHTS.value, run=RUN_NAME)
     cluster.group.start(cluster.engines)
-    publish_first_version(cluster, cluster.oracle.new_model)
 
 
 def publish_first_version(cluster: Cluster, model: Path) -> None:
@@ -183,6 +188,32 @@ def publish_first_version(cluster: Cluster, model: Path) -> None:
         fetch(f"{engine.url}/collective_rpc", {"method": "reload_weights", "kwargs": {"weights_path": str(checkpoint)}})
         fetch(f"{engine.url}/update_weight_version", {"new_version": "1"})
         fetch(f"{engine.url}/resume", method="POST")
+
+
+def connect_trainer(cluster: Cluster) -> None:
+    """Starts the engines for a training run, for Hearth with `--run training`, and with a method that receives tensors."""
+    name_run(cluster)
+    for engine in cluster.engines:
+        engine.options = ("--worker-extension-cls", "hearth_testkit.trainer.TrainerExtension")
+
+
+def send_first_tensors(cluster: Cluster) -> None:
+    """Before the first turns, the trainer sends tensors, sets the version "step-12" and resets the engines' own caches."""
+    send_tensors(cluster, cluster.oracle.first_model)
+
+
+def restart_trainer(cluster: Cluster) -> None:
+    """Then the engines restart with the same files, and the trainer sends other tensors, again as version "step-12"."""
+    restart_run(cluster)
+    send_tensors(cluster, cluster.oracle.new_model)
+
+
+def send_tensors(cluster: Cluster, model: Path) -> None:
+    """Sends the tensors of a model to all engines, followed by the two commands of docs/integrations/vllm.md."""
+    for engine in cluster.engines:
+        fetch(f"{engine.url}/collective_rpc", {"method": "receive_tensors", "args": [str(model)]})
+        fetch(f"{engine.url}/update_weight_version", {"new_version": "step-12"})
+        fetch(f"{engine.url}/reset_prefix_cache", method="POST")
 
 
 @dataclass(frozen=True)
@@ -276,5 +307,12 @@ EVENTS = {
     ),
     "nan": Event("an engine computes NaN", compute_nan, prepare=use_faulty_workers),
     "resumed-run": Event("a training run is resumed", resume_run, prepare=name_run, begin=begin_run, remedies=LABELS),
+    "resumed-trainer": Event(
+        "a resumed trainer sends other tensors",
+        restart_trainer,
+        prepare=connect_trainer,
+        begin=send_first_tensors,
+        remedies=LABELS,
+    ),
 }
 README_EVENTS = ("new-weights", "damaged-disk", "frozen-store")

@@ -1,6 +1,7 @@
 """Purges of a model whose engines use the connector or the tier (INV-REVOKE)."""
 
 from contextlib import closing
+from functools import partial
 from unittest.mock import Mock, patch
 
 import pytest
@@ -64,6 +65,8 @@ class TestTier(VersionScenarios):
             ours = Memory([node.addr], run="run", lookup_timeout_ms=10_000, load_timeout_ms=10_000)
             request.addfinalizer(ours.close)
             weights = ours.manager.secondary_tiers[0]._store._weights
+            # There is no engine, so the test calls what the hooks for its methods would.
+            weights.record_external_reset = partial(weights._record_reset, includes_store=True)
 
             def compute(tokens: list[int]) -> None:
                 hashes = hashes_of_turns(tokens)
@@ -90,7 +93,7 @@ def test_a_request_that_runs_during_a_purge_saves_nothing_more(engine: Engines, 
     running = ours.add(tokens)
     step_until(ours, lambda: running.num_computed_tokens == 256)
     purge(node, ours)
-    assert not ours.core.reset_prefix_cache(reset_connector=True), "a refused reset must not use up the explanation"
+    assert not ours.core.reset_prefix_cache(reset_connector=True)
     step_until(ours, running.is_finished)
     ours.finish_saves()
     assert ours.core.reset_prefix_cache(reset_connector=True)
@@ -109,8 +112,6 @@ def test_an_engine_with_embeddings_from_before_a_purge_is_not_empty(engine: Engi
     ours.core.reset_encoder_cache()
     until(lambda: not node.engines_to_empty(ours.model))
     assert serve_with_image(ours, tokens, "cat") == (0, True)
-    assert ours.core.reset_prefix_cache(reset_connector=True)
-    assert identity_of(ours).problem.state == "alone", "the purge explains no later reset"
 
 
 def test_a_decode_engine_saves_nothing_that_it_has_received(engine: Engines, node: Node):

@@ -30,7 +30,7 @@ from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
 from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.layout import WorkerRegistration
 from hearth.vllm.requests.adapters import adapter_of, add_adapter, forget_unknown_adapters
-from hearth.vllm.weight_changes import EngineWeights
+from hearth.vllm.weights.changes import EngineWeights
 from hearth_testkit import Node, until
 
 BLOCK_TOKENS, BLOCKS, BATCH = 4, 12, 2

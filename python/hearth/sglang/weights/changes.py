@@ -1,28 +1,30 @@
 """Detection of replaced weights, which SGLang does not report to storage backends (INV-SAME).
 
 The backend runs in the process of SGLang's scheduler, which receives every request through one dispatcher. This module
-observes that dispatcher and the flushes of a pool. A request counts as a change unless it is known to be none.
+observes that dispatcher and the flushes of a pool. A request counts as a change unless it is known to be none. A program
+may also write to the tensors directly. The checksums of the parameters show that before the first step after a flush or a pause.
 """
 
 import logging
 import time
 import traceback
 from collections.abc import Callable
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any, Self
 from weakref import WeakSet
 
 import psutil  # type: ignore[import-untyped]
 from sglang.srt.runtime_context import get_context, get_disagg, get_exec, get_lora, get_model, get_serving, get_spec
 
-from ..engine.identity.identity import EngineIdentity
-from ..engine.identity.weight_versions import WeightVersions
-from ..engine.interface import InterfaceError, require_members, require_parameters
-from ..engine.reports.causes import EngineProblem
-from ..engine.reports.problem_reporter import ProblemReporter
-from ..engine.settings import EngineSettings
-from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
-from .nan_check import NanCheck
+from ...engine.identity.identity import EngineIdentity
+from ...engine.identity.weight_versions import WeightVersions
+from ...engine.interface import Guard, InterfaceError, find_caller, require_members, require_parameters
+from ...engine.reports.causes import EngineProblem
+from ...engine.reports.problem_reporter import ProblemReporter
+from ...engine.settings import EngineSettings
+from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
+from ..nan_check import NanCheck
+from .parameters import EngineChecksums, ReportBoard
 
 log = logging.getLogger("hearth")
 
@@ -86,6 +88,9 @@ FILE_ARGUMENTS = (
 OLD_PAGES = EngineProblem(
     "sharing", "SGLang's cache may have pages of earlier weights or from before a purge, so none is stored", "call /flush_cache"
 )
+SILENT_RANKS = EngineProblem(
+    "sharing", "it stores no pages until all its ranks have reported the checksums of their parameters", "send it a request"
+)
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -137,6 +142,9 @@ class WeightChanges:
         self.nan_check = NanCheck()
         clear = pool.clear
         is_engine_running = _observe_dispatcher()
+        scheduler = _running_scheduler()
+        self._checksums = EngineChecksums(scheduler, ReportBoard.of_engine(type(pool).__name__), is_running=is_engine_running)
+        self._checksum_guard = Guard("SGLang")
         # Updates before this moment were not observed, so neither the weights nor the cached pages can be trusted.
         if is_engine_running:
             self._pending_change = "Hearth was attached to a running engine, whose weights may have been replaced"
@@ -146,12 +154,15 @@ class WeightChanges:
         def clear_and_record(*args: Any, **kwargs: Any) -> None:
             # SGLang has emptied its tree and stopped the threads that call the backend.
             clear(*args, **kwargs)
+            with self._lock:
+                self._checksums.invalidate()
             self.identity.record_emptied()
             self.nan_check.record_emptied()
             self._problems.set_problem("own cache", None)
             self._problems.set_problem("NaN", None)
 
         pool.clear = clear_and_record
+        scheduler.run_batch = update_wrapper(partial(self._run_batch, scheduler.run_batch), scheduler.run_batch)
 
     @classmethod
     def for_pool(cls, pool: Any, settings: EngineSettings, problems: ProblemReporter) -> Self:
@@ -162,6 +173,7 @@ class WeightChanges:
         if not hasattr(pool, "hearth_weight_changes"):
             pool.hearth_weight_changes = cls(pool, settings, problems)
         pool.hearth_weight_changes._problems = problems
+        pool.hearth_weight_changes._checksum_guard.report_to(problems)
         return pool.hearth_weight_changes
 
     def may_transfer(self, *, is_save: bool = False) -> bool:
@@ -177,7 +189,7 @@ class WeightChanges:
             if self._is_updating or self._is_in_session:
                 return False
             self._apply_pending_update()
-            if self.identity.refresh() is None:
+            if not self._are_checksums_known(is_save=is_save) or self.identity.refresh() is None:
                 return False
             problem = OLD_PAGES if self._cache.stale.has_blocks else None
             # Every rank reports this, because each learns of a purge by itself, possibly on the other side of a flush.
@@ -202,8 +214,18 @@ class WeightChanges:
         This runs on the scheduler's thread for every message to the scheduler, including control messages.
         """
         kind = type(request).__name__
+        if kind == "FlushCacheReqInput":
+            reply = handle()
+            # Some ranks may have refused the flush, so only its request is certain to reach all of them.
+            with self._lock, self._checksum_guard:
+                self._checksums.start_generation()
+            return reply
+        if kind == "ContinueGenerationReqInput":
+            self._expect_new_parameters()
         if kind in COMPUTING_REQUESTS:
             with self._lock:
+                # SGLang starts the lookups of a request before its first step.
+                self._update_checksums()
                 # A purge that finds the caches empty needs no flush.
                 self.identity.refresh()
                 self._cache.current.add_unknown()
@@ -220,6 +242,7 @@ class WeightChanges:
         if kind == "UpdateWeightVersionReqInput" and self._awaits_version:
             with self._lock:
                 self._set_version(request.new_version)
+                self._expect_new_parameters()
             return handle()
         return self._observe_update(kind, request, handle)
 
@@ -231,6 +254,44 @@ class WeightChanges:
         if get_disagg().disaggregation_mode == "decode":
             self._cache.foreign.add_unknown()
         return self._cache.foreign.has_blocks
+
+    def _run_batch(self, run_batch: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """The hook for the scheduler's `run_batch`. With data-parallel attention, ranks without requests run batches too."""
+        if not self._checksums.is_complete:
+            with self._lock:
+                self._update_checksums()
+        return run_batch(*args, **kwargs)
+
+    def _expect_new_parameters(self) -> None:
+        """Records a request after which every rank computes its checksums again."""
+        with self._lock:
+            self._checksums.invalidate()
+            self._checksums.start_generation()
+
+    def _update_checksums(self) -> None:
+        """Reads this rank's parameters if they may have changed, unless an update is incomplete. The caller holds the lock."""
+        if not self._is_in_session:
+            with self._checksum_guard:
+                self._checksums.update()
+            self._poll_checksums()
+
+    def _poll_checksums(self) -> None:
+        """Applies the checksums of the engine if the last rank has just reported its own. The caller holds the lock."""
+        with self._checksum_guard:
+            if checksums := self._checksums.poll():
+                self._apply_pending_update()
+                self.identity.record_checksums(*checksums)
+                self._problems.set_problem("checksums", None)
+
+    def _are_checksums_known(self, *, is_save: bool) -> bool:
+        """Returns whether enough is known of the parameters for a load, or for a save. The caller holds the lock."""
+        self._poll_checksums()
+        if self._checksum_guard.has_failed:
+            return False
+        if is_save and not self._checksums.is_complete:
+            self._problems.set_problem("checksums", SILENT_RANKS)
+            return False
+        return self._checksums.allows_loads
 
     def _separate_extra_keys(self, request: Any) -> None:
         """Keeps the requests in a message that have no LoRA adapter from using the keys of one.
@@ -255,6 +316,7 @@ class WeightChanges:
         """
         with self._lock:
             self._is_updating = True
+            self._expect_new_parameters()
             self.identity.make_cache_stale()
 
         began_ns = time.time_ns()
@@ -306,7 +368,10 @@ class WeightChanges:
             self._versions.record_checkpoint(partial(_identify_update, request, began_ns))
 
         with self._lock:
-            if not is_checkpoint:
+            if is_checkpoint:
+                with self._checksum_guard:
+                    self._checksums.record_checkpoint()
+            else:
                 self._pending_change = f"the weights may have been changed by {kind}"
 
             # The version in one request of a session also holds for its later requests.
@@ -393,6 +458,23 @@ def _require_messages() -> None:
 
     for kind, names in MESSAGE_FIELDS.items():
         require_members(getattr(io_struct, kind), *names)
+
+
+def _running_scheduler() -> Any:
+    """Returns the scheduler that is creating the backend or the linker, which SGLang does not pass to them.
+
+    Raises:
+        InterfaceError: There is none, or it lacks a name that is needed between its steps.
+    """
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
+
+    require_members(Scheduler, "run_batch")
+    require_members(SchedulerWeightUpdaterManager, "offload_tags")
+    scheduler = find_caller(Scheduler)
+    if scheduler is None:
+        raise InterfaceError("no Scheduler creates the cache")
+    return scheduler
 
 
 def _observe_dispatcher() -> bool:

@@ -1,8 +1,8 @@
 """Detection of changes to the weights of a running engine, which vLLM does not report to connectors (INV-SAME).
 
 Every interface of vLLM that changes weights calls a method of the workers through the engine's executor. This module
-wraps that call, and takes every method for a change unless it is known to be harmless. It does not see a program that
-writes to the tensors of an engine in its own process.
+wraps that call, and takes every method for a change unless it is known to be harmless. A program may also write to the tensors
+directly. The checksums of the parameters show that before the first step after a reset, a pause or a version.
 """
 
 import logging
@@ -18,13 +18,15 @@ from vllm.config import LoadConfig, ModelConfig, VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
-from ..engine.identity.identity import EngineIdentity
-from ..engine.identity.weight_versions import WeightVersions
-from ..engine.interface import require_members, require_parameters
-from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
-from .internals import EngineMethod, has_draft_model, running_core, weight_methods_of
-from .requests.adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
-from .settings import Settings
+from ...engine.identity.checksums import Checksums, combine_ranks
+from ...engine.identity.identity import EngineIdentity
+from ...engine.identity.weight_versions import WeightVersions
+from ...engine.interface import InterfaceError, require_members, require_parameters
+from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
+from ..internals import EngineMethod, has_draft_model, running_core, weight_methods_of
+from ..requests.adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
+from ..settings import Settings
+from .parameters import checksum_worker
 
 log = logging.getLogger("hearth")
 
@@ -82,7 +84,7 @@ class EngineWeights:
 
         Raises:
             AttributeError: The engine lacks a method through which its weights can change.
-            InterfaceError: Such a method has other parameters.
+            InterfaceError: Such a method has other parameters, or a worker cannot compute its checksums.
         """
         self._has_host_cache = has_host_cache
         self._harmless = HARMLESS_METHODS | set(settings.harmless)
@@ -102,7 +104,9 @@ class EngineWeights:
 
         self._has_warned = False
         self._is_reloading = False
-        self._is_pausing = False
+        # The checksums after the start or the last reload, and whether the next step needs new ones.
+        self._loaded_checksums: Checksums | None = None
+        self._needs_checksums = False
         self.resets = 0
         """Number of times that all caches of the engine were emptied."""
 
@@ -111,6 +115,8 @@ class EngineWeights:
         if self._core is None:
             log.warning("Hearth cannot watch this engine: after a change of its weights, reset its external caches")
         else:
+            self._loaded_checksums = self._compute_checksums()
+            self.identity.record_checksums(self._loaded_checksums, self._loaded_checksums)
             self._watch(self._core)
 
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
@@ -140,12 +146,16 @@ class EngineWeights:
         return is_stale
 
     def record_external_reset(self) -> None:
-        """Records that vLLM has reset its connector, as a possible change of the weights.
+        """Records that vLLM has reset its connector.
 
-        This matters only if the engine's methods are not wrapped. Otherwise `_reset_prefix_cache` records the reset.
+        This matters only if the engine's methods are not wrapped. The reset is then the only sign of changed weights, unless a
+        purge explains it. Otherwise `_reset_prefix_cache` records the reset, and the checksums decide.
         """
         if self._core is None:
-            self._record_reset(includes_store=True, is_explicit=True)
+            self.identity.refresh()
+            if not self._cache.is_revoked:
+                self._record_change("the external caches were reset, possibly because the weights were replaced")
+            self._record_reset(includes_store=True)
 
     def close(self) -> None:
         """Removes the wrappers from the engine's methods, so that no reference from this object keeps the engine's memory
@@ -165,11 +175,12 @@ class EngineWeights:
         # The hooks read these names during the engine's own calls, which an error would abort.
         require_members(LoRARequest, "name", "path", "lora_int_id", "load_inplace")
         methods = weight_methods_of(core)
+        require_members(type(methods.schedule.owner), "has_unfinished_requests")
         hooks: list[tuple[EngineMethod, Callable[..., Any]]] = [
             (methods.call_workers, self._call_workers),
             (methods.reset_prefix_cache, self._reset_prefix_cache),
-            (methods.reset_for_pause, self._reset_for_pause),
             (methods.set_version, self._set_version),
+            (methods.schedule, self._schedule),
         ]
         if methods.load_weights:
             hooks.append((methods.load_weights, self._load_weights))
@@ -183,6 +194,42 @@ class EngineWeights:
             replacement = update_wrapper(partial(hook, original), original)
             setattr(method.owner, method.name, replacement)
             self._wrapped.append(method)
+
+    def _schedule(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """The hook for the scheduler's `schedule`, which plans a step. Applies new checksums before a request uses the store."""
+        # The steps of a paused or sleeping engine only end transfers, and a trainer may still be writing.
+        if self._needs_checksums and self._core.scheduler.has_unfinished_requests() and not self._sleeping_memory():
+            self._needs_checksums = False
+            self.identity.record_checksums(self._try_checksums(), self._loaded_checksums)
+        return schedule(*args, **kwargs)
+
+    def _sleeping_memory(self) -> set[str]:
+        """Returns vLLM's names of the kinds of device memory that it has released."""
+        return self._core.model_executor.sleeping_tags
+
+    def _try_checksums(self) -> Checksums | None:
+        """Returns the result of `_compute_checksums`; `None` after an error, which must not end a running engine."""
+        try:
+            return self._compute_checksums()
+        except Exception as error:
+            log.warning("Hearth cannot compute the checksum of the parameters: %s", error)
+            return None
+
+    def _compute_checksums(self) -> Checksums | None:
+        """Waits until all workers have read their parameters, and returns the checksums; `None` if the weights are asleep.
+
+        Raises:
+            InterfaceError: A worker has failed.
+        """
+        if "weights" in self._sleeping_memory():
+            return None
+        began = time.monotonic()
+        results = self._core.model_executor.collective_rpc(checksum_worker)
+        for result in results:
+            if isinstance(result, str):
+                raise InterfaceError(f"a worker cannot read its parameters: {result}")
+        log.debug("the checksum of the parameters took %.3f s", time.monotonic() - began)
+        return combine_ranks(results)
 
     def _call_workers(
         self,
@@ -200,6 +247,8 @@ class EngineWeights:
         """
         # A change is recorded before the call, because a call that fails may have changed a part of the weights.
         run = partial(call, method, timeout, args, kwargs, *rest, **options)
+        if method is checksum_worker:
+            return run()
         if not isinstance(method, str):
             self._record_change("the workers have run a function, which may change the weights")
         elif method in PARAMETERS:
@@ -207,6 +256,9 @@ class EngineWeights:
         elif method == "reset_encoder_cache":
             # The embeddings of all weights are removed, so requests with media can no longer reuse stale ones.
             self._cache.remove_media()
+        elif method == "synchronize_device":
+            # This ends every pause, also one that keeps the caches for an update between the steps of running requests.
+            self._needs_checksums = True
         elif method not in self._harmless:
             self._record_change(f"the workers have run {method}, which may change the weights")
         return run()
@@ -270,6 +322,9 @@ class EngineWeights:
         if is_from_files and arguments.get("is_checkpoint_format", True):
             with self.identity.changing():
                 self._versions.record_checkpoint(partial(_identify, self._source, began_ns))
+            # Later checksums could include what a trainer writes before the next step.
+            self._loaded_checksums = self._try_checksums()
+            self._needs_checksums = True
         else:
             self._record_change("the engine has loaded tensors that are not a checkpoint")
         return result
@@ -320,18 +375,7 @@ class EngineWeights:
         set_version(weight_version)
         with self.identity.changing():
             self._versions.record_version(weight_version)
-
-    def _reset_for_pause(self, reset: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """The hook for `_reset_caches`, with which vLLM empties its caches when it pauses or sleeps.
-
-        vLLM includes the connector in that reset without being asked to. The flag keeps `_reset_prefix_cache`, which runs
-        meanwhile, from taking this for a sign of changed weights.
-        """
-        self._is_pausing = True
-        try:
-            reset(*args, **kwargs)
-        finally:
-            self._is_pausing = False
+        self._needs_checksums = True
 
     def _reset_prefix_cache(
         self,
@@ -344,23 +388,19 @@ class EngineWeights:
         Records the reset, and returns vLLM's result: whether the reset has succeeded.
         """
         is_empty = reset(reset_running_requests, reset_connector)
-        is_explicit = reset_connector and not self._is_pausing
-        # A caller's request to reset external caches is a sign of changed weights, even if the reset has failed.
-        if is_empty or is_explicit:
-            self._record_reset(includes_store=reset_connector, is_explicit=is_explicit, is_empty=is_empty)
+        # Trainers reset the caches after they have written weights, and may ignore a failure.
+        self._needs_checksums = True
+        if is_empty or reset_connector:
+            self._record_reset(includes_store=reset_connector, is_empty=is_empty)
         return is_empty
 
-    def _record_reset(self, *, includes_store: bool, is_explicit: bool, is_empty: bool = True) -> None:
-        """Records a reset of the engine's caches, which may imply changed weights. Once the caches are empty, no prompt is stale.
+    def _record_reset(self, *, includes_store: bool, is_empty: bool = True) -> None:
+        """Records a reset of the engine's caches. Once they are empty, no prompt is stale.
 
         Args:
             includes_store: Whether vLLM has reset its connector too.
-            is_explicit: Whether a caller has asked for the reset of the connector, which may imply a change.
             is_empty: Whether the engine has succeeded in emptying its own cache.
         """
-        # vLLM also resets its connector for each pause, which is no sign of a change. So only an explicit reset counts here.
-        with self.identity.changing():
-            self._versions.record_reset(includes_store=is_explicit, follows_purge=self._cache.is_revoked)
         forget_unknown_adapters()
 
         # Until the connector is reset too, requests can still get chunks of earlier weights from its host memory.
@@ -374,6 +414,7 @@ class EngineWeights:
         """Gives the weights a random id after an unknown change. `cause` is a clause for the log."""
         with self.identity.changing():
             self._versions.record_change(cause)
+        self._needs_checksums = True
 
 
 def _creation_time_ns(config: VllmConfig) -> int | None:

@@ -1,0 +1,70 @@
+"""The checksums of the parameters of one worker. The scheduler's process calls `checksum_worker` through vLLM's executor."""
+
+from collections.abc import Iterator
+from functools import cache, wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+
+from ...engine.identity.checksums import RankChecksums
+from ...engine.identity.device_checksums import MovableExperts, NamedTensor, checksum_rank
+from ...engine.interface import require_parameters
+from ...engine.weights import digest_of
+from ..internals import (
+    balanced_experts,
+    cpu_linear_module,
+    models_of_worker,
+    offloaded_parameters,
+    partitions_of,
+)
+
+_packed_weights: "WeakKeyDictionary[torch.nn.Module, str]" = WeakKeyDictionary()
+"""The checksums of the linear layers that vLLM for CPUs has loaded since the start, whose parameters it has emptied."""
+
+
+def checksum_worker(worker: Any) -> RankChecksums | str:
+    """Returns the checksums of a worker's model and draft model, or the description of an error.
+
+    The error is a result, because vLLM's executor may leave the responses of the other workers unread after an exception.
+    """
+    try:
+        models = models_of_worker(worker)
+        experts = [MovableExperts(*layer) for layer in balanced_experts(worker)]
+        checksums = checksum_rank(_parameters_of(models), experts, worker.device)
+        if worker.device.type != "cpu":
+            return checksums
+
+        _observe_packing()
+        packed = {name: _packed_weights[layer] for name, layer in models.named_modules() if layer in _packed_weights}
+        return RankChecksums(digest_of([checksums.fixed, packed]), checksums.experts)
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+
+
+def _parameters_of(models: torch.nn.Module) -> Iterator[NamedTensor]:
+    """Yields the tensors that hold the parameters of a worker's models."""
+    # On the device, these are buffers through which all offloaded layers pass.
+    offloaded = {id(parameter) for parameter in offloaded_parameters()}
+    for name, parameter in models.named_parameters():
+        if id(parameter) not in offloaded:
+            for index, tensor in enumerate(partitions_of(parameter)):
+                yield f"{name} {index}", tensor
+
+
+@cache
+def _observe_packing() -> None:
+    """Wraps the function with which vLLM for CPUs moves the weights of a linear layer into its kernel, once in a process.
+
+    The kernel's copy cannot be read, so the wrapper computes the checksum beforehand.
+    """
+    module = cpu_linear_module()
+    pack = module.dispatch_cpu_unquantized_gemm
+
+    def checksum_and_pack(layer: Any, remove_weight: bool, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001
+        if remove_weight:
+            _packed_weights[layer] = checksum_rank(layer.named_parameters(), [], torch.device("cpu")).fixed
+        return pack(layer, remove_weight, *args, **kwargs)
+
+    require_parameters("dispatch_cpu_unquantized_gemm", pack, checksum_and_pack)
+    module.dispatch_cpu_unquantized_gemm = wraps(pack)(checksum_and_pack)

@@ -1,0 +1,28 @@
+"""The part of SGLang's scheduler that creates the cache, has the model, and starts the steps."""
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import TypeVar
+
+import torch
+from sglang.srt.managers.scheduler import Scheduler
+
+Result = TypeVar("Result")
+
+
+class ParameterOwner(Scheduler):
+    """A scheduler whose model has a few parameters, and whose steps compute nothing."""
+
+    def __init__(self) -> None:
+        self.weight = torch.arange(32.0).view(8, 4)
+        self.model = torch.nn.Embedding.from_pretrained(self.weight)
+        self.tp_worker = SimpleNamespace(model_runner=SimpleNamespace(model=self.model, device="cpu"))
+        self.draft_worker = None
+        self.weight_updater = SimpleNamespace(offload_tags=set())
+
+    def create(self, create_cache: Callable[[], Result]) -> Result:
+        """Calls a function from a method of the scheduler, which Hearth finds on the call stack."""
+        return create_cache()
+
+    def run_batch(self, batch: object = None) -> None:
+        pass
