@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from conftest import LOAD_TIMEOUT_MS, Engine
+from engine import NEW_TOKENS
 
 from hearth_testkit import Node, free_port, until
 
@@ -94,6 +95,19 @@ def test_engines_share_a_prefix(plain, later):
     assert count_tokens(answer, "loaded") == stored_tokens(SHARED)
     loaded = count_tokens(later.restarted.serve(FOLLOW_UP), "loaded") - before
     assert loaded <= len(FOLLOW_UP) - len(SHARED) + BLOCK_TOKENS
+
+
+def test_the_last_step_is_stored_without_a_further_request(engine, cluster: list[Node]):
+    """This engine is in its caller's process, which runs no step after the last token."""
+    ours = engine(variables={"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"})
+    ours.wait()
+    ours.serve([3, 4, 5])
+    # The last step completes the segment.
+    asked = prompt(13, SEGMENT_TOKENS - NEW_TOKENS + 1)
+    answer = ours.serve(asked)
+    until(lambda: cluster[0].stored_tokens(ours.model, asked + answer["tokens"]) == SEGMENT_TOKENS)
+    assert ours.serve(asked)["tokens"] == answer["tokens"]
+    ours.end()
 
 
 def test_a_long_prompt_of_a_single_step_is_loaded_whole(plain, later):
