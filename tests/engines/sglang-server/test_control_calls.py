@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from control_scenarios import SETTINGS, Scenarios, for_each_scenario, write_checkpoints
 from controlled_servers import Call, ControlledSglang
+from deployment import STORED_TOKENS, new_prompt
 from server import ADMIN_KEY, Server
 
 from hearth_testkit import Node, running_cluster
@@ -30,8 +31,8 @@ def control(checkpoints: list[Path], tmp_path_factory: pytest.TempPathFactory) -
     server.kill()
 
 
-def flags_of(adapter: str, node: Node) -> list[str]:
-    settings = {"addr": node.addr, **SETTINGS}
+def flags_of(adapter: str, node: Node, **own_settings: object) -> list[str]:
+    settings = {"addr": node.addr, **SETTINGS, **own_settings}
     if adapter == "linker":
         settings["staging_bytes"] = 64 << 20
         config = {"linker": "HearthLinker", "linker_module_path": "hearth.sglang", "linker_extra_config": settings}
@@ -70,3 +71,22 @@ def test_a_control_call_works_as_without_hearth(scenarios: Scenarios, call: Call
 
 def test_twenty_updates_work_as_without_hearth(scenarios: Scenarios):
     scenarios.check_updates()
+
+
+def test_an_engine_loads_its_pages_after_a_flush_but_not_after_a_version(checkpoints: list[Path], tmp_path: Path):
+    """The id of weights that only a revision names has the checksums of all ranks, which they exchange after every flush."""
+    with running_cluster(1, Path(os.environ["HEARTHD"]), tmp_path, nvme_capacity="0") as (node,):
+        flags = flags_of("hicache", node, run="run", revision="generated", lookup_timeout_ms=10_000, load_timeout_ms=10_000)
+        server = Server(checkpoints[0], tmp_path / "server.log", *PARALLEL_FLAGS, "--load-format", "dummy", *flags)
+        try:
+            server.start()
+            server.wait()
+            prompt = new_prompt()
+            for version in "12":
+                server.post("update_weight_version", new_version=version)
+                server.flush()
+                assert server.complete(prompt).loaded_tokens == 0
+                server.flush()
+                assert server.complete(prompt).loaded_tokens == STORED_TOKENS
+        finally:
+            server.kill()
