@@ -233,6 +233,7 @@ def after(versions: WeightVersions, events: str) -> str:
         "reload": lambda: versions.record_checkpoint(identifying(SECOND)),
         "partial": lambda: versions.record_checkpoint(identifying(Checkpoint("part", "", frozenset({"a"})))),
         "larger": lambda: versions.record_checkpoint(identifying(Checkpoint("larger", "", frozenset("abc")))),
+        "unidentified": lambda: versions.record_checkpoint(identifying(None)),
         "update": lambda: versions.record_change("a trainer has sent tensors"),
     }
     for event in events.split():
@@ -293,7 +294,15 @@ def test_names_do_not_join_other_files():
 
 @pytest.mark.parametrize(
     ("first", "events", "shares"),
-    [(FIRST, "", True), (FIRST, "reload v1", True), (FIRST, "partial", False), (None, "", False), (None, "v1", False)],
+    [
+        (FIRST, "", True),
+        (FIRST, "reload v1", True),
+        (FIRST, "partial", False),
+        (FIRST, "unidentified v1", False),
+        (FIRST, "unidentified reload", True),
+        (None, "", False),
+        (None, "v1", False),
+    ],
 )
 def test_only_complete_files_join_parameters_with_other_checksums(first: Checkpoint | None, events: str, *, shares: bool):
     """The checksums differ with the number of ranks, but also if the weights behind a revision are replaced."""

@@ -119,6 +119,8 @@ class WeightVersions:
             checkpoint = identify()
         except UnknownWeightsError as error:
             self.record_change(f"the new checkpoint cannot be identified, because {error}")
+            # The parameters were last loaded from other files than `_files`, so only their checksum identifies them.
+            self._has_complete_files = False
             return
 
         self._count_change()
