@@ -161,9 +161,11 @@ class EngineChecksums:
 
 
 def _parameters_of(models: torch.nn.Module) -> Iterator[NamedTensor]:
-    """Yields the parameters of a rank, except those that cache experts from host memory (`--enable-paged-experts`)."""
+    """Yields the parameters of a rank, except those that forward passes overwrite with experts from host memory
+    (`--enable-paged-experts`) or from other ranks (`--dwdp-size`).
+    """
     paged: set[int] = set()
-    if get_exec().moe.enable_paged_experts:
+    if get_exec().moe.enable_paged_experts or get_parallel().dwdp_size > 1:
         from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 
         for layer in models.modules():
