@@ -24,8 +24,9 @@ log = logging.getLogger("hearth")
 
 LOAD_BYTES_MAX = 2 * REQUESTED_BYTES_MAX
 """Limit of the staging memory for loads. One half receives blocks while the other is copied to the device."""
-SAVE_BYTES_MAX = 2 << 30
-"""Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
+STAGING_BYTES_MAX = 4 << 30
+"""Limit of the staging memory for loads and saves together, which is the most that a node maps of one client."""
+SEGMENT_AND_CHECKPOINT_BYTES_MAX = STAGING_BYTES_MAX // 2
 STEP_BYTES_MAX = 1 << 30
 """Limit of the GPU memory in which the blocks of one step wait for the bus."""
 PIN_FIX = "raise `ulimit -l`, or the memory limit of the container"
@@ -66,10 +67,10 @@ class StagingSizes:
         half_bytes = _half_of_staging(settings)
         least_units = sum(count_units(size) for size in part_sizes)
         segment_and_checkpoint_bytes = pinned_size(least_units * UNIT_BYTES)
-        if segment_and_checkpoint_bytes > SAVE_BYTES_MAX:
+        if segment_and_checkpoint_bytes > SEGMENT_AND_CHECKPOINT_BYTES_MAX:
             raise UnsupportedError(
                 f"a segment and a checkpoint of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
-                f"{SAVE_BYTES_MAX}",
+                f"{SEGMENT_AND_CHECKPOINT_BYTES_MAX}",
                 "use more tensor parallel ranks",
             )
         if half_bytes < segment_and_checkpoint_bytes:
@@ -84,7 +85,8 @@ class StagingSizes:
         batch_bytes = max(usual_batch_bytes, count_units(part_bytes_max) * UNIT_BYTES)
         return cls(
             load_bytes=load_bytes,
-            save_bytes=min(half_bytes, SAVE_BYTES_MAX),
+            # Saves take the rest, because they hold the blocks of several steps until these have shown no NaN.
+            save_bytes=2 * half_bytes - load_bytes,
             load_batch_bytes=batch_bytes,
             save_batch_bytes=batch_bytes,
             segment_and_checkpoint_bytes=segment_and_checkpoint_bytes,
@@ -119,6 +121,7 @@ class WorkerTransfers:
             load_stream = DirectStream(device, sizes.load_batch_bytes, transport.gpu)
             save_stream = DirectStream(device, sizes.save_batch_bytes, transport.gpu)
         else:
+            sizes = replace(sizes, save_bytes=_power_of_two_within(sizes.save_bytes))
             load_stream = CopyStream(device, sizes.load_batch_bytes)
             save_stream = CopyStream(device, sizes.save_batch_bytes)
         load_staging, save_staging = _allocate_staging(sizes, transport, device)
@@ -161,7 +164,7 @@ def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, 
     return {
         "ring_bytes": settings.ring_bytes,
         # The GPU transport has one staging memory for both loads and saves.
-        "staging_bytes": min(half_bytes, LOAD_BYTES_MAX) + min(half_bytes, SAVE_BYTES_MAX),
+        "staging_bytes": 2 * half_bytes,
         # A step cannot save more than the staging memory for saves holds.
         "step_bytes": min(step_bytes, STEP_BYTES_MAX, half_bytes),
     }
@@ -196,10 +199,10 @@ def _allocate_staging(
 
 
 def _half_of_staging(settings: DeviceSettings) -> int:
-    """Returns the limit of the staging memory in one direction: half of `staging_bytes`, rounded down to a power of two.
+    """Returns half of the staging memory that the settings allow, rounded down to a power of two."""
+    return _power_of_two_within(min(settings.staging_bytes, STAGING_BYTES_MAX)) // 2
 
-    With any other size, PyTorch would pin more memory than the setting allows, because it rounds up to a power of two.
-    """
-    greater_power_of_two = 1 << settings.staging_bytes.bit_length()
-    # One halving gives the greatest power of two within the setting, and the second one gives its half.
-    return greater_power_of_two // 4
+
+def _power_of_two_within(size_bytes: int) -> int:
+    """Rounds a size down to a power of two. PyTorch would round any other size of pinned memory up, beyond the limit."""
+    return (1 << size_bytes.bit_length()) // 2

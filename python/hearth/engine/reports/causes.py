@@ -39,7 +39,7 @@ SAVES_FAIL = EngineProblem(
 SAVES_SKIPPED = EngineProblem(
     "sharing",
     "it skips many saves, because its staging memory is full",
-    'raise "staging_bytes", and check the speed of the network with `hearth fabric probe` on its host',
+    'use the default "staging_bytes" or shorter steps, and check the speed of the network with `hearth fabric probe` on its host',
 )
 
 

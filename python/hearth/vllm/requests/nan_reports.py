@@ -32,7 +32,7 @@ COMPUTED_NAN = EngineProblem(
 NO_NAN_CHECK = EngineProblem(
     "sharing",
     "it saves nothing, because vLLM does not check its steps for NaN",
-    "look for a warning of Hearth in its log; pooling models, diffusion models and --monokernel have no such check",
+    "look for a warning of Hearth in its log; pooling models, diffusion models and fused samplers have no such check",
 )
 
 IsAffected = Callable[[Request], bool]

@@ -201,6 +201,13 @@ def test_the_largest_checkpoints_on_one_gpu_fit_into_the_default_staging_memory(
     assert sizes.save_bytes >= sum(part_mib) << 20
 
 
+def test_the_default_staging_memory_holds_two_unchecked_steps_while_a_third_is_saved():
+    """The sizes are those of Qwen3-8B on one GPU, with steps of 8,192 tokens."""
+    token_bytes = 147_456
+    sizes = StagingSizes.of_parts(DeviceSettings("127.0.0.1:1"), [256 * token_bytes])
+    assert 3 * 8_192 * token_bytes <= sizes.save_bytes <= (4 << 30) - sizes.load_bytes
+
+
 def test_an_unknown_kind_of_cache_is_served_without_the_store(engine: MakeEngine, monkeypatch, caplog):
     tokens = prompt(600)
     engine("sliding window", ranks=1).serve(tokens)
