@@ -17,7 +17,7 @@ const JSON_ENUM: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde
     #[cfg_attr(feature = \"openapi\", derive(utoipa::ToSchema))]";
 /// Fields whose JSON form differs from their protobuf type: field, module of `crate::json`, type in the schema, and
 /// default value.
-const JSON_FIELDS: [(&str, &str, &str, &str); 21] = [
+const JSON_FIELDS: [(&str, &str, &str, &str); 22] = [
     ("Chain.seq_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("Chain.block_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("StoredChain.layout_id", "hex_bytes", "String", "\"\""),
@@ -31,6 +31,7 @@ const JSON_FIELDS: [(&str, &str, &str, &str); 21] = [
     ("KeySeries.key_suffix", "hex_bytes", "String", "\"\""),
     ("EngineAdapter.id", "hex_bytes", "String", "\"\""),
     ("EngineProblem.state", "sharing_state", "SharingState", "\"sharing\""),
+    ("EventBatches.payloads", "hex_list", "Vec<String>", "json!([])"),
     ("TagEpoch.model_tag", "hex_bytes", "String", "\"\""),
     ("Miss.reason", "miss_reason", "MissReason", "\"unspecified\""),
     ("Miss.tier", "tier", "Tier", "\"unspecified\""),

@@ -556,17 +556,31 @@ class AdapterClient(Client):
         """
         self._native.report_bandwidth(model, engine_id, dp_rank)
 
-    def report_engine(self, report: Mapping[str, Any], *, deadline_ms: int | None = None) -> tuple[int, list[str]] | None:
+    def report_engine(
+        self, report: Mapping[str, Any], *, deadline_ms: int | None = None
+    ) -> tuple[int, list[str], int | None] | None:
         """Sends the periodic report of an engine to the cluster, and waits for the answer.
 
         `report` has the fields of the protocol's `ReportEngineRequest`, with bytes in hexadecimal digits. Returns the
-        milliseconds until the next report is due, and the traits of other engines, which are the properties that determine the
-        bytes of their blocks. Returns `None` if no node has answered.
+        milliseconds until the next report is due, the traits of other engines, and the number of the batch of KV events that the
+        router needs next, if it follows them. Traits are the properties that determine the bytes of an engine's blocks. Returns
+        `None` if no node has answered.
 
         Raises:
             RequestError: The cluster refuses the report.
         """
         return self._native.report_engine(json.dumps(report), self._deadline(deadline_ms))
+
+    def forward_events(
+        self, process: str, oldest_seq: int, first_seq: int, payloads: list[bytes], *, deadline_ms: int | None = None
+    ) -> tuple[int, int] | None:
+        """Sends batches of KV events to the router, and waits for the response.
+
+        `process` is the name in the engine's reports, and the other arguments are the fields of the protocol's `EventBatches`.
+        Returns the number of the batch that the router needs next, and the milliseconds to wait before sending it. Returns `None`
+        if no router has accepted the request.
+        """
+        return self._native.forward_events(process, oldest_seq, first_seq, payloads, self._deadline(deadline_ms))
 
     def fetch_epochs(self, cluster_formed_at_ms: int, latest: int, *, deadline_ms: int | None = None) -> dict[str, Any] | None:
         """Returns the fields of the protocol's `Epochs` for this namespace, with bytes in hexadecimal digits.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use hearth_client::{
     CallError, ClientConfig, GpuProbe, PrefetchTarget, ProbeError, TENANT_URI_PREFIX, Tls, TraceParent,
     TransportKind, Urgency, new_trace,
@@ -13,6 +14,7 @@ use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX};
 use hearth_proto::{AckLevel, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router};
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyBytes;
 
 use crate::error::ClientError;
@@ -37,6 +39,9 @@ pub(crate) struct NativeClient {
     /// The load to which all gets belong.
     load: Option<LoadMember>,
 }
+
+/// The fields of a `ReportEngineResponse`, in their order.
+type ReportResult = (u32, Vec<String>, Option<u64>);
 
 /// A chain of a lookup: a client, a layout id, an iterable of keys, and whether the lookup is a use.
 type PythonChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Bound<'py, PyAny>, bool);
@@ -219,22 +224,41 @@ impl NativeClient {
         self.jobs.report_bandwidth(worker)
     }
 
-    /// Sends a `ReportEngineRequest` in JSON. Returns the milliseconds until the next report, and the traits of the model's
-    /// other layouts that are in use. Returns `None` if no node has answered.
+    /// Sends a `ReportEngineRequest` in JSON. Returns the milliseconds until the next report, the traits of the model's
+    /// other layouts that are in use, and `next_event_seq`. Returns `None` if no node has answered.
     fn report_engine(
         &self,
         py: Python<'_>,
         report: &str,
         deadline_ms: u32,
-    ) -> Result<Option<(u32, Vec<String>)>, ClientError> {
+    ) -> Result<Option<ReportResult>, ClientError> {
         let report = serde_json::from_str(report)
             .map_err(|error| ClientError::Request(format!("the report of an engine is invalid: {error}")))?;
         let timeout = Duration::from_millis(deadline_ms.into());
         match py.detach(|| self.jobs.report_engine(report, timeout))? {
-            Ok(response) => Ok(Some((response.interval_ms, response.other_traits))),
+            Ok(response) => Ok(Some((response.interval_ms, response.other_traits, response.next_event_seq))),
             Err(error @ CallError::Refused { .. }) => Err(ClientError::Request(error.to_string())),
             Err(_) => Ok(None),
         }
+    }
+
+    /// Sends the `EventBatches` of a process. Returns the number of the next batch that the router needs, and the
+    /// milliseconds to wait before sending it. Returns `None` if no router has accepted the request.
+    fn forward_events(
+        &self,
+        py: Python<'_>,
+        process: String,
+        oldest_seq: u64,
+        first_seq: u64,
+        payloads: Vec<PyBackedBytes>,
+        deadline_ms: u32,
+    ) -> Result<Option<(u64, u32)>, ClientError> {
+        let payloads = payloads.into_iter().map(|payload| Bytes::copy_from_slice(&payload)).collect();
+        let event_batches = Some(router::EventBatches { first_seq, oldest_seq, payloads });
+        let request = router::ReportEngineRequest { process, event_batches, ..Default::default() };
+        let timeout = Duration::from_millis(deadline_ms.into());
+        let result = py.detach(|| self.jobs.report_engine(request, timeout))?;
+        Ok(result.ok().and_then(|response| Some((response.next_event_seq?, response.interval_ms))))
     }
 
     /// Returns the `Epochs` of the namespace in JSON; `None` if no node has answered with newer ones than the given ones.

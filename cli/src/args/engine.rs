@@ -1,6 +1,7 @@
 //! Arguments of `run`, `engine-config` and `verify`.
 
 use std::fmt;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::str::FromStr;
 
 use clap::builder::{BoolishValueParser, RangedU64ValueParser};
@@ -69,12 +70,13 @@ pub(crate) struct EngineSettings {
     #[arg(long, env = "HEARTH_HARMLESS", help_heading = SHARING, value_delimiter = ',', value_name = "NAME")]
     pub(crate) harmless: Option<Vec<String>>,
 
-    /// Lets the router follow the engine's own cache. The engine publishes the tokens of its prompts at this port, without
-    /// authentication, and repeats them at the port 16 above. Each data-parallel rank adds its number to both.
-    #[arg(long, env = "HEARTH_KV_EVENTS_PORT", help_heading = ROUTING, value_name = "PORT")]
-    #[arg(value_parser = value_parser!(u16).range(1..))]
-    pub(crate) kv_events_port: Option<u16>,
-    /// Name of the engine in the router's answers. Default: its address and its --kv-events-port.
+    /// Publishes the engine's KV events for another router, such as Dynamo's. Hearth's router needs no port. The events have
+    /// the tokens of all prompts and no authentication, so the default address is 127.0.0.1. The engine replays them at the
+    /// port 16 above, and each data-parallel rank adds its number to both.
+    #[arg(long, env = "HEARTH_KV_EVENTS_PORT", help_heading = ROUTING, value_name = "[ADDRESS:]PORT")]
+    #[arg(value_parser = parse_events_address)]
+    pub(crate) kv_events_port: Option<SocketAddrV4>,
+    /// Name of the engine in the router's answers. Default: its address and a random suffix.
     #[arg(long, env = "HEARTH_INSTANCE", help_heading = ROUTING, value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Makes the engine serve requests by their priority, and not in the order of their arrival.
@@ -141,6 +143,17 @@ pub(crate) struct EngineSettings {
 pub(crate) enum EngineRole {
     Prefill,
     Decode,
+}
+
+/// Parses `[ADDRESS:]PORT`. The publishers of the engines support only IPv4.
+fn parse_events_address(text: &str) -> Result<SocketAddrV4, &'static str> {
+    let address = match text.parse() {
+        Ok(port) => Some(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)),
+        Err(_) => text.parse().ok(),
+    };
+    address
+        .filter(|address| address.port() != 0)
+        .ok_or("write a port such as 5557, or an IPv4 address and a port such as 10.0.0.7:5557")
 }
 
 fn timeout_ms() -> RangedU64ValueParser {

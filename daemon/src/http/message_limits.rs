@@ -72,9 +72,8 @@ impl MessageLimits {
         let (service, method) = path.rsplit_once('/').unwrap_or_default();
         let chains = if method == "LookupBlocks" { LOOKUP_BLOCKS_MAX / CHAIN_BLOCKS_MAX } else { 1 };
         let bytes_max = match (service, method) {
-            ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "HintPrompt" | "ExplainMiss") => {
-                ROUTER_REQUEST_BYTES_MAX
-            }
+            ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "HintPrompt" | "ExplainMiss")
+            | ("/hearth.router.v1.Engines", "ReportEngine") => ROUTER_REQUEST_BYTES_MAX,
             // The path of the forwarded request is at most as long as its headers.
             (_, "ForwardHttp") => ROUTER_REQUEST_BYTES_MAX + (64 << 10),
             ("/hearth.v1.Raft", _) => GRPC_MESSAGE_BYTES_MAX,

@@ -31,10 +31,16 @@ prefix_levels()
 def install_plugin() -> None:
     """Makes an engine with `HearthLinker` reserve the linker's GPU memory before it sizes its cache.
 
+    Also makes an engine with either adapter record its KV events for the router.
+
     SGLang calls this entry point in each of its processes when it loads its plugins. Other engines are not affected.
     """
     with Guard("SGLang", consequence=WITHOUT_RESERVATION):
         import_module(".linker.reservation", __name__).install_reservation()
+    with Guard("SGLang", consequence="does not show its own cache to the router"):
+        events = import_module(".reports.events", __name__)
+        events.install_recording()
+        events.connect_dynamo_to_loopback()
 
 
 def __getattr__(name: str) -> Any:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from ..engine.interface import Guard
 from ..logs import join_logger
 from .requests.embeddings import hide_hearth_from_embedding_inputs
+from .requests.kv_events import bind_events_port
 from .settings import Settings, TierSettings
 
 if TYPE_CHECKING:
@@ -105,6 +106,8 @@ def __getattr__(name: str) -> Any:
     join_logger("vllm")
     # `VLLM_PLUGINS` may exclude the plugin.
     hide_hearth_from_embedding_inputs()
+    # The port must work even if the engine serves without the store.
+    bind_events_port()
     guard = Guard("vLLM")
     with guard:
         if name == "OffloadingConnector":

@@ -30,7 +30,7 @@ from vllm.v1.request import Request, RequestStatus
 from ..engine.hints import Envelope, envelope_of
 from ..engine.interface import InterfaceError, find_caller, require_members
 from ..engine.reports.compatibility import report_untested
-from ..engine.reports.state import EngineLoad, EventPorts, is_wildcard, port_of
+from ..engine.reports.state import EngineLoad
 from ..engine.segments import Window
 
 if TYPE_CHECKING:
@@ -522,19 +522,6 @@ def load_of(scheduler: Any, block_tokens: int) -> EngineLoad | None:
 def event_block_tokens(config: VllmConfig) -> int:
     """Returns the tokens in a block of the KV events. It is 0 until vLLM has constructed its scheduler."""
     return config.cache_config.effective_attention_block_size or 0
-
-
-def event_ports(scheduler: Any, config: VllmConfig) -> EventPorts | None:
-    """Returns where a scheduler publishes its KV events; `None` if it has none that the router can receive, or has ended."""
-    events = config.kv_events_config
-    if events is None or not events.enable_kv_cache_events or events.publisher != "zmq" or not is_wildcard(events.endpoint):
-        return None
-    # The scheduler creates its publisher after its connector. If a release lacks this name, only the router loses the events.
-    if not hasattr(scheduler, "kv_event_publisher"):
-        return None
-    # These addresses include the offset of the rank, and the port that the system has chosen for port 0.
-    bound = scheduler.kv_event_publisher.get_publisher_config()
-    return EventPorts(port_of(bound.endpoint), port_of(bound.replay_endpoint), event_block_tokens(config))
 
 
 def holds_pages_for_connector(scheduler: Any) -> bool:

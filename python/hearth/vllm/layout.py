@@ -37,7 +37,6 @@ from .internals import (
     attention_backends,
     creating_scheduler,
     event_block_tokens,
-    event_ports,
     has_draft_model,
     hash_lookahead_tokens,
     load_of,
@@ -47,6 +46,7 @@ from .internals import (
 )
 from .names import engine_id_of
 from .requests.adapters import list_adapters
+from .requests.kv_events import forward_events
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -298,7 +298,8 @@ def export_engine_id(
 def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings) -> EngineReporter:
     """Starts the thread that periodically reports this engine's layout, adapters, load and token counts to its node.
 
-    Reports a problem if the engine's block hashes are random, because other engines then cannot find its blocks.
+    Also forwards the engine's KV events. Reports a problem if the engine's block hashes are random, because other engines then
+    cannot find its blocks.
     """
     # A strong reference would keep the engine's memory allocated.
     scheduler = creating_scheduler()
@@ -315,9 +316,10 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
         dp_rank=config.parallel_config.data_parallel_index,
         list_adapters=list_adapters,
         read_load=read_load,
-        read_events=lambda: event_ports(scheduler_reference(), config),
         ignores_priority=config.scheduler_config.policy != "priority",
     )
+    if scheduler is not None:
+        forward_events(scheduler, reporter, lambda: event_block_tokens(config))
     if has_random_hashes(config):
         cause = f"vLLM hashes blocks with {config.cache_config.prefix_caching_hash_algo} and a random seed"
         fix = "set --prefix-caching-hash-algo to sha256_cbor, or PYTHONHASHSEED to the same value for all engines"

@@ -1,4 +1,4 @@
-//! KV cache events of vLLM and SGLang, which publish them over ZMQ.
+//! KV cache events of vLLM and SGLang, which publish them over ZMQ or forward them through Hearth's adapter.
 //!
 //! [`EventMessage`] splits a ZMQ message into its parts, [`EventStream`] puts the batches of one publisher in order
 //! and requests replays, and [`decode`] reads a batch. The module has no sockets, clock or tasks: the caller passes

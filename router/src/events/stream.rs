@@ -189,6 +189,11 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.newest_live_seq.is_some_and(|newest| newest >= self.next_seq)
     }
 
+    /// Returns the number of the next batch to apply.
+    pub const fn next_seq(&self) -> u64 {
+        self.next_seq
+    }
+
     /// Returns the statistics of the stream.
     pub const fn stats(&self) -> StreamStats {
         self.stats

@@ -137,7 +137,7 @@ impl Fleet {
         report_outcome
     }
 
-    /// Sets whether the port of a worker's events fails to respond. Unless the worker still reports, it is then offline,
+    /// Sets whether the source of a worker's events fails to respond. Unless the worker still reports, it is then offline,
     /// and gets no requests.
     pub fn set_events_lost(&mut self, worker: WorkerRef, has_lost_events: bool) {
         let family_curve = self.family_curve(worker.family);

@@ -76,7 +76,7 @@ pub(super) struct WorkerState {
     load: Option<LatestLoad>,
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
-    /// True if the port of the worker's events does not respond.
+    /// True if the source of the worker's events does not respond.
     has_lost_events: bool,
     /// The time until which the latest report shows that the worker runs.
     alive_until_ms: u64,
@@ -102,7 +102,7 @@ impl WorkerState {
         }
     }
 
-    /// Records whether the port of the worker's events fails to respond. A new failure may be the end of the worker, so
+    /// Records whether the source of the worker's events fails to respond. A new failure may be the end of the worker, so
     /// only later reports show that it runs.
     pub(super) fn set_events_lost(&mut self, has_lost_events: bool) {
         if has_lost_events && !self.has_lost_events {

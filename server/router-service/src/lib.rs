@@ -261,7 +261,7 @@ impl Routing {
         });
         routes
             .add_service(router.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
-            .add_service(engines)
+            .add_service(engines.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
             .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 

@@ -315,8 +315,8 @@ pub(super) const ENGINE_EVENTS_DISCONNECTED: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "The router receives no KV events from engines",
-    fix: "let the directory nodes reach the engine's --kv-events-port; remove a registered engine that no longer exists \
-          with `POST /unregister`",
+    fix: "check that the engine runs, and that the directory nodes reach the port of a registered one; remove a registered \
+          engine that no longer exists with `POST /unregister`",
 };
 
 pub(super) const ENGINE_HASHES_UNKNOWN: FindingKind = FindingKind {

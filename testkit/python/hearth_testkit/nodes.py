@@ -131,6 +131,12 @@ class Node:
         found = self.lookup(model, tokens, **fields)
         return found["cluster"]["disk_blocks"] * found["block_size"] if found.get("cluster") else None
 
+    def cached_tokens(self, model: str, tokens: list[int], tier: str = "gpu") -> dict[tuple[str, int], int]:
+        """Returns how many tokens of a prompt the router finds in each engine's own cache, by instance name and rank."""
+        found = self.lookup(model, tokens)
+        workers = found.get("workers", [])
+        return {(each["instance"], each["dp_rank"]): each[f"{tier}_blocks"] * found["block_size"] for each in workers}
+
     def models(self) -> dict[str, dict[str, Any]]:
         """Returns the served models with their engines and tokens, by their names. The node must be the router."""
         with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:

@@ -310,7 +310,7 @@ async fn engine_config_prints_settings_for_every_engine() {
         transfer["kv_connector_module_path"], "hearth.vllm",
         "the connector module passes the engine's configuration to the tier"
     );
-    assert_eq!(events["replay_endpoint"], "tcp://*:5573");
+    assert_eq!(events["replay_endpoint"], "tcp://127.0.0.1:5573");
     let tier = hearth(&address, &["engine-config", "vllm", "--host-memory", "1GiB", "-o", "json"]).json();
     let tier = &tier["kv_transfer_config"]["kv_connector_extra_config"]["secondary_tiers"][0];
     assert!(tier["addr"].is_array() && tier.get("revision").is_none(), "no revision is needed: {tier}");

@@ -190,6 +190,24 @@ fn hearth_becomes_the_last_tier_of_the_offloading_of_vllm() {
 }
 
 #[test]
+fn the_port_of_kv_events_is_on_loopback_unless_the_user_names_an_address() {
+    for engine in ["vllm serve m", "sglang serve m", "python -m dynamo.vllm"] {
+        assert!(!dry_run(&[], &format!("-- {engine}")).out.contains("kv-events-config"), "{engine}");
+        for (given, host) in [("5557", "127.0.0.1"), ("10.0.0.7:5557", "10.0.0.7"), ("0.0.0.0:5557", "*")] {
+            let output = dry_run(&[], &format!("--kv-events-port {given} -- {engine}"));
+            let events = flag(&output, "--kv-events-config");
+            assert_eq!(events["endpoint"], format!("tcp://{host}:5557"));
+            assert_eq!(events["replay_endpoint"], format!("tcp://{host}:5573"));
+            assert_eq!(events["bind"] == true, engine.starts_with("sglang"), "{events}");
+        }
+    }
+    for invalid in ["0", "*:5557", "host:5557", "[::1]:5557", "10.0.0.7"] {
+        let output = dry_run(&[], &format!("--kv-events-port {invalid} -- vllm serve m"));
+        assert!(output.code != Some(0) && output.error.contains("an IPv4 address and a port"), "{invalid}");
+    }
+}
+
+#[test]
 fn the_own_page_size_and_keys_of_sglang_are_kept() {
     let own_keys = r#"{"tp_lcm_size":8,"prefetch_timeout_base":2}"#;
     let own_flags =

@@ -132,6 +132,12 @@ def pages_of(
 # The scheduler's process imports this file again, and needs the substitutes too.
 install()
 
+if __name__ in ("__main__", "__mp_main__"):
+    from hearth.sglang import install_plugin
+
+    # The tests import Hearth from a folder, which has no entry point for SGLang.
+    install_plugin()
+
 if __name__ == "__main__":
     from sglang.cli.main import main
 

@@ -15,7 +15,7 @@ import pytest
 from server import ANSWER_SECONDS_MAX, MODEL, PAGE_TOKENS, Completion, Server, is_ready
 from text_model import write_model
 
-from hearth_testkit import free_events_port, free_port, start_node, until
+from hearth_testkit import free_port, start_node, until
 
 STORED_TOKENS = 8 * PAGE_TOKENS
 """The complete pages of a prompt. SGLang loads nothing for fewer than 256 tokens."""
@@ -126,7 +126,7 @@ class Deployment:
         return result.stdout
 
     def _engine_flags(self, instance: str) -> list[str]:
-        options = ["--instance", instance, "--run", "tests", "--kv-events-port", str(free_events_port())]
+        options = ["--instance", instance, "--run", "tests"]
         printed = self.run_hearth("engine-config", "sglang", *options)
         return shlex.split(printed.replace("\\\n", " "))
 

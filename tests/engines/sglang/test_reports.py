@@ -1,19 +1,28 @@
-"""The cluster shows why an engine with HiCache does not share pages, and why it computes tokens (INV-VISIBLE)."""
+"""What an engine with HiCache reports: why it does not share pages or computes tokens (INV-VISIBLE), and its KV events."""
 
+import json
+import sys
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
+import zmq
 from engine import PROMPT_TOKENS, Engine, of_rank, prompt
 from models import PAGE_TOKENS
 from renaming import renamed
 from scheduler import finish_request
+from sglang.srt.disaggregation.kv_events import BlockStored
+from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.managers.scheduler_components.kv_events_publisher import SchedulerKvEventsPublisher
+from sglang.srt.runtime_context import get_context, get_observability, get_parallel
 from sglang_passes import logits, run_forward_pass
 
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
 from hearth.sglang.nan_check import NO_NAN_CHECK
-from hearth_testkit import Node, until
+from hearth.sglang.reports import events
+from hearth_testkit import Node, free_port, until
 
 
 @pytest.fixture
@@ -116,3 +125,71 @@ def test_a_release_without_a_hook_is_a_finding(named_engine, node):
     with renamed("sglang", "batch_exists_v2"):
         named_engine()
     until(lambda: "batch_exists_v2" in node.findings().get("engine_off", ""))
+
+
+@pytest.fixture
+def init_model_worker(monkeypatch: pytest.MonkeyPatch):
+    """The scheduler's method with the plugin's hook, and without a model."""
+    monkeypatch.setattr(Scheduler, "init_model_worker", lambda: None)
+    monkeypatch.setattr(SchedulerKvEventsPublisher, "emit_kv_metrics", SchedulerKvEventsPublisher.emit_kv_metrics)
+    events.install_recording.__wrapped__()
+    return Scheduler.init_model_worker
+
+
+def publish_and_find(ours: Engine, node: Node) -> SchedulerKvEventsPublisher:
+    """Publishes a cached page as the scheduler does, and waits until the router has it. Returns the publishing component."""
+    tokens = prompt(PAGE_TOKENS)
+    stored = BlockStored(block_hashes=[1], parent_block_hash=None, token_ids=tokens, block_size=PAGE_TOKENS, lora_id=None)
+    ours.cache.take_events = lambda: [stored]
+    with of_rank(0, 1), get_parallel().override(attn_cp_rank=0, dp_rank=None):
+        component = SchedulerKvEventsPublisher(
+            kv_events_config=get_observability().kv_events_config,
+            tree_cache=ours.cache,
+            send_metrics_from_scheduler=None,
+            get_max_running_requests=int,
+            max_total_num_tokens=0,
+            get_stats=object,
+        )
+    component.publish_kv_events()
+    until(lambda: node.cached_tokens("m", tokens) == {("engine", 0): PAGE_TOKENS})
+    return component
+
+
+def test_the_router_follows_an_engine_that_opens_no_port(engine, node, init_model_worker):
+    engine()
+    init_model_worker()
+    served = {"served_model_name": "m", "kv_events_config": get_observability().kv_events_config}
+    component = publish_and_find(engine(addr=[node.addr], instance="engine", served=served), node)
+    assert component.local_kv_event_sources(PAGE_TOKENS) == []
+    # Without a socket, SGLang's own method would fail.
+    component.emit_kv_metrics()
+
+
+def test_a_configured_publisher_receives_the_events_too(engine, node, init_model_worker):
+    endpoint, replay_endpoint = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
+    config = json.dumps({"publisher": "zmq", "endpoint": endpoint, "replay_endpoint": replay_endpoint, "bind": True})
+    ours = engine(addr=[node.addr], instance="engine", served={"served_model_name": "m", "kv_events_config": config})
+    init_model_worker()
+    component = publish_and_find(ours, node)
+    assert component.local_kv_event_sources(PAGE_TOKENS)[0]["endpoint"] == endpoint
+    with zmq.Context() as context, context.socket(zmq.DEALER) as replay:
+        replay.rcvtimeo = 30_000
+        replay.connect(replay_endpoint)
+        replay.send_multipart([b"", bytes(8)])
+        assert b"BlockStored" in replay.recv_multipart()[-1]
+
+
+def test_an_engine_without_hearth_records_no_events(engine, init_model_worker):
+    engine()
+    get_context().override("test", hicache_storage_backend_extra_config="{}")
+    init_model_worker()
+    assert get_observability().kv_events_config is None
+
+
+def test_a_worker_of_dynamo_subscribes_on_loopback(monkeypatch):
+    # The environment has no Dynamo. Its function returns the host's outer address for an endpoint without a wildcard.
+    dynamo = SimpleNamespace(kv_event_connect_ip=lambda _: "10.0.0.7")
+    monkeypatch.setitem(sys.modules, "dynamo.sglang.publisher", dynamo)
+    events.connect_dynamo_to_loopback.__wrapped__()
+    assert dynamo.kv_event_connect_ip("tcp://127.0.0.1:5557") == "127.0.0.1"
+    assert dynamo.kv_event_connect_ip("tcp://10.0.0.7:5557") == "10.0.0.7"

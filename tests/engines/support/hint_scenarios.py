@@ -25,7 +25,7 @@ import pytest
 from text_model import write_model
 
 import hearth
-from hearth_testkit import RARE_HEARTBEATS, Node, free_events_port, free_port, start_node, until
+from hearth_testkit import RARE_HEARTBEATS, Node, free_port, start_node, until
 
 MODEL = "served"
 MEMORY_MIB = 128
@@ -208,10 +208,8 @@ class HintScenarios(ABC):
             servers = {}
             for name, options in {"first": ["--priority"], "second": []}.items():
                 command = [hearthd.with_name("hearth"), node.addr_flag, "engine-config", cls.engine_kind, *options]
-                command += ["--kv-events-port", str(free_events_port())]
                 printed = subprocess.check_output(command, text=True).replace("\\\n", " ")
-                # Like an engine that has run for days, it can repeat only its latest events.
-                flags = shlex.split(printed.replace('"publisher"', '"buffer_steps":1,"publisher"'))
+                flags = shlex.split(printed)
                 servers[name] = cls.start_engine(folder / "model", folder / f"{name}.log", flags)
                 cleanup.callback(servers[name].kill)
             for server in servers.values():
@@ -360,12 +358,11 @@ class HintScenarios(ABC):
         site.flush()
         prompt = user(text(1_024))
         site.ask(prompt, "second", session_id="aged")
-        site.ask(user(text(200)), "second")
         until(lambda: count_on_gpu(prompt)[1] >= 1_024)
         site.node.kill()
         site.node.start()
         until(are_followed)
-        assert count_on_gpu(prompt) == [0, 0], "the replay lacks the prompt"
+        until(lambda: count_on_gpu(prompt)[1] >= 1_024)
 
         for _ in range(2):
             prompt = [*continued(prompt), *user(text(128))]

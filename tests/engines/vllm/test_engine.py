@@ -12,7 +12,7 @@ import pytest
 from conftest import LOAD_TIMEOUT_MS, Engine
 from engine import NEW_TOKENS
 
-from hearth_testkit import Node, free_port, until
+from hearth_testkit import Node, until
 
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
 SEGMENT_TOKENS = 256
@@ -69,10 +69,9 @@ class LaterEngines:
 @pytest.fixture(scope="session")
 def later(plain: object, engine: Callable[..., Engine]) -> LaterEngines:
     # The staging buffer of the first engine has space for half of a long prompt.
-    published = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{free_port()}"}
     engines = LaterEngines(
         engine(settings={"staging_bytes": 2 * STAGING_BLOCKS * BLOCK_BYTES}),
-        engine(settings={"instance": INSTANCE}, kv_events_config=published),
+        engine(settings={"instance": INSTANCE}),
         engine(block_size=2 * BLOCK_TOKENS),
     )
     for begun in (engines.restarted, engines.other, engines.wider):

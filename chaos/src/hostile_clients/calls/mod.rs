@@ -21,7 +21,7 @@ use hearth_client::Client;
 use hearth_harness::blocks::{chain, put_all};
 use hearth_proto::router::{PromptTokens, ReportEngineRequest};
 use hearth_proto::{AckLevel, hex};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use self::caller::{CallOutcome, HostileCaller};
@@ -164,6 +164,10 @@ async fn attack_calls(
         };
         let mut requests = extremes(&plausible);
         requests.insert(0, plausible);
+        if call.ends_with("/ReportEngine") {
+            let events = json!({ "process": MODEL, "event_batches": ids.grpc_request("EventBatches") });
+            requests.extend(extremes(&events));
+        }
 
         for (attacker, cell) in attackers.iter_mut().zip(cells.split('|')) {
             let is_allowed = cell.trim() == "yes";

@@ -78,6 +78,8 @@ impl KnownIds {
             ("ReportMeasurementsRequest", "tenant" | "additional_salt") => json!(""),
             ("Chain", "token_ids") => json!([1, 2, 3, 4]),
             ("Chain", "seq_hashes" | "block_hashes" | "stored") => Value::Null,
+            // The node would ignore all other fields.
+            ("ReportEngineRequest", "event_batches") => Value::Null,
             ("EngineLayout", "weights") => json!(COUNTER),
             ("ForwardHttpRequest", "method") => json!("GET"),
             ("ForwardHttpRequest", "path_and_query") => json!("/workers"),

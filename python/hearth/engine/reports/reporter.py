@@ -18,8 +18,9 @@ from ...client import AdapterClient
 from ...errors import ClosedError, RequestError
 from .causes import CauseEnds, EngineProblem, split_by_cause
 from .compatibility import log_differences
+from .events import EventForwarder
 from .layouts import EngineAdapter, EngineLayout
-from .state import EngineLoad, EventPorts
+from .state import EngineLoad
 
 log = logging.getLogger("hearth")
 
@@ -54,7 +55,6 @@ class EngineReporter:
         dp_rank: int = 0,
         list_adapters: Callable[[], Sequence[EngineAdapter]] = tuple,
         read_load: Callable[[], EngineLoad | None] = lambda: None,
-        read_events: Callable[[], EventPorts | None] = lambda: None,
         has_only_problems: bool = False,
         ignores_priority: bool = False,
     ) -> None:
@@ -68,7 +68,6 @@ class EngineReporter:
             dp_rank: Its data-parallel rank.
             list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
             read_load: Returns its load, or `None` if that is unknown now. It is called on the reporting thread.
-            read_events: Returns the ports of its KV events, if it has any. It is called on the reporting thread.
             has_only_problems: Whether this is the reporter of a `ProblemReporter`.
             ignores_priority: Whether it serves requests in the order of their arrival, whatever their priority.
         """
@@ -87,7 +86,8 @@ class EngineReporter:
         self._has_only_problems = has_only_problems
         self._ignores_priority = ignores_priority
         self._list_adapters = list_adapters
-        self._state_readers: dict[str, Callable[[], EngineLoad | EventPorts | None]] = {"load": read_load, "events": read_events}
+        self._state_readers: dict[str, Callable[[], EngineLoad | int | None]] = {"load": read_load}
+        self._forwarder: EventForwarder | None = None
         self._started_at = time.monotonic()
         self._lock = Lock()
         self._problems: dict[str, EngineProblem] = {}
@@ -123,6 +123,17 @@ class EngineReporter:
             self._layouts.append(layout)
         self._wake.set()
 
+    def offer_events(self, read_block_tokens: Callable[[], int]) -> EventForwarder:
+        """Offers the engine's KV events to the router, and returns their forwarder, which ends with this reporter.
+
+        `read_block_tokens` returns the tokens in a block of the events, or 0 until the engine knows them. It is called on the
+        reporting thread.
+        """
+        self._forwarder = EventForwarder(self._client, str(self._names["process"]))
+        weakref.finalize(self, self._forwarder.close)
+        self._state_readers["event_block_tokens"] = read_block_tokens
+        return self._forwarder
+
     def set_problem(self, topic: str, problem: EngineProblem | None) -> None:
         """Replaces the reported problem with this `topic`, such as "weights". `None` ends it. The caller logs the problem."""
         with self._lock:
@@ -154,6 +165,8 @@ class EngineReporter:
     def close(self) -> None:
         """Sends the last report, and waits briefly for it."""
         self._is_stopping = True
+        if self._forwarder:
+            self._forwarder.close()
         self._wake.set()
         self._thread.join(CLOSE_SECONDS)
 
@@ -185,7 +198,9 @@ class EngineReporter:
             # The last report is not repeated, so that an unavailable store does not keep the thread running.
             return None if self._is_stopping else RETRY_SECONDS
 
-        interval_ms, other_traits = answer
+        interval_ms, other_traits, next_event_seq = answer
+        if self._forwarder:
+            self._forwarder.continue_at(next_event_seq)
         if traits is not None:
             # The traits are sent and compared only until the first answer.
             self._traits = None
@@ -198,7 +213,7 @@ class EngineReporter:
         return None if is_last else interval_ms / 1_000
 
     def _read_state(self) -> dict[str, Any]:
-        """Returns the fields `load` and `events` of a report. A field that cannot be read becomes a problem of the engine."""
+        """Returns the fields that are read from the engine. A field that cannot be read becomes a problem of the engine."""
         state = {}
         for field, read in list(self._state_readers.items()):
             try:
@@ -209,7 +224,7 @@ class EngineReporter:
                 self.set_problem(field, EngineProblem("sharing", cause, "upgrade Hearth"))
                 del self._state_readers[field]
             else:
-                state[field] = None if value is None else asdict(value)
+                state[field] = asdict(value) if isinstance(value, EngineLoad) else value
         return state
 
     def _take_report(self, layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:

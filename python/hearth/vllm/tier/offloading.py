@@ -20,6 +20,7 @@ from ...engine.segments import count_segment_blocks
 from ..internals import begins_with_full_attention, running_core, running_worker
 from ..layout import export_engine_id
 from ..names import names_of
+from ..requests.kv_events import record_host_events
 from ..requests.nan_counts import enable_nan_counts
 
 PREFILL_CONNECTORS = {"MoRIIOConnector", "MooncakeConnector", "NixlConnector", "NixlPullConnector", "NixlPushConnector"}
@@ -49,6 +50,9 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
                 enable_nan_counts(running_worker())
         if guard.has_failed:
             transfer.kv_connector_extra_config = without_hearth_tiers(given_options)
+        # Some other tiers refuse to start with events that their user has not configured.
+        elif role == KVConnectorRole.SCHEDULER and not without_hearth_tiers(given_options)["secondary_tiers"]:
+            record_host_events(vllm_config)
         # The constructor creates the tiers, which can read the configuration only from this context.
         with set_current_vllm_config(vllm_config):
             super().__init__(vllm_config, role, kv_cache_config)

@@ -48,7 +48,7 @@ pub(crate) struct EnginesApi {
 
 impl Engines for EnginesApi {
     /// Handles the periodic report of an engine: registers its layout in the cluster, and passes the report to the
-    /// router.
+    /// router. A request with KV events takes the same path.
     async fn report_engine(
         &self,
         request: Request<ReportEngineRequest>,
@@ -58,6 +58,19 @@ impl Engines for EnginesApi {
         let sender = request.extensions().get::<CallerAddress>().copied();
         let mut report = request.into_inner();
         check_report(&report)?;
+        if let Some(batches) = report.event_batches.take() {
+            if namespace != NamespaceId::DEFAULT {
+                return Err(Status::failed_precondition(
+                    "the router follows no KV events of a tenant; send none",
+                ));
+            }
+            // `check_report` has not checked the other fields.
+            report = ReportEngineRequest {
+                process: report.process,
+                event_batches: Some(batches),
+                ..Default::default()
+            };
+        }
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
 
         // The traits are the engine's settings that determine the bytes of its blocks. An engine that sends its own
@@ -77,9 +90,9 @@ impl Engines for EnginesApi {
         // failed.
         let own_node = cluster.node(cluster.node_id()).ok_or(RouterUnavailable::Starting)?;
         let host = sender.map(|sender| sender_host(sender.0, &own_node.control_address)).unwrap_or_default();
-        let interval_ms = self.deliver_report(namespace, report, host, deadline).await?;
+        let response = self.deliver_report(namespace, report, host, deadline).await?;
         registration_result.map_err(|error| status_of(&error))?;
-        Ok(Response::new(ReportEngineResponse { interval_ms, other_traits }))
+        Ok(Response::new(ReportEngineResponse { other_traits, ..response }))
     }
 
     async fn get_epochs(
@@ -135,27 +148,25 @@ impl Engines for EnginesApi {
 }
 
 impl EnginesApi {
-    /// Passes the report of an engine to the router, on this node or another one. Returns the interval in milliseconds
-    /// until the engine's next report. An unavailable router causes no error, because the next report repeats the
-    /// engine's whole state.
+    /// Passes the report of an engine to the router, on this node or another one. Returns the router's response.
+    /// An unavailable router causes no error, because the next report repeats the engine's whole state.
     async fn deliver_report(
         &self,
         namespace: NamespaceId,
         report: ReportEngineRequest,
         sender_host: String,
         deadline: Instant,
-    ) -> Result<u32, Status> {
+    ) -> Result<ReportEngineResponse, Status> {
         let timeout = deadline.saturating_duration_since(Instant::now()).min(REPORT_FORWARD_TIMEOUT);
         let response = match self.forwarder.destination().await {
-            Ok(Destination::ThisNode) => {
-                Some(self.reports.record_report(namespace, &report, &sender_host)?)
-            }
+            Ok(Destination::ThisNode) => Some(self.reports.receive(namespace, report, &sender_host).await?),
             Ok(Destination::Router(router)) => {
                 router.forward_report(namespace, report, sender_host, timeout).await?
             }
             Err(_) => None,
         };
-        Ok(response.map_or(REPORT_INTERVAL_MS_MIN, |response| response.interval_ms))
+        Ok(response
+            .unwrap_or(ReportEngineResponse { interval_ms: REPORT_INTERVAL_MS_MIN, ..Default::default() }))
     }
 }
 

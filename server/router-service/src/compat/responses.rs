@@ -218,7 +218,7 @@ pub(super) fn unregister_response(selector: &WorkerSelector, removed: &[EngineKe
 #[derive(Serialize, ToSchema)]
 pub(crate) struct InstanceView {
     instance_id: InstanceName,
-    /// Transport of the events: always `zmq`.
+    /// Transport of the events: `zmq`, or `adapter` if Hearth's adapter forwards them.
     source: &'static str,
     /// `active`, or `pending` while one of its ranks is not connected.
     status: &'static str,
@@ -229,7 +229,7 @@ pub(crate) struct InstanceView {
     lora_name: Option<String>,
     /// Tokens in a block.
     block_size: u32,
-    /// Address of the publisher of each rank.
+    /// Address of the publisher of each rank. It is empty if Hearth's adapter forwards the events.
     endpoints: BTreeMap<String, String>,
     listeners: BTreeMap<String, ListenerView>,
 }
@@ -273,7 +273,7 @@ fn instance_view(ranks: &[WorkerView]) -> InstanceView {
     let is_connected = ranks.iter().all(|view| view.status.is_connected);
     InstanceView {
         instance_id: InstanceName::new(first.worker.instance(), first.has_numeric_name),
-        source: "zmq",
+        source: if first.endpoint.is_some() { "zmq" } else { "adapter" },
         status: status_label(is_connected),
         model_name: model.to_owned(),
         additional_salt: salt.map(str::to_owned),
@@ -281,7 +281,9 @@ fn instance_view(ranks: &[WorkerView]) -> InstanceView {
         tenant_id: first.partition.tenant().to_owned(),
         lora_name: first.partition.lora().map(str::to_owned),
         block_size: first.partition.block_size(),
-        endpoints: by_rank(ranks.iter().map(|view| (view.worker.dp_rank(), view.endpoint.clone()))),
+        endpoints: by_rank(
+            ranks.iter().map(|view| (view.worker.dp_rank(), view.endpoint.clone().unwrap_or_default())),
+        ),
         listeners: by_rank(ranks.iter().map(|view| (view.worker.dp_rank(), listener_view(view)))),
     }
 }
@@ -289,7 +291,7 @@ fn instance_view(ranks: &[WorkerView]) -> InstanceView {
 fn listener_view(view: &WorkerView) -> ListenerView {
     let StreamStats { applied, ignored, replays, losses, .. } = view.status.stats;
     ListenerView {
-        endpoint: view.endpoint.clone(),
+        endpoint: view.endpoint.clone().unwrap_or_default(),
         replay_endpoint: view.replay.clone(),
         status: status_label(view.status.is_connected),
         last_error: view.status.last_error.clone(),

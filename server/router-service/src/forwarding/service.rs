@@ -72,11 +72,8 @@ impl RouterNodes for RouterNodesService {
         let ForwardEngineReportRequest { cluster_id, namespace_id, report, sender_host } =
             request.into_inner();
         self.forwarder.accept_forwarded(&cluster_id).await?;
-        let response = self.reports.record_report(
-            NamespaceId(namespace_id),
-            &report.unwrap_or_default(),
-            &sender_host,
-        )?;
+        let response =
+            self.reports.receive(NamespaceId(namespace_id), report.unwrap_or_default(), &sender_host).await?;
         Ok(Response::new(response))
     }
 

@@ -10,7 +10,7 @@ use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEng
 use hearth_proto::{ModelTag, NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
 
-use super::registration::{self, Registration};
+use super::registration::{self, EventSource};
 use super::report_format::{RegistrationId, SharedLayout, adapters_bytes, model_tag_of};
 use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 
@@ -19,6 +19,9 @@ pub(crate) const REPORT_INTERVAL_MS_MIN: u32 = 1_000;
 /// Engines that lengthen the interval by a millisecond. The router receives at most 2,000 reports per second from a
 /// namespace.
 const ENGINES_PER_INTERVAL_MS: u32 = 2;
+/// Engines that lengthen the pause between two requests with KV events by a millisecond. The router receives at most about
+/// 20,000 such requests per second, however short the steps of the engines are.
+const ENGINES_PER_EVENT_PAUSE_MS: usize = 20;
 /// Time after its last report for which an engine counts as running. One lost report does not end it.
 const RUNNING_MS: u64 = 20_000;
 /// Time after its last report for which an engine is remembered. If it returns later, its tokens are counted again.
@@ -93,7 +96,7 @@ pub(super) struct RecentTokens {
 /// The publisher of an engine's KV events.
 #[derive(Clone, Debug)]
 pub(super) struct AnnouncedPublisher {
-    pub(super) registration: Registration,
+    pub(super) source: EventSource,
     /// The revision of the table in which this process has announced it.
     pub(super) revision: u64,
 }
@@ -345,6 +348,12 @@ impl EngineTable {
         self.0.get(&NamespaceId::DEFAULT).map_or(0, |table| table.revision)
     }
 
+    /// Returns how long an engine waits after a request with KV events before it sends the next one.
+    pub(super) fn event_pause_ms(&self) -> u32 {
+        let engine_count = self.0.get(&NamespaceId::DEFAULT).map_or(0, |table| table.ids.len());
+        (engine_count / ENGINES_PER_EVENT_PAUSE_MS) as u32
+    }
+
     /// Returns the publishers of the running engines of the default namespace.
     pub(super) fn publishers(&self) -> Vec<AnnouncedPublisher> {
         let running = self.engines(NamespaceId::DEFAULT).filter(|engine| engine.is_listed);
@@ -472,13 +481,13 @@ impl NamespaceEngines {
         sender_host: &str,
         worker: &WorkerKey,
     ) -> Option<AnnouncedPublisher> {
-        let registration = registration::publisher(report, sender_host, worker)?;
+        let source = registration::event_source(report, sender_host, worker)?;
         let earlier = self.engines.get(&report.process).and_then(|engine| engine.publisher.as_ref());
         let revision = match earlier {
-            Some(earlier) if earlier.registration == registration => earlier.revision,
+            Some(earlier) if earlier.source == source => earlier.revision,
             _ => self.revision + 1,
         };
-        Some(AnnouncedPublisher { registration, revision })
+        Some(AnnouncedPublisher { source, revision })
     }
 
     /// Makes space for the process of a first report. In a full table, it removes the stopped process with the oldest
@@ -592,7 +601,9 @@ mod tests {
         assert_eq!(names(&table), [Some("e"), None]);
         assert!(table.find_by_id("id", 0, 2).is_none(), "two engines claim the id");
         let endpoints = |table: &EngineTable| -> Vec<String> {
-            table.publishers().iter().map(|publisher| publisher.registration.endpoint.to_string()).collect()
+            let publishers = table.publishers();
+            let registrations = publishers.iter().filter_map(|publisher| publisher.source.registration());
+            registrations.map(|registration| registration.endpoint.to_string()).collect()
         };
         assert_eq!(endpoints(&table), ["tcp://h:5557"]);
 

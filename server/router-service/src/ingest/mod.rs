@@ -1,4 +1,4 @@
-//! Input from engines: their reports, ZMQ connections to them, and the application of their KV events to the catalog.
+//! Input from engines: their reports, the sources of their KV events, and the application of the events to the catalog.
 
 mod address;
 mod engines;
@@ -7,8 +7,7 @@ mod registry;
 mod report_format;
 mod reports;
 mod sharing;
-mod status;
-mod zmq_subscriber;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Registrations of publishers of KV events, and the name and the registration that follow from an engine's report. Pure.
+//! Registrations of publishers of KV events, and the name and the source of events that follow from an engine's report. Pure.
 //!
 //! A report has only ports. The host is the one from which the report has come, so that no report can direct the router
 //! to another host.
@@ -15,7 +15,7 @@ use crate::partition_names::DEFAULT_TENANT;
 const PROCESS_CHARS: usize = 8;
 
 /// Identifies a worker of a partition.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EngineKey {
     pub(crate) partition: PartitionKey,
     pub(crate) worker: WorkerKey,
@@ -39,6 +39,32 @@ pub(crate) struct Registration {
 impl Registration {
     pub(super) fn key(&self) -> EngineKey {
         EngineKey { partition: self.partition.clone(), worker: self.worker.clone() }
+    }
+}
+
+/// The way in which the router receives the events of a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum EventSource {
+    /// The router subscribes to a ZMQ publisher.
+    Publisher(Registration),
+    /// The adapter in `process` forwards them.
+    Adapter { key: EngineKey, process: String },
+}
+
+impl EventSource {
+    pub(super) fn key(&self) -> EngineKey {
+        match self {
+            Self::Publisher(registration) => registration.key(),
+            Self::Adapter { key, .. } => key.clone(),
+        }
+    }
+
+    /// Returns the registration, if the source is a ZMQ publisher.
+    pub(super) fn registration(&self) -> Option<&Registration> {
+        match self {
+            Self::Publisher(registration) => Some(registration),
+            Self::Adapter { .. } => None,
+        }
     }
 }
 
@@ -76,23 +102,28 @@ pub(super) fn process_name(report: &ReportEngineRequest, host: &str) -> String {
     format!("{host}/{}", report.process.chars().take(PROCESS_CHARS).collect::<String>())
 }
 
-/// Returns how the router follows the events of an engine on `host`; `None` if it publishes none yet.
-pub(super) fn publisher(
+/// Returns how the router follows the events of an engine on `host`; `None` if it has none yet.
+pub(super) fn event_source(
     report: &ReportEngineRequest,
     host: &str,
     worker: &WorkerKey,
-) -> Option<Registration> {
-    let events = report.events?;
+) -> Option<EventSource> {
+    let partition =
+        |block_tokens| PartitionKey::new(&report.models[0], DEFAULT_TENANT, None, block_tokens).ok();
+    let Some(ports) = report.events else {
+        let key = EngineKey { partition: partition(report.event_block_tokens)?, worker: worker.clone() };
+        return Some(EventSource::Adapter { key, process: report.process.clone() });
+    };
     let address = |port: u32| PublisherAddress::parse(&format!("tcp://{host}:{port}")).ok();
-    Some(Registration {
-        partition: PartitionKey::new(&report.models[0], DEFAULT_TENANT, None, events.block_tokens).ok()?,
+    Some(EventSource::Publisher(Registration {
+        partition: partition(ports.block_tokens)?,
         worker: worker.clone(),
         has_numeric_name: false,
         uses_dynamo_format: false,
-        endpoint: address(events.port)?,
-        replay: address(events.replay_port),
+        endpoint: address(ports.port)?,
+        replay: address(ports.replay_port),
         expires: false,
-    })
+    }))
 }
 
 #[cfg(test)]
@@ -121,7 +152,8 @@ mod tests {
             };
             let worker = requested_name(&report, &host).unwrap();
             assert_eq!((worker.instance(), worker.dp_rank()), (format!("{expected}:5557").as_str(), 1));
-            let publisher = publisher(&report, &host, &worker).unwrap();
+            let source = event_source(&report, &host, &worker).unwrap();
+            let publisher = source.registration().unwrap();
             assert_eq!(publisher.endpoint.to_string(), format!("tcp://{expected}:5558"));
             assert_eq!(publisher.replay, None);
         }

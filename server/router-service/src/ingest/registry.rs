@@ -1,6 +1,6 @@
 //! Registry of the engines whose events the router follows.
 //!
-//! Engines with Hearth's adapter announce their publishers in each report. Other publishers are registered in the metadata
+//! Engines with Hearth's adapter announce their events in each report. Other publishers are registered in the metadata
 //! of the cluster, so that each new router follows them too. A node follows publishers only while it is the router.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::engines::AnnouncedPublisher;
-use super::registration::{EngineKey, Registration};
+use super::registration::{EngineKey, EventSource, Registration};
 use super::reports::EngineReports;
-use super::status::{SourceStatus, StatusView};
-use super::zmq_subscriber::ZmqSubscriber;
+use super::sources::{EventSink, SourceStatus, StatusView, ZmqSubscriber};
 use super::{EngineFeed, PublisherAddress};
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 use crate::node::OwnNode;
@@ -96,11 +95,7 @@ enum RegistrationOrigin {
 
 /// An engine whose events are followed.
 struct FollowedEngine {
-    endpoint: PublisherAddress,
-    replay: Option<PublisherAddress>,
-    /// Whether the instance was registered with a number as its name.
-    has_numeric_name: bool,
-    expires: bool,
+    source: EventSource,
     status: Arc<SourceStatus>,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -112,7 +107,8 @@ pub(crate) struct WorkerView {
     pub(crate) worker: WorkerKey,
     /// Whether the instance was registered with a number as its name.
     pub(crate) has_numeric_name: bool,
-    pub(crate) endpoint: String,
+    /// The address of its ZMQ publisher; `None` if its adapter forwards the events.
+    pub(crate) endpoint: Option<String>,
     pub(crate) replay: Option<String>,
     pub(crate) status: StatusView,
 }
@@ -278,7 +274,8 @@ impl Registry {
         let mut expired = BTreeSet::new();
         for (key, followed) in &entries.followed {
             let disconnected_at = followed.status.view().disconnected_at;
-            if followed.expires && disconnected_at.is_some_and(|at| at.elapsed() >= UNREACHABLE_MAX) {
+            let expires = followed.source.registration().is_some_and(|registration| registration.expires);
+            if expires && disconnected_at.is_some_and(|at| at.elapsed() >= UNREACHABLE_MAX) {
                 expired.insert(key.clone());
             }
         }
@@ -341,7 +338,7 @@ impl Registry {
         let Some(wanted) = self.read_changed_registrations(cluster, entries) else { return Vec::new() };
         let mut previous = std::mem::take(&mut entries.registered);
         let mut failures = Vec::new();
-        for (key, (registration, origin)) in wanted {
+        for (key, (source, origin)) in wanted {
             // After the engine has registered again, the earlier attempt does not count.
             let earlier_attempt = previous.remove(&key).filter(|applied| applied.origin == origin);
             if let Some(applied) = earlier_attempt
@@ -351,7 +348,7 @@ impl Registry {
                 continue;
             }
 
-            let result = self.follow_publisher(entries, registration).await;
+            let result = self.follow_source(entries, source).await;
             let applied = AppliedRegistration { origin, is_followed: result.is_ok() };
             entries.registered.insert(key.clone(), applied);
             // Later failures of the same registration have the same cause.
@@ -375,7 +372,7 @@ impl Registry {
         &self,
         cluster: &Cluster,
         entries: &mut RegistryEntries,
-    ) -> Option<BTreeMap<EngineKey, (Registration, RegistrationOrigin)>> {
+    ) -> Option<BTreeMap<EngineKey, (EventSource, RegistrationOrigin)>> {
         let announced_revision = self.reports.publishers_revision();
         if let Some((revision, engines)) = cluster.engines(entries.revision) {
             entries.revision = revision;
@@ -389,11 +386,12 @@ impl Registry {
         entries.announced_revision = announced_revision;
 
         let mut wanted = BTreeMap::new();
-        for AnnouncedPublisher { registration, revision } in self.reports.publishers() {
-            wanted.insert(registration.key(), (registration, RegistrationOrigin::Report { revision }));
+        for AnnouncedPublisher { source, revision } in self.reports.publishers() {
+            wanted.insert(source.key(), (source, RegistrationOrigin::Report { revision }));
         }
         for (registration, revision) in entries.in_cluster.iter().cloned() {
-            wanted.insert(registration.key(), (registration, RegistrationOrigin::Cluster { revision }));
+            let source = EventSource::Publisher(registration);
+            wanted.insert(source.key(), (source, RegistrationOrigin::Cluster { revision }));
         }
         Some(wanted)
     }
@@ -421,12 +419,15 @@ impl Registry {
         let entries = self.entries.lock().await;
         let mut views = Vec::new();
         for (EngineKey { partition, worker }, followed) in &entries.followed {
+            let registration = followed.source.registration();
             views.push(WorkerView {
                 partition: partition.clone(),
                 worker: worker.clone(),
-                has_numeric_name: followed.has_numeric_name,
-                endpoint: followed.endpoint.to_string(),
-                replay: followed.replay.as_ref().map(ToString::to_string),
+                has_numeric_name: registration.is_some_and(|registration| registration.has_numeric_name),
+                endpoint: registration.map(|registration| registration.endpoint.to_string()),
+                replay: registration
+                    .and_then(|registration| registration.replay.as_ref())
+                    .map(ToString::to_string),
                 status: followed.status.view(),
             });
         }
@@ -442,25 +443,27 @@ impl Registry {
         let mut engines = Vec::new();
         for view in self.workers().await.iter().filter(|view| !view.status.is_connected) {
             let cause = view.status.last_error.as_deref().unwrap_or("not connected yet");
-            engines.push(format!("engine {} at {}: {cause}", view.worker.instance(), view.endpoint));
+            let address =
+                view.endpoint.as_ref().map(|endpoint| format!(" at {endpoint}")).unwrap_or_default();
+            engines.push(format!("engine {}{address}: {cause}", view.worker.instance()));
         }
         engines
     }
 
-    /// Registers a worker in the catalog, and spawns the task that connects to its publisher and applies its KV events.
+    /// Registers a worker in the catalog, and spawns the task that receives and applies its KV events.
     /// An earlier task for the same worker is stopped first, which discards that worker's blocks.
-    async fn follow_publisher(
+    async fn follow_source(
         &self,
         entries: &mut RegistryEntries,
-        registration: Registration,
+        source: EventSource,
     ) -> Result<(), FollowError> {
         if self.stop.is_cancelled() {
             return Err(FollowError::Stopping);
         }
-        let key = registration.key();
-        let Registration { partition, worker, has_numeric_name, endpoint, replay, expires, .. } =
-            registration;
-        tracing::info!(%partition, %worker, %endpoint, "following a publisher of KV events");
+        let key = source.key();
+        let EngineKey { partition, worker } = key.clone();
+        let endpoint = source.registration().map(|registration| registration.endpoint.to_string());
+        tracing::info!(%partition, %worker, endpoint, "following a publisher of KV events");
 
         if let Some(previous) = entries.followed.remove(&key) {
             previous.stop().await;
@@ -476,18 +479,22 @@ impl Registry {
         let feed =
             EngineFeed::new(catalog, &partition, worker, entries.started_count, self.node.clock.now_ms())?;
         let status = Arc::new(SourceStatus::default());
-        let subscriber = ZmqSubscriber {
-            endpoint: endpoint.clone(),
-            replay: replay.clone(),
+        let sink = EventSink {
             feed,
             clock: self.node.clock,
             status: Arc::clone(&status),
             fleet: Arc::clone(&self.fleet),
         };
         let stop = self.stop.child_token();
-        let task = self.threads.spawn(subscriber.run(stop.clone()));
-        let followed = FollowedEngine { endpoint, replay, has_numeric_name, expires, status, stop, task };
-        let replaced = entries.followed.insert(key, followed);
+        let task = match source.clone() {
+            EventSource::Publisher(Registration { endpoint, replay, .. }) => {
+                self.threads.spawn(ZmqSubscriber { endpoint, replay, sink }.run(stop.clone()))
+            }
+            EventSource::Adapter { process, .. } => {
+                self.threads.spawn(self.reports.inboxes.open(process, sink, stop.clone()))
+            }
+        };
+        let replaced = entries.followed.insert(key, FollowedEngine { source, status, stop, task });
         debug_assert!(replaced.is_none(), "the earlier task of this worker was stopped above (INV-LEAK)");
         Ok(())
     }

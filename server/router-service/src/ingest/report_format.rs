@@ -22,6 +22,10 @@ const ADAPTER_BYTES_MAX: usize = 2 << 10;
 const TOTAL_MAX: u64 = 1 << 48;
 /// Limit of the memory for the problems of an engine.
 const PROBLEMS_BYTES_MAX: usize = 8 << 10;
+/// Limit of the traits of an engine, which become part of a command.
+const TRAITS_BYTES_MAX: usize = 256 << 10;
+/// Limit of the number of a batch of KV events. It leaves space for the numbers of the following batches.
+const EVENT_SEQ_MAX: u64 = 1 << 62;
 
 /// The id of a registered layout within its namespace.
 pub(crate) type RegistrationId = [u8; 16];
@@ -53,6 +57,9 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
     if report.process.is_empty() {
         return Err(ApiError::Missing("`process`"));
     }
+    if let Some(batches) = &report.event_batches {
+        return check_range("`first_seq`", batches.first_seq, EVENT_SEQ_MAX);
+    }
     check_served_names(&report.models)?;
     let names = [&report.process, &report.engine_id, &report.instance, &report.host];
     if names.iter().any(|name| name.len() > PARTITION_NAME_BYTES_MAX) {
@@ -79,6 +86,10 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
     if report.prefills.len() > ROUTER_MEASURES_MAX {
         return Err(ApiError::TooManyMeasurements);
     }
+    if report.traits.len() > TRAITS_BYTES_MAX {
+        return Err(ApiError::TooLarge { what: "`traits`", bytes_max: TRAITS_BYTES_MAX });
+    }
+    check_range("`event_block_tokens`", report.event_block_tokens.into(), BLOCK_TOKENS_MAX.into())?;
     if let Some(events) = report.events {
         check_range("a port in `events`", events.port.max(events.replay_port).into(), u16::MAX.into())?;
         check_range("`block_tokens`", events.block_tokens.into(), BLOCK_TOKENS_MAX.into())?;

@@ -1,4 +1,4 @@
-//! What engines report to the router: their periodic reports, and the measurements and load of workers.
+//! What engines report to the router: their periodic reports, their forwarded KV events, and the measurements and load of workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use hearth_cluster::Cluster;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, ROUTER_MEASURES_MAX};
 use hearth_proto::router::{
-    self, ReportEngineRequest, ReportEngineResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
-    ServedModel, SharingState,
+    self, EventBatches, ReportEngineRequest, ReportEngineResponse, ReportMeasurementsRequest,
+    ReportMeasurementsResponse, ServedModel, SharingState,
 };
 use hearth_proto::{NamespaceId, NodeId, Tier};
 use hearth_router::catalog::{Catalog, PartitionKey, WorkerKey};
@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use super::engines::{AnnouncedPublisher, EngineTable, ModelEngines, ReportingEngine};
 use super::report_format::{RegistrationId, check_report, decode_layout, registration_id};
 use super::sharing::{self, RunningEngine};
+use super::sources::EventInboxes;
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
 use crate::node::OwnNode;
@@ -31,6 +32,8 @@ const TENANTS_LABEL: &str = "(tenants)";
 /// Owns the table of the engines that use Hearth, and passes their measurements to the fleet.
 pub(crate) struct EngineReports {
     table: Mutex<EngineTable>,
+    /// The registry opens an inbox for each engine whose forwarded events it follows.
+    pub(super) inboxes: Arc<EventInboxes>,
     node: Arc<OwnNode>,
     catalog: Arc<Catalog>,
     fleet: Arc<Mutex<Fleet>>,
@@ -44,7 +47,14 @@ impl EngineReports {
         fleet: Arc<Mutex<Fleet>>,
         metrics: Arc<RouterMetrics>,
     ) -> Self {
-        Self { table: Mutex::default(), node, catalog, fleet, metrics }
+        Self {
+            table: Mutex::default(),
+            inboxes: Arc::new(EventInboxes::new()),
+            node,
+            catalog,
+            fleet,
+            metrics,
+        }
     }
 
     /// Forgets all engines and their token counts.
@@ -52,15 +62,36 @@ impl EngineReports {
         *self.table.lock() = EngineTable::default();
     }
 
+    /// Handles a `ReportEngine` request on the router: records a periodic report, or applies forwarded KV events.
+    /// `sender_host` is the host from which the request has come.
+    pub(crate) async fn receive(
+        &self,
+        namespace: NamespaceId,
+        mut report: ReportEngineRequest,
+        sender_host: &str,
+    ) -> Result<ReportEngineResponse, ApiError> {
+        check_report(&report)?;
+        let (batches, interval_ms) = match report.event_batches.take() {
+            Some(batches) => (batches, self.table.lock().event_pause_ms()),
+            None => (EventBatches::default(), self.record_report(namespace, &report, sender_host)?),
+        };
+        // The catalog has only the prompts of the default namespace, whatever name a tenant's process has (INV-TENANT).
+        let next_event_seq = if namespace == NamespaceId::DEFAULT {
+            self.inboxes.deliver(&report.process, batches).await
+        } else {
+            None
+        };
+        Ok(ReportEngineResponse { interval_ms, other_traits: Vec::new(), next_event_seq })
+    }
+
     /// Records the report of an engine in this router's table of engines, counts its prompt tokens in the metrics, and
-    /// passes its load and its measured prefills to the fleet. `sender_host` is the host from which it has come.
-    pub(crate) fn record_report(
+    /// passes its load and its measured prefills to the fleet. Returns the milliseconds until the next report.
+    fn record_report(
         &self,
         namespace: NamespaceId,
         report: &ReportEngineRequest,
         sender_host: &str,
-    ) -> Result<ReportEngineResponse, ApiError> {
-        check_report(report)?;
+    ) -> Result<u32, ApiError> {
         let layout = report.layout.as_ref().map(registration_id);
         let recorded =
             self.table.lock().record(namespace, report, layout, sender_host, self.node.clock.now_ms())?;
@@ -72,7 +103,7 @@ impl EngineReports {
         {
             self.pass_to_fleet(worker, report);
         }
-        Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })
+        Ok(recorded.interval_ms)
     }
 
     /// Passes the load and the prefills in a report to the fleet. An engine is a separate worker for each model name that

@@ -12,7 +12,7 @@ from conftest import print_engine_flags
 from served_model import write_model
 from server import Server
 
-from hearth_testkit import Node, free_events_port, start_node, until
+from hearth_testkit import Node, start_node, until
 
 MODEL = "served"
 INSTANCES = ("first", "second")
@@ -36,7 +36,6 @@ class Deployment:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._started_count = 0
-        self._event_ports = {instance: free_events_port() for instance in INSTANCES}
         self._ended_tokens = Counter[str]()
         self.servers: dict[str, Server] = {}
         """The running servers, by their instance names."""
@@ -84,7 +83,7 @@ class Deployment:
         return answer.json()
 
     def _start_server(self, instance: str) -> Server:
-        flags = print_engine_flags([self.node], "--instance", instance, "--kv-events-port", str(self._event_ports[instance]))
+        flags = print_engine_flags([self.node], "--instance", instance)
         options = ["--served-model-name", MODEL, "--max-model-len", str(CONTEXT_TOKENS)]
         options += ["--num-gpu-blocks-override", str(CACHE_TOKENS // BLOCK_TOKENS)]
         # Without this time, vLLM kills its scheduler at once, and the tokens since its last report are never counted.

@@ -1,32 +1,40 @@
-"""What routers learn from an engine: its keys, and the sources of its prompt tokens."""
+"""What routers learn from an engine: its keys, its KV events, and the sources of its prompt tokens."""
 
 import json
 import os
 import random
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import psutil
 import pytest
+import test_segments
+import zmq
 from configuration import attention, served, state
+from msgspec import msgpack
+from test_missing_names import OffloadingEngine
 from test_segments import MODELS, OTHER_MODELS, Engine, engine, own_node, prompt
 from test_tier import Memory, asked, chunks
 from vllm import SamplingParams
+from vllm.config import KVEventsConfig
 from vllm.lora.request import LoRARequest
 from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
-from hearth_testkit import Node, until
+from hearth_testkit import Node, free_events_port, free_port, until
 
 __all__ = ["engine", "own_node"]
 
 BLOCK_TOKENS = 16
 TOKENS = list(range(12 * BLOCK_TOKENS))
+PROMPT_TOKENS = 64
+ENGINE = ("engine", 0)
 
 
 def wait_for_tokens(node: Node, model: str, **expected: int) -> None:
@@ -142,3 +150,101 @@ def test_verify_passes_with_the_long_blocks_of_a_hybrid_model(engine: Callable[.
         server.shutdown()
     result = json.loads(output)
     assert (result["failure"], result["loaded_tokens"]) == (None, 4 * block_tokens)
+
+
+@pytest.fixture
+def start(engine: Callable[..., Engine], own_node: Node, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Engine]]:
+    """Returns a function that starts an engine. Its arguments are those of `--kv-events-config`."""
+    engines: list[Engine] = []
+
+    def start_engine(**events: Any) -> Engine:
+        def served_with_events(**options: Any) -> Any:
+            config = served(**options)
+            config.kv_events_config = KVEventsConfig(**events) if events else None
+            return config
+
+        monkeypatch.setattr(test_segments, "served", served_with_events)
+        engines.append(engine(addr=own_node.addr, instance="engine", ranks=1))
+        engines[-1].core._initialize_effective_attention_block_size()
+        return engines[-1]
+
+    yield start_engine
+    for started in engines:
+        started.scheduler.kv_event_publisher.shutdown()
+
+
+@pytest.fixture
+def sockets() -> Iterator[Callable[[int], zmq.Socket]]:
+    """Returns a function that opens a ZMQ socket."""
+    context = zmq.Context()
+    context.rcvtimeo = 30_000
+    yield context.socket
+    context.destroy(linger=0)
+
+
+def listening_addresses() -> set[tuple[str, int]]:
+    return {tuple(each.laddr) for each in psutil.Process().net_connections("tcp") if each.status == psutil.CONN_LISTEN}
+
+
+def serve_and_find(ours: Engine, node: Node) -> list[int]:
+    """Serves a new prompt, waits until the router finds it in the engine's own cache, and returns it."""
+    tokens = prompt(PROMPT_TOKENS)
+    ours.serve(tokens)
+    until(lambda: node.cached_tokens(ours.model, tokens) == {ENGINE: PROMPT_TOKENS})
+    return tokens
+
+
+def receives_a_prompt(subscriber: zmq.Socket, ours: Engine) -> bool:
+    """Serves a new prompt, and returns whether any batch has arrived. ZMQ drops those before the subscription."""
+    ours.serve(prompt(PROMPT_TOKENS))
+    return bool(subscriber.poll(0)) and len(tokens_in(subscriber.recv_multipart())) == PROMPT_TOKENS
+
+
+def tokens_in(message: list[bytes]) -> list[int]:
+    return msgpack.decode(message[-1])[1][0]["token_ids"]
+
+
+@pytest.mark.parametrize("events", [{}, {"enable_kv_cache_events": False, "publisher": "zmq"}])
+def test_the_router_follows_an_engine_that_opens_no_port(start, own_node: Node, events: dict):
+    before = listening_addresses()
+    ours = start(**events)
+    tokens = serve_and_find(ours, own_node)
+    assert listening_addresses() <= before
+    assert ours.scheduler.get_kv_event_publisher_config() is None
+
+    assert ours.scheduler.reset_prefix_cache()
+    serve_and_find(ours, own_node)
+    assert own_node.cached_tokens(ours.model, tokens) == {ENGINE: 0}
+
+
+def test_the_port_for_other_routers_listens_only_at_its_address(start, own_node: Node, sockets):
+    before, port = listening_addresses(), free_events_port()
+    endpoint, replay_endpoint = f"tcp://127.0.0.1:{port}", f"tcp://127.0.0.1:{port + 16}"
+    ours = start(enable_kv_cache_events=True, endpoint=endpoint, replay_endpoint=replay_endpoint)
+    assert listening_addresses() - before == {("127.0.0.1", port), ("127.0.0.1", port + 16)}
+    assert ours.scheduler.get_kv_event_publisher_config().endpoint == endpoint
+    tokens = serve_and_find(ours, own_node)
+
+    replay, subscriber = sockets(zmq.DEALER), sockets(zmq.SUB)
+    replay.connect(replay_endpoint)
+    replay.send_multipart([b"", bytes(8)])
+    assert tokens_in(replay.recv_multipart()) == tokens
+    subscriber.subscribe(b"")
+    subscriber.connect(endpoint)
+    until(lambda: receives_a_prompt(subscriber, ours))
+
+
+def test_a_publisher_that_connects_to_its_subscriber_keeps_doing_so(start, own_node: Node, sockets):
+    subscriber, endpoint = sockets(zmq.SUB), f"tcp://127.0.0.1:{free_port()}"
+    subscriber.subscribe(b"own")
+    subscriber.bind(endpoint)
+    ours = start(enable_kv_cache_events=True, endpoint=endpoint, topic="own")
+    serve_and_find(ours, own_node)
+    until(lambda: receives_a_prompt(subscriber, ours))
+
+
+def test_the_cache_in_host_memory_records_its_events(own_node: Node):
+    ours = OffloadingEngine(own_node)
+    ours.serve([bytes([number]) * 32 for number in range(16)])
+    assert [event.medium for event in ours.connector.take_events()] == ["CPU"]
+    ours.connector.shutdown()

@@ -19,7 +19,8 @@ use crate::args::{Engine, EngineSettings};
 use crate::exit::BadRequest;
 
 /// Distance from the port of an engine's KV events to that of their replay. Each data-parallel rank adds its number to both
-/// ports, and a host has at most this many ranks.
+/// ports, and a host has at most this many ranks. By this distance, the adapter for vLLM recognizes an endpoint that it must
+/// bind.
 const REPLAY_PORT_OFFSET: u16 = 16;
 
 /// The way in which an adapter reaches the cluster.
@@ -165,12 +166,14 @@ fn kv_events_config(
     settings: &EngineSettings,
     command: &mut CommandLine,
 ) -> Result<Option<Value>, FlagError> {
-    let Some(port) = settings.kv_events_port else { return Ok(None) };
+    let Some(address) = settings.kv_events_port else { return Ok(None) };
     command.forbid("kv-events-config", "--kv-events-port sets that flag; remove one of them")?;
+    let host = if address.ip().is_unspecified() { "*".to_owned() } else { address.ip().to_string() };
+    let port = address.port();
     let replay_port = port.checked_add(REPLAY_PORT_OFFSET).ok_or(FlagError::NoReplayPort { port })?;
     Ok(Some(json!({
         "publisher": "zmq",
-        "endpoint": format!("tcp://*:{port}"),
-        "replay_endpoint": format!("tcp://*:{replay_port}"),
+        "endpoint": format!("tcp://{host}:{port}"),
+        "replay_endpoint": format!("tcp://{host}:{replay_port}"),
     })))
 }

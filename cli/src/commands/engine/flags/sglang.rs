@@ -48,7 +48,9 @@ pub(super) fn add_flags(
     if settings.priority {
         command.add_default("enable-priority-scheduling", true);
     }
-    if let Some(events) = kv_events_config(settings, command)? {
+    if let Some(mut events) = kv_events_config(settings, command)? {
+        // By default, SGLang connects to an address without a wildcard.
+        events["bind"] = json!(true);
         command.add("kv-events-config", events);
     }
     Ok(())

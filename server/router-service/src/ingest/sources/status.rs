@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 
 /// Status that the task of a source updates and requests read.
 #[derive(Debug, Default)]
-pub(super) struct SourceStatus(Mutex<StatusView>);
+pub(crate) struct SourceStatus(Mutex<StatusView>);
 
 /// Snapshot of the status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StatusView {
     pub(crate) is_connected: bool,
     /// When the connection was lost, or when the first attempt to connect failed. `None` while it is connected.
-    pub(super) disconnected_at: Option<Instant>,
+    pub(crate) disconnected_at: Option<Instant>,
     /// Whether there are batches that were not applied yet.
     pub(crate) is_behind: bool,
     /// Reason for the last loss of the connection.
@@ -46,7 +46,7 @@ impl SourceStatus {
         view.is_behind = is_behind;
     }
 
-    pub(super) fn view(&self) -> StatusView {
+    pub(crate) fn view(&self) -> StatusView {
         self.0.lock().clone()
     }
 }

@@ -4,7 +4,7 @@ SGLang passes neither the length of a prompt nor its hits in other tiers to a st
 the requests that the scheduler finishes.
 """
 
-import json
+import logging
 import sys
 import time
 from collections.abc import Mapping
@@ -16,13 +16,16 @@ from weakref import WeakKeyDictionary
 
 from sglang.srt.runtime_context import get_context
 
-from ..client import AdapterClient
-from ..engine.interface import Guard
-from ..engine.reports.causes import CauseEnds
-from ..engine.reports.reporter import EngineReporter
-from ..engine.reports.state import EngineLoad, EventPorts, is_wildcard, port_of
-from ..engine.settings import EngineSettings
-from .problems import identify_engine
+from ...client import AdapterClient
+from ...engine.interface import Guard
+from ...engine.reports.causes import CauseEnds
+from ...engine.reports.reporter import EngineReporter
+from ...engine.reports.state import EngineLoad
+from ...engine.settings import EngineSettings
+from ..problems import identify_engine
+from .events import forward_events
+
+log = logging.getLogger("hearth")
 
 PROMPT_END = sys.maxsize
 """The end of a cause that applies to all remaining tokens of a prompt."""
@@ -33,8 +36,6 @@ HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
 rate."""
 LOAD_SECONDS_MAX = 2
 """Age up to which a load is reported. During a longer step, it would lack the requests that have arrived meanwhile."""
-DEFAULT_ENDPOINT = "tcp://*:5557"
-"""The address of SGLang's KV events if `--kv-events-config` has none."""
 
 _reporters: "WeakKeyDictionary[EngineReporter, Guard]" = WeakKeyDictionary()
 _causes: dict[str, CauseEnds] = {}
@@ -56,9 +57,12 @@ def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard)
         instance=settings.instance,
         dp_rank=engine.dp_rank,
         read_load=observe_load(event_block_tokens(server_args)).read,
-        read_events=lambda: event_ports(server_args, engine.dp_rank),
         ignores_priority=not server_args.get("enable_priority_scheduling"),
     )
+    if server_args["kv_events_config"]:
+        forward_events(reporter, event_block_tokens(server_args))
+    else:
+        log.info("this engine does not show its own cache to the router, because Hearth's plugin was not active at its start")
     # With disaggregated prefill, a decode engine receives computed prompts, which the prefill engine has already counted.
     if server_args["disaggregation_mode"] != "decode":
         _reporters[reporter] = guard
@@ -162,17 +166,6 @@ class LatestLoad:
 def event_block_tokens(server_args: Mapping[str, Any]) -> int:
     """Returns the tokens in a block of the KV events. With context parallelism, it spans the pages of several GPUs."""
     return int((server_args["page_size"] or 1) * server_args["dcp_size"])
-
-
-def event_ports(server_args: Mapping[str, Any], dp_rank: int) -> EventPorts | None:
-    """Returns where a rank publishes its KV events; `None` if it publishes none that the router can receive."""
-    events = json.loads(server_args["kv_events_config"] or "{}")
-    endpoint = events.get("endpoint", DEFAULT_ENDPOINT)
-    if events.get("publisher") != "zmq" or not (events.get("bind") or is_wildcard(endpoint)):
-        return None
-    # Each rank adds its number to both ports.
-    replay_port = port_of(events.get("replay_endpoint"), dp_rank)
-    return EventPorts(port_of(endpoint, dp_rank), replay_port, event_block_tokens(server_args))
 
 
 @cache

@@ -5,24 +5,20 @@
 //! subscriber opens a test connection. If an engine is unreachable for some time, the router discards its
 //! blocks, but keeps trying to connect.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hearth_router::catalog::StateLoss;
 use hearth_router::events::{ClearReason, EventMessage, EventStream, StreamAction, replay_request};
-use hearth_router::workers::Fleet;
 use hearth_service_common::zmtp::{PUBLISHER_CONNECT_MS, PUBLISHER_IDLE_MS, ZmtpError, ZmtpSocket};
 use hearth_service_common::{BudgetPermit, MemoryBudget};
 use metrics::counter;
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::status::SourceStatus;
-use super::{EngineFeed, PublisherAddress};
-use crate::Clock;
+use super::EventSink;
+use crate::ingest::PublisherAddress;
 
 /// Pause between two attempts to connect to a publisher that was reachable recently.
 const PUBLISHER_RETRY: Duration = Duration::from_millis(500);
@@ -45,14 +41,10 @@ static WAITING_BATCHES: LazyLock<MemoryBudget> =
     LazyLock::new(|| MemoryBudget::new(WAITING_BATCHES_BYTES_MAX));
 
 /// The task that follows one publisher.
-pub(super) struct ZmqSubscriber {
-    pub(super) endpoint: PublisherAddress,
-    pub(super) replay: Option<PublisherAddress>,
-    pub(super) feed: EngineFeed,
-    pub(super) clock: Clock,
-    pub(super) status: Arc<SourceStatus>,
-    /// The fleet, which must know whether the engine is reachable.
-    pub(super) fleet: Arc<Mutex<Fleet>>,
+pub(in crate::ingest) struct ZmqSubscriber {
+    pub(in crate::ingest) endpoint: PublisherAddress,
+    pub(in crate::ingest) replay: Option<PublisherAddress>,
+    pub(in crate::ingest) sink: EventSink,
 }
 
 /// A batch, with its share of the memory for large ones.
@@ -91,15 +83,10 @@ struct PublisherSockets {
 }
 
 impl ZmqSubscriber {
-    /// Runs until `stop` is cancelled, and then removes the publisher's workers and their blocks from the catalog.
-    /// Workers that no other publisher reports are also removed from the fleet.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    /// Runs until `stop` is cancelled, and then removes the publisher's workers and their blocks.
+    pub(in crate::ingest) async fn run(mut self, stop: CancellationToken) {
         stop.run_until_cancelled(self.follow_publisher()).await;
-        let removed = self.feed.unregister();
-        let mut fleet = self.fleet.lock();
-        for worker in removed {
-            fleet.remove_worker(worker.id);
-        }
+        self.sink.close();
     }
 
     /// Applies the events of the publisher, and connects again after each failure. It never returns.
@@ -114,7 +101,7 @@ impl ZmqSubscriber {
             let cause = self.follow_connection(&mut stream, &mut last_seen).await;
             let lost_at = Instant::now();
             // The engine may still have its blocks, but it receives new requests only if it still reports.
-            self.record_events_lost();
+            self.sink.record_events_lost();
 
             if last_seen.is_some() {
                 // A publisher has answered at this address, so callers may read the actual cause in the status.
@@ -136,7 +123,7 @@ impl ZmqSubscriber {
             if last_seen.is_some_and(|at| at.elapsed() >= Duration::from_millis(PUBLISHER_IDLE_MS)) {
                 // An engine that was unreachable for this long has probably restarted, so the blocks that it
                 // reported are discarded.
-                self.clear_worker(ClearReason::Restarted);
+                self.sink.clear(ClearReason::Restarted);
                 stream = EventStream::new(self.replay.is_some());
                 last_seen = None;
             }
@@ -145,32 +132,12 @@ impl ZmqSubscriber {
 
     /// Puts `public_reason` in the status that callers read. Logs the actual cause if the status has changed.
     fn report_disconnection(&self, public_reason: &str, cause: &ConnectionLost) {
-        let has_changed = self.status.set_disconnected(public_reason);
+        let has_changed = self.sink.status.set_disconnected(public_reason);
         if has_changed {
             tracing::info!(
                 endpoint = %self.endpoint, reason = %cause,
                 "lost the connection to a publisher of KV events"
             );
-        }
-    }
-
-    /// Records in the fleet that the workers of this publisher have no events, except those that other publishers report too.
-    fn record_events_lost(&self) {
-        let workers: Vec<_> = self.feed.workers().collect();
-        let mut fleet = self.fleet.lock();
-        for (worker, publisher_count) in workers {
-            if publisher_count == 1 {
-                fleet.set_events_lost(worker, true);
-            }
-        }
-    }
-
-    /// Records in the fleet that all workers of this publisher have events.
-    fn record_events_received(&self) {
-        let workers: Vec<_> = self.feed.workers().collect();
-        let mut fleet = self.fleet.lock();
-        for (worker, _) in workers {
-            fleet.set_events_lost(worker, false);
         }
     }
 
@@ -186,12 +153,11 @@ impl ZmqSubscriber {
             Ok(live) => live,
             Err(error) => return error.into(),
         };
-        self.status.set_connected();
-        self.record_events_received();
+        self.sink.record_connected();
 
         let mut sockets = PublisherSockets { live, replay: None };
         let mut actions = Vec::new();
-        stream.start(self.clock.now_ms(), &mut actions);
+        stream.start(self.sink.clock.now_ms(), &mut actions);
         loop {
             *last_seen = Some(Instant::now());
             // An action that fails may add further actions.
@@ -201,7 +167,7 @@ impl ZmqSubscriber {
             if !stream.is_replaying() {
                 sockets.replay = None;
             }
-            self.status.update(stream.stats(), stream.is_behind());
+            self.sink.status.update(stream.stats(), stream.is_behind());
 
             if let Err(cause) = self.process_next(stream, &mut actions, &mut sockets).await {
                 // The connection is still open, so the process has not ended, and its blocks remain valid.
@@ -223,16 +189,7 @@ impl ZmqSubscriber {
     ) {
         for action in std::mem::take(actions) {
             match action {
-                StreamAction::Apply { seq, payload } => {
-                    if let Err(error) = self.feed.apply(payload.as_ref(), self.clock.now_ms()).await {
-                        tracing::warn!(
-                            endpoint = %self.endpoint, seq, %error,
-                            "cannot decode a batch of KV events; discarding the blocks of this worker"
-                        );
-                        counter!("hearth_router_invalid_batches_total").increment(1);
-                        self.clear_worker(ClearReason::Forgotten);
-                    }
-                }
+                StreamAction::Apply { seq, payload } => self.sink.apply(seq, payload.as_ref()).await,
                 StreamAction::RequestReplay { from } => {
                     sockets.replay = None;
                     match self.request_replay(from).await {
@@ -245,11 +202,11 @@ impl ZmqSubscriber {
                             // Each batch of the publisher can cause another attempt, so failed attempts are
                             // rate-limited.
                             wait_for_retry_turn().await;
-                            stream.fail_replay(self.clock.now_ms(), actions);
+                            stream.fail_replay(self.sink.clock.now_ms(), actions);
                         }
                     }
                 }
-                StreamAction::Clear { reason } => self.clear_worker(reason),
+                StreamAction::Clear { reason } => self.sink.clear(reason),
             }
         }
     }
@@ -275,8 +232,8 @@ impl ZmqSubscriber {
         sockets: &mut PublisherSockets,
     ) -> Result<(), ConnectionLost> {
         let PublisherSockets { live, replay } = sockets;
-        let stream_deadline = stream.deadline_ms().map(|at_ms| self.clock.instant(at_ms).into());
-        let idle_check_at = self.clock.instant(self.clock.now_ms() + PUBLISHER_IDLE_MS);
+        let stream_deadline = stream.deadline_ms().map(|at_ms| self.sink.clock.instant(at_ms).into());
+        let idle_check_at = self.sink.clock.instant(self.sink.clock.now_ms() + PUBLISHER_IDLE_MS);
         tokio::select! {
             message = live.recv() => {
                 let parts = message?;
@@ -289,17 +246,17 @@ impl ZmqSubscriber {
                 }
                 Err(error) => {
                     tracing::debug!(endpoint = %self.endpoint, %error, "a replay of KV events failed");
-                    stream.fail_replay(self.clock.now_ms(), actions);
+                    stream.fail_replay(self.sink.clock.now_ms(), actions);
                 }
             },
-            () = sleep_until_deadline(stream_deadline) => stream.tick(self.clock.now_ms(), actions),
+            () = sleep_until_deadline(stream_deadline) => stream.tick(self.sink.clock.now_ms(), actions),
             () = sleep_until(idle_check_at.into()) => {
                 if !is_reachable(&self.endpoint).await {
                     return Err(ConnectionLost::Unresponsive);
                 }
-                self.feed.mark_seen(self.clock.now_ms());
+                self.sink.feed.mark_seen(self.sink.clock.now_ms());
                 // If the last batch was lost, no later one reveals the gap. A new replay does.
-                stream.start(self.clock.now_ms(), actions);
+                stream.start(self.sink.clock.now_ms(), actions);
             }
         }
         Ok(())
@@ -328,7 +285,7 @@ impl ZmqSubscriber {
         let payload = EventPayload::new(parts, memory);
         match EventMessage::from_live(parts) {
             Ok(EventMessage::Batch { seq, .. }) => {
-                stream.receive_live(self.clock.now_ms(), seq, payload, actions);
+                stream.receive_live(self.sink.clock.now_ms(), seq, payload, actions);
             }
             Ok(EventMessage::ReplayEnd) => {}
             Err(error) => self.record_invalid_message(&error),
@@ -347,9 +304,9 @@ impl ZmqSubscriber {
         let payload = EventPayload::new(parts, memory);
         match EventMessage::from_replay(parts) {
             Ok(EventMessage::Batch { seq, .. }) => {
-                stream.receive_replayed(self.clock.now_ms(), seq, payload, actions);
+                stream.receive_replayed(self.sink.clock.now_ms(), seq, payload, actions);
             }
-            Ok(EventMessage::ReplayEnd) => stream.end_replay(self.clock.now_ms(), actions),
+            Ok(EventMessage::ReplayEnd) => stream.end_replay(self.sink.clock.now_ms(), actions),
             Err(error) => self.record_invalid_message(&error),
         }
     }
@@ -360,24 +317,6 @@ impl ZmqSubscriber {
             "ignoring an invalid message from a publisher of KV events"
         );
         counter!("hearth_router_invalid_messages_total").increment(1);
-    }
-
-    /// Discards all blocks of the engine, and logs and counts the reason.
-    fn clear_worker(&mut self, reason: ClearReason) {
-        tracing::info!(
-            endpoint = %self.endpoint, reason = reason.as_str(),
-            "discarding the blocks of a worker"
-        );
-        counter!("hearth_router_workers_cleared_total", "reason" => reason.as_str()).increment(1);
-        self.feed.clear(state_loss(reason), self.clock.now_ms());
-    }
-}
-
-/// Converts the stream's reason for discarding blocks to the one that the catalog records.
-fn state_loss(reason: ClearReason) -> StateLoss {
-    match reason {
-        ClearReason::Restarted => StateLoss::Restarted,
-        ClearReason::Forgotten | ClearReason::ReplayLost | ClearReason::NoReplay => StateLoss::EventsLost,
     }
 }
 

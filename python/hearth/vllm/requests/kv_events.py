@@ -1,0 +1,96 @@
+"""The KV events of vLLM's scheduler, which describe the cached blocks of requests: their way to the router, and to a port.
+
+vLLM's names are imported within guards, because an engine that cannot forward its events still shares blocks.
+"""
+
+import uuid
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import Any
+
+from ...engine.interface import Guard, InterfaceError, require_members
+from ...engine.reports.events import ForwardingPublisher
+from ...engine.reports.reporter import EngineReporter
+
+WITHOUT_EVENTS = "does not show its own cache to the router"
+REPLAY_PORT_OFFSET = 16
+"""Distance from the port of `hearth run --kv-events-port` to that of its replay."""
+
+
+def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: Callable[[], int]) -> None:
+    """Makes a scheduler that is creating its connector record KV events, and pass them to `reporter`.
+
+    The scheduler creates its publisher and its cache after the connector. A publisher in the engine's configuration receives the
+    events too. An error becomes a problem of the engine.
+    """
+    guard: Guard = Guard("vLLM", lambda: reporter.set_problem("events", guard.problem), WITHOUT_EVENTS)
+    with guard:
+        from msgspec import msgpack
+        from vllm.config import KVEventsConfig
+        from vllm.distributed.kv_events import EventPublisherFactory
+
+        own_config = scheduler.kv_events_config
+        if "enable_kv_cache_events" not in vars(scheduler):
+            raise InterfaceError("Scheduler.enable_kv_cache_events is missing")
+        create_publisher = EventPublisherFactory.create
+
+        def forward(batch: Any) -> None:
+            with guard:
+                forwarder.add(msgpack.encode(batch))
+
+        # The factory keeps a constructor for ever, which must not keep the reporter and its client alive.
+        unclaimed = [forward]
+
+        def create_forwarding_publisher(data_parallel_rank: int, **_: Any) -> ForwardingPublisher:
+            return ForwardingPublisher(create_publisher(own_config, data_parallel_rank), unclaimed.pop())
+
+        config = KVEventsConfig(enable_kv_cache_events=True)
+        # The constructor accepts only vLLM's own publishers. The name is unique, because a process may have several engines.
+        config.publisher = f"hearth-{uuid.uuid4().hex}"
+        EventPublisherFactory.register_publisher(config.publisher, create_forwarding_publisher)
+        forwarder = reporter.offer_events(read_block_tokens)
+        scheduler.kv_events_config = config
+        scheduler.enable_kv_cache_events = True
+
+
+def record_host_events(config: Any) -> None:
+    """Makes the `OffloadingConnector` that is created from `config` record the KV events of its cache in host memory."""
+    with Guard("vLLM", consequence="does not show its cache in host memory to the router"):
+        from vllm.config import KVEventsConfig
+
+        if config.kv_events_config is None or not config.kv_events_config.enable_kv_cache_events:
+            config.kv_events_config = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
+
+
+def bind_events_port() -> None:
+    """Makes vLLM's publisher listen at the address of `hearth run --kv-events-port`.
+
+    vLLM listens only on all interfaces, and connects to an endpoint with an address such as 127.0.0.1. It keeps doing so for the
+    endpoints in a user's own configuration.
+    """
+    with Guard("vLLM", consequence="cannot listen at the address of --kv-events-port"):
+        from vllm.distributed.kv_events import ZmqEventPublisher
+
+        require_members(ZmqEventPublisher, "_is_bind_endpoint")
+        initialize = ZmqEventPublisher.__init__
+        # vLLM looks up the connector's class many times.
+        if initialize.__code__.co_filename == __file__:
+            return
+
+        @wraps(initialize)
+        def initialize_and_bind(publisher: Any, *args: Any, **kwargs: Any) -> None:
+            if _is_events_port(kwargs):
+                publisher._is_bind_endpoint = lambda _: True
+            initialize(publisher, *args, **kwargs)
+
+        ZmqEventPublisher.__init__ = initialize_and_bind
+
+
+def _is_events_port(arguments: Mapping[str, Any]) -> bool:
+    """Returns whether the arguments of a publisher are from `--kv-events-port`.
+
+    vLLM's configuration has no field for this, and an unknown setting would stop an engine with an older adapter. The flag's two
+    endpoints have a fixed distance at one address. That address is local, because vLLM always binds the replay endpoint.
+    """
+    address, _, port = arguments.get("endpoint", "").rpartition(":")
+    return port.isdecimal() and arguments.get("replay_endpoint") == f"{address}:{int(port) + REPLAY_PORT_OFFSET}"
