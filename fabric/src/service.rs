@@ -95,14 +95,6 @@ impl Caller {
             Self::Certified(role) => matches!(role, CertificateRole::Node),
         }
     }
-
-    /// Returns the name of the namespace to which the peer is confined; `None` for the default namespace.
-    pub(crate) fn tenant(&self) -> Option<&str> {
-        match self {
-            Self::Anonymous => None,
-            Self::Certified(role) => role.tenant(),
-        }
-    }
 }
 
 /// Block store of a node, as the transports use it.
@@ -143,7 +135,7 @@ pub trait BlockService: Send + Sync + 'static {
     /// Returns the memory that leases lie in, if clients on this host may read it. It is called once for each
     /// connection.
     ///
-    /// Callers of the default namespace can read all of it. Tenants never receive it (INV-TENANT).
+    /// Without TLS, every caller can read all of it. With TLS, no caller receives it (INV-TENANT).
     fn arena(&self) -> Option<Arena<'_>> {
         None
     }

@@ -240,6 +240,13 @@ def test_gateway_settings_keep_their_types_and_override_those_of_the_chart() -> 
     assert json.dumps({key: written[key] for key in settings}) == json.dumps(settings)
 
 
+def test_the_example_engine_cannot_replace_the_socket() -> None:
+    deployment, _service, _policy = yaml.safe_load_all((CHART / "examples/vllm.yaml").read_text())
+    [container] = deployment["spec"]["template"]["spec"]["containers"]
+    [mount] = [mount for mount in container["volumeMounts"] if mount["name"] == "socket"]
+    assert mount["readOnly"]
+
+
 def test_gateway_settings_name_the_mounted_secrets() -> None:
     manifests = render({"gateway": ALL_OPTIONS["gateway"]})
     pod, settings = gateway_template(manifests)["spec"], gateway_settings(manifests)

@@ -38,10 +38,8 @@ const COPIED_OUT: &str = "copied out";
 const READ_IN_PLACE: &str = "read in place";
 /// Goal for gets through shared memory, as a share of the rate of `memcpy`.
 const SHM_GOAL: f64 = 0.8;
-/// Goal for gets through shared memory with certificates, as a share of their rate without.
-const TLS_GOAL: f64 = 0.95;
-/// Goal for a tenant's gets through shared memory, as a share of the bytes that `memcpy` copies in the same CPU time.
-const TENANT_GOAL: f64 = 0.4;
+/// Goal for gets through shared memory with TLS, as a share of the bytes that `memcpy` copies in the same CPU time.
+const TLS_GOAL: f64 = 0.4;
 /// Goal for TCP with blocks of at least [`TCP_GOAL_BYTES_MIN`], as a share of the rate of a bare stream.
 const TCP_GOAL: f64 = 0.8;
 const TCP_GOAL_BYTES_MIN: usize = 256 << 10;
@@ -73,7 +71,7 @@ pub(crate) struct FabricArgs {
 enum FabricPart {
     /// Shared memory, compared with `memcpy`.
     Shm,
-    /// Shared memory with certificates: the default namespace compared with a node without TLS, and a tenant with `memcpy`.
+    /// Shared memory with TLS, compared with a node without TLS and with `memcpy`.
     Tls,
     /// TCP, compared with a bare stream.
     Tcp,
@@ -226,8 +224,7 @@ async fn measure_tls(args: &FabricArgs, results: &mut FabricResults) -> anyhow::
     node.launch(TIMEOUT).await?;
     let callers = [
         ("without TLS", connect_shm(&plain_cluster).await?),
-        ("default namespace", connect_shm_as(&node, TlsNode::ENGINE).await?),
-        ("tenant", connect_shm_as(&node, TlsNode::TENANT).await?),
+        ("with TLS", connect_shm_with_tls(&node).await?),
     ];
 
     for (index, plan) in args.plans()?.into_iter().enumerate() {
@@ -254,27 +251,24 @@ async fn measure_tls(args: &FabricArgs, results: &mut FabricResults) -> anyhow::
         }
         let gets = |side| find_result(&measured, side, TransferDirection::Get);
         let size = format!("{} KiB", plan.block_bytes >> 10);
-        let with_tls =
-            Figure::new(format!("shm with TLS, get, {size}"), "GB/s", gets("default namespace")?.gb_per_s);
-        let with_tls = with_tls.with_peer("without TLS", gets("without TLS")?.gb_per_s);
-        results.figures.push(with_tls.with_goal(Goal::RatioAtLeast(TLS_GOAL)));
-        let tenant = Figure::new(
-            format!("shm of a tenant, get, {size}"),
-            "GB per CPU second",
-            gets("tenant")?.gb_per_cpu_s,
-        );
-        let tenant = tenant.with_peer("memcpy", gets("memcpy")?.gb_per_cpu_s);
-        results.figures.push(tenant.with_goal(Goal::RatioAtLeast(TENANT_GOAL)));
+        let with_tls = gets("with TLS")?;
+        let rate = Figure::new(format!("shm with TLS, get, {size}"), "GB/s", with_tls.gb_per_s);
+        results.figures.push(rate.with_peer("without TLS", gets("without TLS")?.gb_per_s));
+        let name = format!("shm with TLS, get for its CPU time, {size}");
+        let efficiency = Figure::new(name, "GB per CPU second", with_tls.gb_per_cpu_s);
+        let efficiency = efficiency.with_peer("memcpy", gets("memcpy")?.gb_per_cpu_s);
+        results.figures.push(efficiency.with_goal(Goal::RatioAtLeast(TLS_GOAL)));
         results.shm.extend(measured);
     }
     Ok(())
 }
 
-/// Connects to the socket of a node with TLS, with the role in `uri`.
-async fn connect_shm_as(node: &TlsNode, uri: &str) -> anyhow::Result<NodeConnection> {
-    let options = ConnectionOptions { tls: Some(node.tls(uri)?), ..ConnectionOptions::default() };
+/// Connects to the socket of a node with TLS, as an engine.
+async fn connect_shm_with_tls(node: &TlsNode) -> anyhow::Result<NodeConnection> {
+    let options = ConnectionOptions { tls: Some(node.tls(TlsNode::ENGINE)?), ..ConnectionOptions::default() };
     let socket = socket_path(&node.socket_dir(), &node.data_address());
     let connection = Connection::shm(&socket, options, Instant::now() + TIMEOUT).await?;
+    connection.wait_for_shared_memory().await;
     let process_id = node.process.process_id().context("the node has ended")?;
     Ok(NodeConnection { connection, process_id })
 }

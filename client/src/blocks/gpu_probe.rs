@@ -225,6 +225,7 @@ impl ProbeBlock<'_> {
     /// Stores the block, loads it, and measures its path. Returns the path of a final load. The caller removes the block
     /// afterwards, even after an error.
     async fn store_and_load(&self, direct_use: DirectUse) -> Result<GpuPath, ProbeError> {
+        self.connection.wait_for_shared_memory().await;
         self.store().await?;
         let path = self.load(direct_use).await?;
         // A busy node may refuse the many loads of the measurement. That is no failure, because the first load has

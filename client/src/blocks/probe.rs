@@ -249,6 +249,7 @@ fn transports_of(node: &v1::Node) -> Vec<(TransportKind, &str)> {
 /// Measures the latency and the put and get rates of one connection. Stores random blocks on the node for that purpose,
 /// and removes them afterwards.
 async fn measure(connection: &Connection, options: ProbeOptions) -> Result<TransportSpeed, ProbeError> {
+    connection.wait_for_shared_memory().await;
     let deadline = Instant::now() + options.timeout;
     let block_bytes = options.block_bytes.clamp(1, BLOCK_BYTES_MAX);
     let block_count = options.blocks.clamp(1, CHAIN_BLOCKS_MAX);

@@ -29,7 +29,8 @@ spec:
           resources:
             limits: {nvidia.com/gpu: 1}
           volumeMounts:
-            - {name: socket, mountPath: /run/hearth}
+            # An engine that could write here could replace the socket of the other engines on its host.
+            - {name: socket, mountPath: /run/hearth, readOnly: true}
             - {name: tls, mountPath: /etc/hearth/tls, readOnly: true}
             - {name: cache, mountPath: /root/.cache}
             - {name: shm, mountPath: /dev/shm}

@@ -37,7 +37,7 @@ const BATCH_DIVISOR: usize = 3;
 
 /// The memory in which a block has arrived. The block is at its start.
 pub(crate) enum ArrivedBlock {
-    /// The arena of a node on this host.
+    /// The shared memory of a node on this host.
     Leased(LeasedBytes),
     /// The staging memory of the client.
     Staged(StagingBuf),

@@ -32,7 +32,7 @@ const _: () = assert!(
 pub enum GpuPath {
     /// The RDMA device beside the GPU copies the block from the arena of a node on this host into the ring.
     Loopback,
-    /// CPUs copy the block from the arena of a node on this host into pinned memory, which the copy engine reads.
+    /// CPUs copy the block from a node on this host into pinned memory, which the copy engine reads.
     Shm,
     /// The RDMA device of a node writes into the ring.
     GpuDirect,

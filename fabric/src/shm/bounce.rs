@@ -1,11 +1,11 @@
-//! Bounce buffers: shared memory into which a node copies the blocks that a tenant on its host reads.
+//! Bounce buffers: shared memory into which a node copies the blocks that a client on its host reads.
 //!
-//! The arena has the blocks of all namespaces, so a tenant maps a bounce buffer instead (INV-TENANT). Each connection has its
-//! own, apart from the tenant's staging memory, so that a late copy cannot reach memory of an engine.
+//! The arena has the blocks of all namespaces, so with TLS a client maps a bounce buffer instead (INV-TENANT). Each connection
+//! has its own, apart from the client's staging memory, so that a late copy cannot reach memory of an engine.
 //!
-//! A page counts as memory of the process that has touched it first, for as long as any process holds it. The tenant
+//! A page counts as memory of the process that has touched it first, for as long as any process holds it. The client
 //! therefore fills the pages, and then seals the buffer, after which it cannot free them. The node writes only to pages that
-//! have the tenant's mark, because the kernel may drop a page of zeros. Bounce buffers thus cost a node no memory, and need no
+//! have the client's mark, because the kernel may drop a page of zeros. Bounce buffers thus cost a node no memory, and need no
 //! quota (INV-LEAK).
 
 use std::io;
@@ -26,12 +26,12 @@ const BUFFER_BYTES: usize = BLOCK_BYTES_MAX;
 /// How long after the previous one a block waits for space. A client that reads returns a lease within milliseconds. One
 /// that keeps its blocks in place receives further blocks through the socket.
 const SPACE_WAIT: Duration = Duration::from_millis(50);
-/// The byte with which a tenant fills its buffer.
+/// The byte with which a client fills its buffer.
 const MARK: u8 = 1;
 /// Bytes that one system call marks or checks.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Allocates the pages of a new bounce buffer in the tenant, and seals the buffer. The call blocks the thread.
+/// Allocates the pages of a new bounce buffer in the client, and seals the buffer. The call blocks the thread.
 pub(super) fn mark_pages(buffer: BorrowedFd<'_>) -> io::Result<()> {
     let marks = vec![MARK; CHUNK_BYTES];
     for offset in (0..BUFFER_BYTES as u64).step_by(CHUNK_BYTES) {
@@ -70,12 +70,12 @@ impl BounceBuffer {
         Ok(Self { memory, allocated_bytes: 0, reserved_at: None })
     }
 
-    /// Returns the descriptor by which the tenant maps the buffer.
+    /// Returns the descriptor by which the client maps the buffer.
     pub(super) fn memfd(&self) -> BorrowedFd<'_> {
         self.memory.memfd()
     }
 
-    /// Reserves space for a block of `len` bytes. Returns `None` if the buffer has none, or if the tenant has not allocated
+    /// Reserves space for a block of `len` bytes. Returns `None` if the buffer has none, or if the client has not allocated
     /// the pages of that space yet.
     pub(super) fn reserve(&mut self, len: usize) -> Option<BounceSpace> {
         let space = self.memory.try_allocate(len)?;
@@ -92,9 +92,9 @@ impl BounceBuffer {
         Some(BounceSpace { offset, bytes: Arc::new(Mutex::new(space)) })
     }
 
-    /// Whether the tenant has sealed the buffer, and has marked each page in these whole chunks.
+    /// Whether the client has sealed the buffer, and has marked each page in these whole chunks.
     fn has_marks(&self, offsets: Range<usize>) -> bool {
-        // The seal is read first, because the tenant could free a page between the two checks otherwise.
+        // The seal is read first, because the client could free a page between the two checks otherwise.
         let is_sealed =
             fcntl_get_seals(self.memfd()).is_ok_and(|seals| seals.contains(SealFlags::FUTURE_WRITE));
         if !is_sealed {
@@ -130,17 +130,17 @@ mod tests {
 
     /// INV-LEAK
     #[test]
-    fn a_tenant_cannot_make_the_node_allocate_pages() {
+    fn a_client_cannot_make_the_node_allocate_pages() {
         let mut buffer = BounceBuffer::new().expect("there is memory");
         rustix::io::pwrite(buffer.memfd(), &[MARK; CHUNK_BYTES], 0).expect("it is not sealed");
-        assert!(buffer.reserve(5).is_none(), "the tenant could still free the page");
+        assert!(buffer.reserve(5).is_none(), "the client could still free the page");
         fcntl_add_seals(buffer.memfd(), SealFlags::FUTURE_WRITE).expect("it is open to seals");
         assert!(buffer.reserve(CHUNK_BYTES + 1).is_none());
         assert!(
             fstat(buffer.memfd()).expect("it is open").st_blocks <= 4_096,
-            "at most the tenant's huge page"
+            "at most the client's huge page"
         );
-        // Reading allocates pages of zeros, which the tenant could drop again.
+        // Reading allocates pages of zeros, which the client could drop again.
         assert!(
             buffer
                 .memory
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_waits_for_space_only_while_the_tenant_makes_progress() {
+    fn a_block_waits_for_space_only_while_the_client_makes_progress() {
         let mut buffer = BounceBuffer::new().expect("there is memory");
         mark_pages(buffer.memfd()).expect("there is memory");
         let before = Instant::now();

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use rustix::fs::fstat;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
 
 use super::bounce;
 use super::confinement::{CloseOnFork, ForkLock};
@@ -38,29 +39,32 @@ impl ShmRequest {
         arenas: &ArenaMappings,
     ) -> io::Result<ShmClient> {
         handshake::send_memory(&self.stream, staging.memfd()).await?;
-        let arena = self.stream.async_io(Interest::READABLE, || self.try_map_arena(arenas)).await?;
-        Ok(ShmClient { arena: RwLock::new(Some(arena)) })
+        self.stream.async_io(Interest::READABLE, || self.try_map_memory(arenas)).await
     }
 
-    /// Receives the descriptor of a node's arena, maps the arena and closes the descriptor, while no thread can fork. Fails
-    /// with `WouldBlock` if the descriptor has not arrived.
-    fn try_map_arena(&self, arenas: &ArenaMappings) -> io::Result<Arc<Mapping>> {
+    /// Receives the descriptor of a node's arena or of a bounce buffer, maps it and closes the descriptor, while no thread can
+    /// fork. Fails with `WouldBlock` if the descriptor has not arrived.
+    fn try_map_memory(&self, arenas: &ArenaMappings) -> io::Result<ShmClient> {
         let fork_lock = ForkLock::acquire();
-        match handshake::try_receive_node_memory(&self.stream)? {
-            NodeMemory::Arena(arena) => arenas.map(&arena),
+        let allocation_ended = CancellationToken::new();
+        let report_end_on_drop = allocation_ended.clone().drop_guard();
+        let mapping = match handshake::try_receive_node_memory(&self.stream)? {
+            NodeMemory::Arena(arena) => arenas.map(&arena)?,
             NodeMemory::BounceBuffer(buffer) => {
                 let mapping = Arc::new(Mapping::read_only(buffer.as_fd())?);
                 let close_on_fork = fork_lock.close_on_fork(buffer.as_fd());
-                // No call waits for the pages. The node sends blocks through the socket until they exist.
+                // No get waits for the pages. The node sends blocks through the socket until they exist.
                 tokio::task::spawn_blocking(move || {
                     if let Err(error) = bounce::mark_pages(buffer.as_fd()) {
                         tracing::warn!(%error, "blocks of the node on this host pass through its socket, which is slower");
                     }
                     drop(close_on_fork);
+                    drop(report_end_on_drop);
                 });
-                Ok(mapping)
+                mapping
             }
-        }
+        };
+        Ok(ShmClient { arena: RwLock::new(Some(mapping)), allocation_ended })
     }
 }
 
@@ -97,13 +101,20 @@ impl ArenaMappings {
     }
 }
 
-/// The arena of the node of one connection, or the bounce buffer that stands for it on a tenant's connection.
+/// The arena of the node of one connection, or the bounce buffer that stands for it on a connection with TLS.
 pub(crate) struct ShmClient {
     /// `None` after the connection has ended, because a mapping keeps the memory of a stopped node allocated.
     arena: RwLock<Option<Arc<Mapping>>>,
+    /// Cancelled when the pages of a bounce buffer exist or cannot be allocated, and from the start for an arena.
+    allocation_ended: CancellationToken,
 }
 
 impl ShmClient {
+    /// Waits until this client no longer allocates the pages of a bounce buffer.
+    pub(crate) async fn wait_for_pages(&self) {
+        self.allocation_ended.cancelled().await;
+    }
+
     /// Returns a handle for the bytes of a block that the node has leased in its arena, without copying them. The lease
     /// expires `hold_ms` after `deadline`, the deadline of the get. Dropping the handle queues the lease in `returns`.
     ///

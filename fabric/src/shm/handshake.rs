@@ -74,7 +74,7 @@ pub(super) async fn send_memory(stream: &UnixStream, memory: BorrowedFd<'_>) -> 
     check_whole(sent_bytes, &MAGIC)
 }
 
-/// Sends the descriptor of a bounce buffer to a tenant.
+/// Sends the descriptor of a bounce buffer to a client.
 pub(super) async fn send_bounce_buffer(stream: &UnixStream, memory: BorrowedFd<'_>) -> io::Result<()> {
     let sent_bytes = stream.async_io(Interest::WRITABLE, || try_send(stream, &BOUNCE_MAGIC, memory)).await?;
     check_whole(sent_bytes, &BOUNCE_MAGIC)

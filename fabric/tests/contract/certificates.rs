@@ -7,7 +7,7 @@ use std::time::Duration;
 use hearth_fabric::{
     BlockBuf, Connection, ConnectionOptions, ConnectionTimeouts, GetItem, Transport, TransportKind,
 };
-use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
+use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_tls::Tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -18,6 +18,8 @@ use crate::support::*;
 use crate::{TIMEOUTS, Tcp, TestServer};
 
 const NODE: &str = "hearth://node";
+const OPERATOR: &str = "hearth://operator";
+const ENGINE: &str = "hearth://namespace/default";
 const TENANT: &str = "hearth://namespace/team-a";
 
 /// The server `T`, with the certificate of a node at both ends.
@@ -83,39 +85,29 @@ fn file_of_mapping(bytes: &[u8]) -> Option<std::path::PathBuf> {
     Some(file.expect("the server has the file open").path())
 }
 
-/// Gets a block until it arrives in the bounce buffer, whose pages a new client allocates in the background.
-async fn wait_for_bounce_buffer(connection: &Connection, number: u32) {
-    in_time(async {
-        loop {
-            let got = get_all(connection, in_place(number), test_deadline()).await;
-            if file_of_mapping(got[0].buffer.as_slice()).is_some() {
-                return;
-            }
-        }
-    })
-    .await;
-}
-
 /// INV-TENANT
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_maps_only_the_blocks_that_it_has_read() {
-    let (service, server, tenant) = start_for_tenant::<Shm>().await;
+async fn with_tls_a_client_of_any_role_maps_only_the_blocks_that_it_has_read() {
+    let clients = certificates([NODE, OPERATOR, ENGINE, TENANT]);
+    let service = Arc::new(MemoryService::default());
+    service.tls.get_or_init(|| clients[0].clone());
+    let server = Shm::start(Arc::clone(&service), TIMEOUTS).await;
     let len = 100_000;
     service.store(key(1), payload(1, len));
     service.store(key(2), payload(2, len));
-    let connection = server.connect_as(Some(tenant)).await;
-    assert_eq!(connection.transport_kind(), TransportKind::Shm);
 
-    wait_for_bounce_buffer(&connection, 2).await;
+    for client in clients {
+        let connection = server.connect_as(Some(client)).await;
+        assert_eq!(connection.transport_kind(), TransportKind::Shm);
+        in_time(connection.wait_for_shared_memory()).await;
 
-    let got = get_all(&connection, in_place(2), test_deadline()).await;
-    assert!(got[0].buffer.as_slice() == payload(2, len), "{:?}", got[0].result);
-    service.leased.reaches(0).await;
-    let path = file_of_mapping(got[0].buffer.as_slice()).expect("the block is in a bounce buffer");
-    let content = std::fs::read(&path).expect("the file is readable");
-    let unused = vec![1; len];
-    for range in content.chunks_exact(len.next_multiple_of(SECTOR_BYTES)) {
-        assert!(range[..len] == payload(2, len) || range[..len] == unused);
+        let got = get_all(&connection, in_place(2), test_deadline()).await;
+        assert!(got[0].buffer.as_slice() == payload(2, len), "{:?}", got[0].result);
+        let path = file_of_mapping(got[0].buffer.as_slice()).expect("the block is in a bounce buffer");
+        service.leased.reaches(0).await;
+        let content = std::fs::read(&path).expect("the file is readable");
+        assert!(content[..len] == payload(2, len));
+        assert!(content[len..] == vec![1; content.len() - len], "the rest is unused");
     }
 }
 

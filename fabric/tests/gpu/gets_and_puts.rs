@@ -116,6 +116,16 @@ pub(crate) async fn cpus_copy_a_get_by_shared_memory_once(fixture: &GpuFixture) 
     assert_eq!(cpu_bytes, bytes);
 }
 
+pub(crate) async fn a_block_through_the_local_socket_does_not_count_as_tcp(fixture: &GpuFixture) {
+    let len = 65_536;
+    // A node does not lease its whole arena.
+    let node = Node::serve(fixture, TransportKind::Shm, MemoryService::with_arena_bytes(len)).await;
+    node.service.store(key(0), payload(0, len));
+    let got = node.get(fixture, &[single_piece(&fixture.memory(9, len))]).await;
+    assert_eq!(got[0].buffer.gpu_path(), Some(GpuPath::Shm));
+    node.finish().await;
+}
+
 pub(crate) async fn a_cpu_copies_a_get_by_tcp_once(fixture: &GpuFixture) {
     let (bytes, cpu_bytes) = gets_land(fixture, TransportKind::Tcp, GpuPath::Tcp).await;
     assert_eq!(cpu_bytes, bytes);

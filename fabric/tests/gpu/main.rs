@@ -62,6 +62,7 @@ on_both!(
     },
     gets_and_puts::{
         cpus_copy_a_get_by_shared_memory_once,
+        a_block_through_the_local_socket_does_not_count_as_tcp,
         a_cpu_copies_a_get_by_tcp_once,
         a_put_by_shared_memory_is_copied_once,
         a_put_by_tcp_is_copied_once_at_each_end,

@@ -111,11 +111,9 @@ impl Matrix<'_> {
 
     /// Tries every operation as one caller, and observes its effects as the engines of both namespaces.
     async fn decision(&self, transport: TransportKind, tls: Option<Tls>) -> Decision {
-        let is_tenant = tls.as_ref().is_some_and(|tls| tls.role().tenant().is_some());
         let connected = self.connect(transport, tls).await;
         let maps = std::fs::read_to_string("/proc/self/maps").expect("a process can read its own mappings");
-        let may_map_arena = transport == TransportKind::Shm && connected.is_ok() && !is_tenant;
-        assert_eq!(maps.contains("hearth-arena"), may_map_arena, "INV-TENANT");
+        assert!(!maps.contains("hearth-arena"), "INV-TENANT");
         let caller = match connected {
             Ok(caller) => caller,
             Err(error @ (ConnectError::DeadlineExceeded | ConnectError::NoRdma(_))) => panic!("{error:?}"),

@@ -265,6 +265,14 @@ impl Connection {
         &self.inner.state.memory
     }
 
+    /// Waits until the pages of a bounce buffer are allocated, and returns immediately if the connection has none. Until then,
+    /// blocks pass through the socket, so call this before measuring the rate of a new connection.
+    pub async fn wait_for_shared_memory(&self) {
+        if let Some(shm) = &self.inner.state.shm {
+            shm.wait_for_pages().await;
+        }
+    }
+
     /// Waits until registered memory is free for the blocks of a get over RDMA, and reserves that memory in the buffers
     /// of `items`. On other transports, the call returns at once.
     ///

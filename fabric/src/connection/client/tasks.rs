@@ -211,7 +211,10 @@ async fn receive_payload(
             ArrivedBlock::Plain(plain)
         }
     };
-    deliver_to_gpu(state, incoming, target, arrived, GpuPath::Tcp);
+    // A node on this host uses its socket while its shared memory has no space. Counting such blocks as TCP would suggest
+    // that RDMA to other hosts has failed.
+    let path = if state.shm.is_some() { GpuPath::Shm } else { GpuPath::Tcp };
+    deliver_to_gpu(state, incoming, target, arrived, path);
     Ok(())
 }
 

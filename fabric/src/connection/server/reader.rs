@@ -95,9 +95,11 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         batch.write(&self.output, self.timeouts.stall).await?;
 
         let Some(offer) = self.shm.take() else { return Ok(None) };
-        let shm = match self.caller.tenant() {
-            Some(_) => offer.share_bounce_buffer().await?,
-            None => {
+        let shm = match self.caller {
+            // The arena has the blocks of all namespaces, and a mapping cannot be revoked when a certificate expires or
+            // the first tenant is added (INV-TENANT).
+            Caller::Certified(_) => offer.share_bounce_buffer().await?,
+            Caller::Anonymous => {
                 let arena = self.service.arena().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
                 offer.share_arena(arena).await?
             }

@@ -147,7 +147,7 @@ pub(super) struct ResponseWriter<S: BlockService, O> {
     /// Replies with a payload. They are sent as fast as the client reads.
     found_blocks: VecDeque<BlockReply<S::Lease>>,
     window: UnreadWindow,
-    /// Until when the first of `found_blocks` waits for space in a tenant's bounce buffer, if it does.
+    /// Until when the first of `found_blocks` waits for space in the client's bounce buffer, if it does.
     space_wait_end: Option<Instant>,
     answer_rate: AnswerRate,
     batch: WriteBatch<ChargedLease<S::Lease>>,
@@ -484,7 +484,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Returns until when a found block should wait for space in a tenant's bounce buffer; `None` if it need not wait.
+    /// Returns until when a found block should wait for space in the client's bounce buffer; `None` if it need not wait.
     fn wait_for_space_until(&self, found: &BlockReply<S::Lease>, now: Instant) -> Option<Instant> {
         let leases = self.out_of_band.leases.as_ref()?;
         leases.wait_for_space_until(found.block.block_len as usize, now)

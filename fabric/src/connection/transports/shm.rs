@@ -25,7 +25,7 @@ use crate::topology::{Locality, NumaNode};
 
 /// Serves blocks to processes on this host until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
 ///
-/// If the service has no [`crate::Arena`] to share, connections of the default namespace end in the handshake.
+/// If the service has no [`crate::Arena`] to share, connections without TLS end in the handshake.
 ///
 /// *Cancel safety*: dropping the future ends all connections at once.
 pub async fn serve_shm<S: BlockService>(

@@ -89,16 +89,16 @@ impl ShmOffer {
         Ok(ShmServer { client_staging, leases: ClientLeases::new(memory) })
     }
 
-    /// Receives the staging memory of a tenant, and sends it a new bounce buffer.
+    /// Receives the staging memory of a client with a certificate, and sends it a new bounce buffer.
     ///
     /// # Errors
-    /// The buffer cannot be created, or the tenant sends something other than shared memory, such as a pipe.
+    /// The buffer cannot be created, or the client sends something other than shared memory, such as a pipe.
     pub(crate) async fn share_bounce_buffer<L>(self) -> io::Result<ShmServer<L>> {
         let client_memory = handshake::receive_client_memory(&self.stream).await?;
         let buffer = BounceBuffer::new()?;
         handshake::send_bounce_buffer(&self.stream, buffer.memfd()).await?;
 
-        // A read through a mapping would allocate the pages that the tenant has not written. They would count as memory of
+        // A read through a mapping would allocate the pages that the client has not written. They would count as memory of
         // the node even after the connection has ended.
         let client_staging = ClientStaging::new(client_memory, None, self.quotas.mappings, 0);
         Ok(ShmServer { client_staging, leases: ClientLeases::new(LeasedMemory::Bounce(buffer)) })
@@ -107,8 +107,8 @@ impl ShmOffer {
 
 /// Staging memory of a client, from which the payloads of puts are read.
 pub(crate) struct ClientStaging {
-    /// `None` for a tenant, and if the client could shrink the memory: a system call would then fail, but reading a
-    /// mapping would end this process.
+    /// `None` for a client with a certificate, and if the client could shrink the memory: a system call would then fail, but
+    /// reading a mapping would end this process.
     mapping: Option<Mapping>,
     /// It follows the mapping, so that closing it frees the pages, and unmapping them does not.
     memory: Box<dyn AsFd + Send + Sync>,
