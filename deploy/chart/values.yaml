@@ -113,8 +113,8 @@ gateway:
   # Each gateway has its sessions, stored responses and retention budgets in its own memory. With more than one replica,
   # the Service sends all connections of a client address to one pod.
   replicas: 1
-  # Name of a secret whose entry `keys` has the API keys of clients, one per line. Required, unless `settings` has
-  # tenants or `insecure: true`.
+  # Name of a secret whose entry `keys` has the API keys of clients, one per line. A line that starts with # is a comment.
+  # Required, unless `settings` has tenants or `insecure: true`.
   apiKeysSecret: ""
   # Name of a secret whose entry `key` Prometheus sends to the gateway. If clients need keys, the metrics with the names
   # of models and engines need this key.

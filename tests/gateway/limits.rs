@@ -124,3 +124,43 @@ async fn the_requests_of_a_removed_engine_go_to_another_if_it_stalls() {
     until(async || running.is_finished()).await;
     assert_eq!(running.await.expect("no panic"), Some(StatusCode::OK));
 }
+
+#[tokio::test]
+async fn a_comment_is_no_key_and_a_malformed_line_delays_no_revocation() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let path =
+        Fixture::write_keys(folder.path(), "keys", "\u{FEFF}# research\r\n#sk-old\r\nsk-a\r\nsk-b\r\n");
+    let settings = format!("api_keys = {path:?}\nmetrics_keys = {path:?}");
+    let fixture = Fixture::start_with(1, &settings, |_: &str| Ok("Yes.".into())).await;
+    let assert_valid_keys = async |expected: &[&str]| {
+        let body = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }] });
+        for key in ["# research", "#sk-old", "sk-old", "sk-a", "sk-a # bob", "sk-b", "sk-c"] {
+            let reply = fixture.post(PATHS[0], body.to_string(), &[("x-api-key", key)]).await;
+            let is_valid = expected.contains(&key);
+            assert_eq!(reply.status.as_u16(), if is_valid { 200 } else { 401 }, "{key}");
+            assert_eq!(fixture.gateway().policy().may_read_names(key), is_valid, "{key}");
+        }
+    };
+    assert_valid_keys(&["sk-a", "sk-b"]).await;
+
+    Fixture::write_keys(folder.path(), "keys", "sk-a # bob\n#sk-b\nsk-c # eve\n");
+    until(async || fixture.gateway().policy().tenants.find("sk-b").is_err()).await;
+    assert_valid_keys(&["sk-a"]).await;
+}
+
+#[tokio::test]
+async fn a_gateway_with_a_malformed_key_file_does_not_start() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let path = Fixture::write_keys(folder.path(), "keys", "# research\ns3cret # bob\n");
+    for setting in ["api_keys", "metrics_keys", "engine_key"] {
+        let config = Fixture::write_keys(folder.path(), "gateway.toml", &format!("{setting} = {path:?}"));
+        let output = tokio::process::Command::new(env!("CARGO_BIN_EXE_hearth-gateway"))
+            .args(["--config", &config, "--listen", "127.0.0.1:0"])
+            .kill_on_drop(true)
+            .output();
+        let output = output.await.expect("the program starts");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(setting) && error.contains("line 2"), "{error}");
+        assert!(!error.contains("s3cret"), "{error}");
+    }
+}

@@ -20,7 +20,7 @@ use crate::engines::{SilenceLimits, crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
 use crate::gateway::{ModelAlias, Policy, PriorityOrder};
 use crate::protocols::is_own_field;
-use crate::tenants::{TenantSettings, Tenants, read_keys};
+use crate::tenants::{KeyFile, TenantSettings, Tenants};
 
 /// The key of the tables with the tenants, which have no flag.
 const TENANTS_KEY: &str = "tenants";
@@ -68,7 +68,8 @@ pub struct Settings {
     /// Folder with the files tls.crt and tls.key, with which clients use HTTPS. Renewed files apply without a restart.
     #[arg(long, value_name = "FOLDER")]
     pub listen_tls_dir: Option<PathBuf>,
-    /// File with the API keys of clients, one per line. Addresses that other machines reach need this or tenants.
+    /// File with the API keys of clients, one per line. A line that starts with # is a comment. Addresses that other machines
+    /// reach need this or tenants.
     #[arg(long, value_name = "FILE")]
     pub api_keys: Option<PathBuf>,
     /// File with the keys with which /metrics shows the names of models and engines, one per line. Without keys for clients,
@@ -141,7 +142,11 @@ impl Settings {
         let mut settings: Self = sources.settings();
         if let Some(tenants) = file.remove(TENANTS_KEY) {
             settings.tenants = serde_path_to_error::deserialize(tenants).map_err(|error| {
-                let problem = error.inner().message();
+                // A value of the wrong type may be a key, so the message omits it.
+                let problem = match error.inner().message().rsplit_once(", expected ") {
+                    Some((found, expected)) if found.starts_with("invalid") => format!("expected {expected}"),
+                    _ => error.inner().message().to_owned(),
+                };
                 sources.invalid_file(format!("`{TENANTS_KEY}`, at {}: {problem}", error.path()))
             })?;
         }
@@ -196,7 +201,10 @@ impl Settings {
         };
         let tenants = Tenants::read(&self.tenants, self.api_keys.as_deref(), &previous.tenants)?;
         let metrics_keys = match &self.metrics_keys {
-            Some(file) => read_keys(file).context("`metrics_keys` must be a file with one key per line")?,
+            Some(path) => {
+                let advice = "`metrics_keys` must be a file with one key per line";
+                KeyFile::read(path).context(advice)?.digests().context(advice)?
+            }
             None => Vec::new(),
         };
         Ok(Policy {
@@ -295,11 +303,10 @@ fn read_certified_key(folder: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
     Ok(Arc::new(certified_key))
 }
 
-/// Returns the header `Authorization` with the key in a file. Errors do not contain the path, which may be a key by mistake.
-fn read_authorization(file: &Path) -> anyhow::Result<HeaderValue> {
-    let key = std::fs::read_to_string(file)?;
-    ensure!(!key.trim().is_empty(), "the file is empty");
-    let mut header = HeaderValue::try_from(format!("Bearer {}", key.trim()))?;
+/// Returns the header `Authorization` with the key in a file.
+fn read_authorization(path: &Path) -> anyhow::Result<HeaderValue> {
+    let file = KeyFile::read(path)?;
+    let mut header = HeaderValue::try_from(format!("Bearer {}", file.only_key()?))?;
     header.set_sensitive(true);
     Ok(header)
 }
@@ -336,6 +343,7 @@ mod tests {
             ("config = 'other.toml'", "`config` is not a setting"),
             ("[tenant.one]", ", tenants"),
             ("[tenants.one]\nkeys = 'k'\nmade_up = 's3cret'", "one.made_up: unknown field"),
+            ("[tenants]\none = 's3cret'", "at one: expected"),
             ("api_keys = ['s3cret']", "`api_keys` must be a string"),
             ("insecure = 's3cret'", "`insecure` must be true or false"),
             ("insecure = true\napi_keys = s3cret", "line 2"),

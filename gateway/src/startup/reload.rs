@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::config::Settings;
 use crate::fleet::FleetSettings;
 use crate::gateway::{Gateway, Policy};
+use crate::tenants::KeyFile;
 
 /// Interval at which the files are checked for changes. A change, such as a revoked key, applies after two checks, and
 /// thus as soon as on a node.
@@ -20,8 +21,8 @@ const INTERVAL: Duration = FILE_CHECK_INTERVAL.checked_div(2).expect("the diviso
 /// Watches the settings file and the files with keys, and applies changes to the `gateway` and its `fleet`. Never
 /// returns.
 ///
-/// Invalid settings are logged, and the previous settings stay in use. The keys of tenants are reloaded even then, so
-/// that a key can always be revoked.
+/// Invalid settings are logged, and the previous settings stay in use. The keys of clients and of `/metrics` are reloaded
+/// even then, so that a key can always be revoked.
 pub(super) async fn follow_files(
     started_with: Settings,
     gateway: Arc<Gateway>,
@@ -62,7 +63,7 @@ pub(super) async fn follow_files(
             Err(error) => {
                 applied_digest = None;
                 // A mistake in other settings must not keep a revoked key valid.
-                reload_tenant_keys(&gateway);
+                reload_keys(&gateway, &current);
                 let problem = format!("{error:#}");
                 if problem != logged_problem {
                     tracing::error!(
@@ -89,11 +90,16 @@ fn apply(
     Ok(new)
 }
 
-/// Reads the keys of the current tenants again, and keeps all other settings.
-fn reload_tenant_keys(gateway: &Gateway) {
-    let old = gateway.policy();
-    let tenants = old.tenants.with_current_keys();
-    gateway.set_policy(Policy { tenants, ..Policy::clone(&old) });
+/// Reads the key files of the `current` tenants and of `/metrics` again, and keeps all other settings.
+fn reload_keys(gateway: &Gateway, current: &Settings) {
+    let mut policy = Policy::clone(&gateway.policy());
+    policy.tenants = policy.tenants.with_current_keys();
+    if let Some(path) = &current.metrics_keys
+        && let Ok(file) = KeyFile::read(path)
+    {
+        policy.metrics_keys = file.digests_despite_errors(|key| policy.metrics_keys.contains(key));
+    }
+    gateway.set_policy(policy);
 }
 
 fn report_changes_that_need_a_restart(started_with: &Settings, new: &Settings) {

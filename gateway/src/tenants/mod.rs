@@ -2,6 +2,7 @@
 
 mod allowance;
 mod budget;
+mod key_file;
 mod media_names;
 mod memory;
 mod unfinished_usage;
@@ -17,6 +18,7 @@ use serde::Deserialize;
 use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
 pub use budget::{RetainedPrefix, Retention, RetentionBudgets};
+pub use key_file::KeyFile;
 pub use media_names::MediaScope;
 pub use memory::{ServedPrompt, TenantMemory};
 pub use unfinished_usage::UnfinishedUsage;
@@ -137,7 +139,7 @@ impl Tenants {
     /// in `previous` keep their sessions and the state of their rate limits.
     ///
     /// # Errors
-    /// A file cannot be read, or has the key of another tenant.
+    /// A file cannot be read, has a malformed line, or has the key of another tenant.
     pub fn read(
         settings: &BTreeMap<String, TenantSettings>,
         default_keys: Option<&Path>,
@@ -170,12 +172,16 @@ impl Tenants {
         Ok(tenants)
     }
 
-    /// Adds a tenant, and reads its file of API keys. Fails if the file cannot be read, or if another tenant has one of
+    /// Adds a tenant, and reads its file of API keys. Fails if the file is invalid, or if another tenant has one of
     /// the keys.
     fn add_with_keys(&mut self, tenant: Arc<Tenant>) -> anyhow::Result<()> {
         let name = tenant.name.as_str();
-        let keys = read_keys(&tenant.settings.keys)
-            .with_context(|| format!("`keys` of the tenant {name} must be a file with one key per line"))?;
+        let advice = || match name {
+            DEFAULT => "`api_keys` must be a file with one key per line".to_owned(),
+            _ => format!("`keys` of the tenant {name} must be a file with one key per line"),
+        };
+        let file = KeyFile::read(&tenant.settings.keys).with_context(advice)?;
+        let keys = file.digests().with_context(advice)?;
         if keys.is_empty() {
             tracing::warn!(tenant = name, "the file of a tenant has no keys, so its clients are refused");
         }
@@ -198,7 +204,10 @@ impl Tenants {
     pub fn with_current_keys(&self) -> Self {
         let mut by_key = self.by_key.clone();
         for tenant in &self.named {
-            let Ok(keys) = read_keys(&tenant.settings.keys) else { continue };
+            let Ok(file) = KeyFile::read(&tenant.settings.keys) else { continue };
+            let is_own =
+                |key: &blake3::Hash| self.by_key.get(key).is_some_and(|owner| Arc::ptr_eq(owner, tenant));
+            let keys = file.digests_despite_errors(is_own);
             by_key.retain(|_, owner| !Arc::ptr_eq(owner, tenant));
             for key in keys {
                 by_key.entry(key).or_insert_with(|| Arc::clone(tenant));
@@ -230,17 +239,6 @@ impl Tenants {
         let message = "the API key is missing or unknown; send it as `Authorization: Bearer KEY`".into();
         Err(ApiError { message, kind: ErrorKind::Unauthorized })
     }
-}
-
-/// Reads a file with a key in each line. Only their digests are kept.
-///
-/// # Errors
-/// The file cannot be read. An empty file is valid, so that the last key can be revoked.
-pub fn read_keys(path: &Path) -> anyhow::Result<Vec<blake3::Hash>> {
-    // Errors do not contain the path, because it may be a key by mistake.
-    let text = std::fs::read_to_string(path)?;
-    let keys = text.lines().map(str::trim).filter(|key| !key.is_empty());
-    Ok(keys.map(|key| blake3::hash(key.as_bytes())).collect())
 }
 
 /// What a tenant may use of the engines.
