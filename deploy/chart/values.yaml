@@ -126,6 +126,7 @@ gateway:
   # "[::]:7500". Example:
   #   engine: [vllm=dns+http://vllm:8000]
   #   alias: ["claude-*=qwen"]
+  #   media_hosts: [images.example.com]   # without it, requests may have media only as data: URLs
   #   tenants: {research: {keys: /etc/tenants/research, weight: 3}}
   settings: {}
   service: {type: ClusterIP, port: 7500, annotations: {}}

@@ -43,6 +43,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 const EVENTS_MAX: usize = 1_024;
 /// Names the part of a prompt that changed since the last request of the session.
 const CHANGED_HEADER: &str = "x-hearth-prefix-changed";
+/// Has the number of images and files in tool results that a note has replaced.
+const OMITTED_HEADER: &str = "x-hearth-omitted-media";
 /// Without this header, the libraries of OpenAI and Anthropic repeat every request that gets a status of 500 or above.
 const SHOULD_RETRY_HEADER: &str = "x-should-retry";
 
@@ -325,8 +327,8 @@ impl FromRequestParts<ServerState> for Client {
     }
 }
 
-/// Handles a request that a model answers, and returns a stream of events or one body. A header of the response names the
-/// part of the prompt that has changed since the session's previous request, if any.
+/// Handles a request that a model answers, and returns a stream of events or one body. Headers of the response name the
+/// part of the prompt that has changed since the session's previous request, and count the omitted media, if there are any.
 async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     let gateway = Arc::clone(&client.state.gateway);
     let record = Arc::clone(&client.record);
@@ -336,6 +338,7 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
         Err(error) => return error_response(&error, protocol),
     };
     let changed_part = prepared.turn.origin.changed;
+    let omitted_media = prepared.omitted_media.clone();
 
     let mut response = if prepared.request.is_streamed {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
@@ -360,6 +363,10 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
         && let Ok(value) = part.to_string().parse()
     {
         response.headers_mut().insert(CHANGED_HEADER, value);
+    }
+    let omitted_count = omitted_media.report();
+    if omitted_count > 0 && response.status().is_success() {
+        response.headers_mut().insert(OMITTED_HEADER, omitted_count.into());
     }
     response
 }

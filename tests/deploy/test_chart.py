@@ -235,6 +235,7 @@ def test_the_gateway_knows_the_settings_that_the_chart_writes(binaries: Path) ->
 def test_gateway_settings_keep_their_types_and_override_those_of_the_chart() -> None:
     tenants = {"team.a": {"keys": "/etc/tenants/a", "tokens_per_minute": 2_000_000, "weight": 0.5}}
     settings = {"addr": ["other:7400"], "engine_requests": 256, "no_rewrites": False, "tenants": tenants}
+    settings["media_hosts"] = ["images.example.com", "store:9000"]
     written = gateway_settings(render_gateway(**settings))
     # Python considers 256.0 equal to 256, but the gateway refuses it.
     assert json.dumps({key: written[key] for key in settings}) == json.dumps(settings)

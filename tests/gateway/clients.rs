@@ -220,24 +220,8 @@ async fn a_limit_is_reduced_to_the_window_and_a_full_window_is_the_error_of_the_
 }
 
 #[tokio::test]
-async fn unreadable_images_and_invalid_unicode_do_not_end_a_session() {
+async fn invalid_unicode_does_not_end_a_session() {
     let fixture = Fixture::start(1, yes).await;
-    let image = |data: &str| json!({ "type": "image", "source": { "type": "base64", "media_type": "image/png", "data": data } });
-    let mut messages = vec![json!({ "role": "user", "content": [image("BBBB")] })];
-    let reply = fixture.ask(PATHS[2], &json!({ "model": MODEL, "messages": messages })).await;
-    assert!(reply.text.contains("cannot identify image"), "the user has just sent it: {}", reply.text);
-    for (data, images) in [("AAAA", 1), ("BBBB", 0)] {
-        let call = json!({ "type": "tool_use", "id": data, "name": "look", "input": {} });
-        let result = json!({ "type": "tool_result", "tool_use_id": data, "content": [image(data)] });
-        messages.extend([
-            json!({ "role": "assistant", "content": [call] }),
-            json!({ "role": "user", "content": [result] }),
-        ]);
-        let reply = fixture.ask(PATHS[2], &json!({ "model": MODEL, "messages": messages })).await;
-        let prompt = fixture.last().prompt;
-        assert_eq!((reply.status, prompt.matches("<image>").count()), (StatusCode::OK, images), "{prompt}");
-        assert!(prompt.contains("was omitted"));
-    }
     let body =
         request(PATHS[2], "TEXT", json!({})).to_string().replace("TEXT", r"\ud83d\ude42 \ud83d \\ud83d");
     assert_eq!(fixture.post(PATHS[2], body, &[]).await.status, StatusCode::OK);

@@ -3,6 +3,7 @@
 mod aged;
 mod churn;
 mod clients;
+mod content;
 mod engines;
 mod limits;
 mod models;
@@ -625,25 +626,6 @@ async fn an_engine_that_has_stalled_once_is_used_again() {
     assert_ne!(fixture.ask(PATHS[0], &body("Silence")).await.status, StatusCode::OK);
     set_hanging.send_replace(false);
     until(async || fixture.ask(PATHS[0], &body("Well?")).await.status == StatusCode::OK).await;
-}
-
-#[tokio::test]
-async fn images_reach_the_engine_from_every_protocol() {
-    let fixture = Fixture::start(1, |_: &str| Ok("A cat.".into())).await;
-    let url = "data:image/png;base64,AAAA";
-    let source = json!({ "type": "base64", "media_type": "image/png", "data": "AAAA" });
-    for (path, field, image) in [
-        (PATHS[0], "messages", json!({ "type": "image_url", "image_url": { "url": url } })),
-        (PATHS[1], "input", json!({ "type": "input_image", "image_url": url })),
-        (PATHS[2], "messages", json!({ "type": "image", "source": source })),
-    ] {
-        let reply = fixture
-            .ask(path, &json!({ "model": MODEL, field: [{ "role": "user", "content": [image] }] }))
-            .await;
-        assert!(reply.text.contains("A cat."), "{path}: {}", reply.text);
-        let sent = fixture.engines[0].requests().pop().expect("a request").body;
-        assert_eq!(sent["messages"][0]["content"][0]["image_url"]["url"], url, "{path}");
-    }
 }
 
 #[tokio::test]

@@ -86,8 +86,8 @@ async fn a_history_is_rendered_completely_or_refused() {
         assert!(fixture.ask(path, &body).await.text.contains("Yes."));
         assert!(fixture.last().prompt.ends_with(end), "{}", fixture.last().prompt);
     }
-    for (path, field) in [(PATHS[0], "functions"), (PATHS[1], "conversation")] {
-        let body = json!({ "model": MODEL, "input": "Go.", "messages": [user("Go.")], field: [{}] });
+    for (path, history, field) in [(PATHS[0], "messages", "functions"), (PATHS[1], "input", "conversation")] {
+        let body = json!({ "model": MODEL, history: [user("Go.")], field: [{}] });
         assert!(fixture.ask(path, &body).await.text.contains(&format!("`{field}` is not supported")));
     }
 }

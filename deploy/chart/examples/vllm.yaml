@@ -22,6 +22,9 @@ spec:
           # The addresses of the cluster, and the folders of the socket and the certificate. Add further settings as `env`.
           envFrom:
             - configMapRef: {name: hearth-engine}
+          env:
+            # A host of the gateway's `media_hosts` must not lead the engine to another address.
+            - {name: VLLM_MEDIA_URL_ALLOW_REDIRECTS, value: "0"}
           ports:
             - {name: http, containerPort: 8000}
           readinessProbe:

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::block_hints::{BlockHints, HintedRequest};
+use super::omitted_media::{OmittedMedia, count_results_with_media};
 use super::prediction::{Predictor, Prompt};
 use super::{Policy, PriorityOrder};
 use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
@@ -35,6 +36,8 @@ pub struct EngineRequest {
     pub(super) parent: Option<String>,
     /// The relation of the request to the earlier ones of its session.
     pub turn: SessionTurn,
+    /// The media in tool results that a note has replaced.
+    pub omitted_media: OmittedMedia,
     /// The fields `tools` and `messages`, as in [`EngineBody`].
     pub(super) conversation: Vec<u8>,
     pub(super) prompt: Prompt,
@@ -52,11 +55,6 @@ enum AnswerLimit {
     Sent,
     /// The engine receives no limit, because it does not fit into the context window.
     Removed,
-}
-
-/// Returns the text that replaces an image or a file that the engine refuses.
-pub(super) fn omitted_media(_: &Value) -> String {
-    "[An image or a file was omitted here, because the model cannot read it.]".into()
 }
 
 /// Makes vLLM publish the cached blocks of a prompt again. The router needs this only for a registered engine without Hearth's
@@ -82,7 +80,7 @@ impl EngineRequest {
     ///
     /// After three kinds of refusals, the request is changed and sent to the rank again. If the limit of the answer does
     /// not fit into the context window, the limit is removed, and the engine applies its own. If the model cannot turn
-    /// reasoning off, the effort becomes `low`. If the engine refuses media, some are replaced by a text, because the
+    /// reasoning off, the effort becomes `low`. If tool results have media, some are replaced by a note, because the
     /// client would send them again with every later request.
     pub(super) async fn begin(
         &mut self,
@@ -221,28 +219,24 @@ impl EngineRequest {
         self.prompt.is_exact = false;
     }
 
-    /// Replaces images and files by a short text after an engine has refused the request. Returns whether any were
-    /// replaced, so that another attempt may succeed.
+    /// Returns the number of tool results whose media a note may replace if an engine refuses the request.
+    pub(super) fn count_omissible_results(&self) -> usize {
+        if self.policy.rewrites { count_results_with_media(&self.request.conversation) } else { 0 }
+    }
+
+    /// Replaces media in tool results by a note after an engine has refused the request. Returns whether any were replaced,
+    /// so that another attempt may succeed.
     ///
     /// An engine does not report which image or file it has refused, so each call replaces the media in the older half of
-    /// the items that have any. If the `refusal` shows that the model reads only text, all are replaced, also in the
-    /// session's later requests.
+    /// the results that have any. If the `refusal` shows that the model reads only text, those in all results are replaced,
+    /// also in the session's later requests.
     fn omit_media(&mut self, refusal: &ApiError) -> bool {
-        if !self.policy.rewrites {
-            return false;
-        }
-        let conversation = &mut self.request.conversation;
-        let media_indices: Vec<usize> = (0..conversation.count_omissible_items())
-            .filter(|&index| conversation.items[index].content.has_media())
-            .collect();
-        if media_indices.is_empty() {
-            return false;
-        }
-
         let is_text_only = TEXT_ONLY_ERRORS.iter().any(|words| refusal.message.contains(words));
-        let omitted_count = if is_text_only { media_indices.len() } else { media_indices.len().div_ceil(2) };
-        let last_omitted_index = media_indices[omitted_count - 1];
-        conversation.replace_media(last_omitted_index + 1, omitted_media);
+        let result_count = self.count_omissible_results();
+        let omitted_count = if is_text_only { result_count } else { result_count.div_ceil(2) };
+        if !self.omitted_media.omit(&mut self.request.conversation, omitted_count) {
+            return false;
+        }
         if is_text_only {
             self.turn.update_findings(|findings| findings.is_text_only = true);
         }

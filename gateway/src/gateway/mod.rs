@@ -6,6 +6,7 @@ mod block_hints;
 mod engine_request;
 mod event_writer;
 mod next_prompt;
+mod omitted_media;
 mod policy;
 mod prediction;
 mod prepare;
@@ -31,6 +32,7 @@ pub use access_log::{AccessDetails, AccessRecord};
 use attempts::{Attempts, StartedAnswer};
 pub use engine_request::EngineRequest;
 pub use event_writer::EventWriter;
+pub use omitted_media::OmittedMedia;
 pub use policy::{ModelAlias, Policy, PriorityOrder};
 use wait::WaitClock;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rustls::sign::CertifiedKey;
 
+use crate::protocols::MediaHost;
 use crate::tenants::Tenants;
 
 /// The settings that apply to each request.
@@ -17,6 +18,8 @@ pub struct Policy {
     pub aliases: Vec<ModelAlias>,
     /// Fields of requests that engines receive besides the known ones.
     pub passed_fields: Vec<String>,
+    /// The hosts from which engines may fetch media.
+    pub media_hosts: Vec<MediaHost>,
     /// Whether the gateway changes conversations so that their prompts stay valid and keep their prefixes.
     pub rewrites: bool,
     /// The share of the store's capacity that all tenants together may retain.

@@ -188,12 +188,15 @@ impl Predictor<'_> {
         first_source: PromptSource,
     ) -> Prompt {
         let mut media_count = 0;
-        conversation.replace_media(usize::MAX, |media| {
+        let mut stand_in = |media: &Value| {
             media_count += 1;
             let repetitions = if media_count <= LONG_MEDIA_MAX { MEDIA_REPETITIONS } else { 1 };
             let digest = blake3::hash(media.to_string().as_bytes());
             digest.to_hex().repeat(repetitions)
-        });
+        };
+        for item in &mut conversation.items {
+            item.content.replace_media(&mut stand_in);
+        }
 
         let input = self.input(&conversation);
         let json = input.to_json();

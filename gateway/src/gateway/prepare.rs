@@ -7,13 +7,14 @@ use hearth_proto::json::count_values;
 use serde_json::Value;
 
 use super::block_hints::{BlockHints, prefixes_to_retain};
-use super::engine_request::{EngineRequest, omitted_media};
+use super::engine_request::EngineRequest;
+use super::omitted_media::OmittedMedia;
 use super::prediction::Predictor;
 use super::{Gateway, Policy, record_stage};
 use crate::fleet::ServedModel;
 use crate::model::PROMPT_BYTES_MAX;
 use crate::protocols::conversation::{Conversation, ItemContent, TOOLS_MAX};
-use crate::protocols::{ApiError, ErrorKind, GenerateRequest, Protocol, parse_json};
+use crate::protocols::{ApiError, ErrorKind, GenerateRequest, Protocol, check_media_urls, parse_json};
 use crate::sessions::{PromptSource, SessionFindings, remove_attribution, session_name};
 use crate::tenants::Tenant;
 
@@ -100,7 +101,8 @@ impl Gateway {
             tracing::info!(session, %changed, "the prompt of a session does not begin like the previous one");
             metrics::counter!("hearth_gateway_prefix_changes_total", "part" => changed.kind()).increment(1);
         }
-        avoid_known_refusals(&mut request, turn.findings());
+        let omitted_media = OmittedMedia::of(&request.conversation);
+        avoid_known_refusals(&mut request, &omitted_media, turn.findings());
 
         let predictor =
             Predictor { served: &served, tenant: &tenant, request: &request, rewrites: policy.rewrites };
@@ -140,6 +142,7 @@ impl Gateway {
             session,
             parent,
             turn,
+            omitted_media,
             conversation,
             prompt,
             hints,
@@ -185,6 +188,8 @@ impl Gateway {
             return Err(ApiError::invalid("the conversation is empty; send at least one message"));
         }
         check_sizes(&request.conversation)?;
+        // This precedes the prediction, because an engine also fetches media to tokenize a prompt.
+        check_media_urls(request, &policy.media_hosts)?;
 
         if served.always_reasons() {
             request.replace_disabled_thinking();
@@ -232,13 +237,16 @@ fn qualify_session(tenant: &Tenant, session: &str) -> String {
 }
 
 /// Replaces the parts of a request that engines have refused in earlier requests of its session.
-fn avoid_known_refusals(request: &mut GenerateRequest, findings: SessionFindings) {
+fn avoid_known_refusals(
+    request: &mut GenerateRequest,
+    omitted_media: &OmittedMedia,
+    findings: SessionFindings,
+) {
     if findings.refuses_effort_none {
         request.replace_disabled_thinking();
     }
     if findings.is_text_only {
-        let item_count = request.conversation.count_omissible_items();
-        request.conversation.replace_media(item_count, omitted_media);
+        omitted_media.omit(&mut request.conversation, usize::MAX);
     }
 }
 

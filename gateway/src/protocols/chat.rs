@@ -95,6 +95,11 @@ fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
 
     let parts = parse_content(content)?;
     let calls = fields.list("tool_calls")?;
+    if role != "assistant" && !calls.is_empty() {
+        return Err(ApiError::invalid(
+            "only a message of the assistant may have `tool_calls`; change its role",
+        ));
+    }
     let contents = match role.as_str() {
         "system" | "developer" => vec![ItemContent::System(parts)],
         "user" => vec![ItemContent::User(parts)],

@@ -245,29 +245,6 @@ impl Conversation {
         self.items.iter().take_while(|item| matches!(item.content, ItemContent::System(_))).count()
     }
 
-    /// Returns the number of items, from the start, in which the gateway may replace media that an engine refuses.
-    ///
-    /// In a conversation without tools, a final user message is excluded, so that the user who has just sent an image
-    /// receives the refusal. With tools, all items count, because an agent would keep the image and fail in every later
-    /// request.
-    pub fn count_omissible_items(&self) -> usize {
-        let is_question = matches!(self.items.last(), Some(Item { content: ItemContent::User(_), .. }));
-        let is_agent = !self.tools.is_empty();
-        if is_question && !is_agent { self.items.len() - 1 } else { self.items.len() }
-    }
-
-    /// Replaces each image or file in the first `item_count` items by the text that `text_for` returns for its JSON.
-    pub fn replace_media(&mut self, item_count: usize, mut text_for: impl FnMut(&Value) -> String) {
-        for item in self.items.iter_mut().take(item_count) {
-            let Some(parts) = item.content.parts_mut() else { continue };
-            for part in parts {
-                if let Part::Media(media) = part {
-                    *part = Part::Text(text_for(media));
-                }
-            }
-        }
-    }
-
     /// Marks where a new message of the assistant begins within consecutive generated items, so that the engine receives
     /// the messages that vLLM would make of the client's request.
     ///
@@ -352,8 +329,17 @@ impl ItemContent {
         }
     }
 
+    /// Replaces each image or file by the text that `text_for` returns for its JSON.
+    pub fn replace_media(&mut self, mut text_for: impl FnMut(&Value) -> String) {
+        for part in self.parts_mut().into_iter().flatten() {
+            if let Part::Media(media) = part {
+                *part = Part::Text(text_for(media));
+            }
+        }
+    }
+
     /// Returns the parts of an input; none for what the model generated.
-    fn parts(&self) -> &[Part] {
+    pub fn parts(&self) -> &[Part] {
         match self {
             Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. } => parts,
             Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_) => &[],
@@ -457,7 +443,9 @@ fn join_instructions(parts: &[Part]) -> Value {
         match part {
             // Claude Code's billing line is left out. vLLM removes that line up to the line break, so after joining it
             // would also remove the start of the next block.
-            Part::Text(text) if parts.len() > 1 && text.starts_with(ATTRIBUTION) => {}
+            Part::Text(text) if parts.len() > 1 && text.starts_with(ATTRIBUTION) => {
+                joined.push_str(text.split_once('\n').unwrap_or_default().1);
+            }
             Part::Text(text) => joined.push_str(text),
             _ => return content_of(parts),
         }

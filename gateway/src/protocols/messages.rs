@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::chat::read_tool_choice;
 use super::{
     Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, Protocol, StopReason,
-    Usage, parse_part, parse_parts, to_u32, typed_event,
+    Usage, is_media, parse_part, parse_parts, to_u32, typed_event,
 };
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolCall, ToolDefinition};
 
@@ -324,10 +324,12 @@ fn read_block(role: &Role, block: Value) -> Result<Option<ItemContent>, ApiError
             let parts = parse_result(block.take("content").unwrap_or_default())?;
             Ok(Some(ItemContent::ToolResult { call_id, parts }))
         }
-        // These blocks have no meaning in the role, and vLLM leaves them out.
-        (_, Some("thinking" | "redacted_thinking" | "tool_use" | "tool_result" | "tool_reference")) => {
-            Ok(None)
-        }
+        (
+            _,
+            Some(kind @ ("thinking" | "redacted_thinking" | "tool_use" | "tool_result" | "tool_reference")),
+        ) => Err(ApiError::invalid(format!(
+            "a `{kind}` block is in a message whose role cannot have it; move the block, or send it as text"
+        ))),
         (Role::User, _) => Ok(Some(ItemContent::User(vec![parse_part(block.into_value())?]))),
         (Role::System, _) => Ok(Some(ItemContent::System(vec![parse_part(block.into_value())?]))),
     }
@@ -354,11 +356,13 @@ fn read_assistant_block(mut block: Fields) -> Result<Option<ItemContent>, ApiErr
             };
             Ok(Some(ItemContent::Text(format!("Tool result: {result}"))))
         }
-        Some("image") => {
-            Err(ApiError::invalid("a message of the assistant has an image; send it as the user"))
+        _ => {
+            if is_media(&block.into_value()) {
+                return Err(ApiError::media_of_assistant());
+            }
+            // Other blocks are dropped: another provider's encrypted reasoning, and calls that its servers made.
+            Ok(None)
         }
-        // Other blocks are dropped: another provider's encrypted reasoning, and calls that its servers made.
-        _ => Ok(None),
     }
 }
 

@@ -10,6 +10,7 @@ pub mod conversation;
 mod field_lists;
 mod fields;
 pub mod hints;
+mod media_urls;
 pub mod messages;
 mod output;
 pub mod responses;
@@ -27,6 +28,7 @@ use conversation::{Conversation, Part};
 pub use field_lists::is_own_field;
 pub(crate) use fields::{Fields, JSON_VALUES_MAX, parse_bounded, parse_json};
 use hints::RequestHints;
+pub use media_urls::{MediaHost, check_media_urls};
 pub use output::{Answer, AnswerItem, OutputEvent, OutputReader, StopReason, Usage};
 
 /// The protocol of a request.
@@ -373,6 +375,11 @@ impl ApiError {
         Self::invalid(format!("`{field}` is not supported: {advice}"))
     }
 
+    /// The error for media in a message of the assistant, which is translated to text.
+    fn media_of_assistant() -> Self {
+        Self::invalid("a message of the assistant has an image or other media; send them as the user")
+    }
+
     /// The status code of a response with this error.
     pub const fn status(&self) -> StatusCode {
         match self.kind {
@@ -430,8 +437,6 @@ pub(crate) fn typed_event(data: &Value) -> Event {
 }
 
 /// Returns the parts of a content that is a string or a list of parts with texts and media.
-///
-/// Parts of unknown kinds are kept as text, so that the model sees them.
 pub(crate) fn parse_parts(content: Value) -> Result<Vec<Part>, ApiError> {
     match content {
         Value::Null => Ok(Vec::new()),
@@ -441,7 +446,8 @@ pub(crate) fn parse_parts(content: Value) -> Result<Vec<Part>, ApiError> {
     }
 }
 
-/// Parses one part of a content, in the form of any protocol.
+/// Parses one part of a content, in the form of any protocol. A part of an unknown type becomes a text with its JSON, so that
+/// the model sees it.
 fn parse_part(part: Value) -> Result<Part, ApiError> {
     if let Value::String(text) = part {
         return Ok(Part::Text(text));
@@ -449,58 +455,78 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
     let Value::Object(mut part) = part else {
         return Err(ApiError::invalid(format!("a part of a content is {part}; send an object with a type")));
     };
-    match part.remove("text") {
-        Some(Value::String(text)) => Ok(Part::Text(text)),
-        None | Some(Value::Null) => Ok(parse_part_by_type(part)),
-        Some(other) => Err(ApiError::invalid(format!("the text of a content is {other}; send a string"))),
+    let text = match part.shift_remove("text") {
+        Some(Value::String(text)) => Some(text),
+        None | Some(Value::Null) => None,
+        Some(other) => {
+            return Err(ApiError::invalid(format!("the text of a content is {other}; send a string")));
+        }
+    };
+
+    let part = Value::Object(part);
+    if is_media(&part) {
+        // Clients with one structure for all kinds of parts send an empty text.
+        if text.is_some_and(|text| !text.is_empty()) {
+            return Err(ApiError::invalid(
+                "a part of a content has both text and media; send them as two parts",
+            ));
+        }
+        return Ok(parse_media(part));
     }
+    Ok(Part::Text(match (text, part["refusal"].as_str()) {
+        (Some(text), _) => text,
+        (None, Some(refusal)) => refusal.to_owned(),
+        (None, None) => part.to_string(),
+    }))
 }
 
-/// Converts a content part without the field `text`, according to its `type`. Images are translated to the form of chat
-/// completions, and other media and files stay unchanged. A part of an unknown type becomes a text with its JSON, so that
-/// the model sees it.
-fn parse_part_by_type(part: Map<String, Value>) -> Part {
-    let kind = part.get("type").and_then(Value::as_str).unwrap_or_default();
-    if kind == "refusal" {
-        let text = part.get("refusal").and_then(Value::as_str).unwrap_or_default();
-        return Part::Text(text.to_owned());
-    }
-    if kind == "input_image"
-        && let Some(Value::String(url)) = part.get("image_url")
+/// Whether a content part is an image, audio, video or a file, by its type or by a field that only media have.
+fn is_media(part: &Value) -> bool {
+    let is_set = |name: &str| {
+        let value = part[name].get("url").unwrap_or(&part[name]);
+        !value.is_null() && *value != ""
+    };
+    part["type"].as_str().is_some_and(is_media_kind)
+        || ["image_url", "audio_url", "video_url", "file_url", "file_id"].into_iter().any(is_set)
+}
+
+/// Whether the `type` of a content part names media, as `input_image`, `video_url` and `document` do.
+fn is_media_kind(kind: &str) -> bool {
+    kind.split('_').any(|word| matches!(word, "image" | "audio" | "video" | "file" | "document" | "embeds"))
+}
+
+/// Translates an image to the form of chat completions, and a document with plain text to a text. Other media stay unchanged,
+/// and the engine refuses those that it cannot read.
+fn parse_media(part: Value) -> Part {
+    let source = &part["source"];
+    if part["type"] == "input_image"
+        && let Some(url) = part["image_url"].as_str()
     {
         return image_part(url);
     }
-    if kind == "image"
-        && let Some(source) = part.get("source")
+    if part["type"] == "image"
+        && let Some(url) = image_url(source)
     {
-        return image_part(&image_url(source));
+        return image_part(&url);
     }
-    if kind == "document"
-        && let Some(source) = part.get("source")
-        && source["type"] == "text"
-    {
-        return Part::Text(source["data"].as_str().unwrap_or_default().to_owned());
+    if part["type"] == "document" && source["type"] == "text" && source["data"].is_string() {
+        let texts = [&part["title"], &part["context"], &source["data"]].into_iter().filter_map(Value::as_str);
+        return Part::Text(texts.collect::<Vec<_>>().join("\n\n"));
     }
-
-    let is_media = kind == "input_audio" || kind.ends_with("_url") || kind.ends_with("_embeds");
-    // The engine refuses files that it cannot read. They are then omitted like other media.
-    let is_file = matches!(kind, "document" | "input_file" | "file" | "input_image");
-    if is_media || is_file {
-        return Part::Media(Value::Object(part));
-    }
-    Part::Text(Value::Object(part).to_string())
+    Part::Media(part)
 }
 
 fn image_part(url: &str) -> Part {
     Part::Media(json!({ "type": "image_url", "image_url": { "url": url } }))
 }
 
-/// Returns the URL for the `source` of an image in Messages, which has either the bytes or a URL.
-fn image_url(source: &Value) -> String {
+/// Returns the URL for the `source` of an image in Messages; `None` if it has neither the bytes nor a URL, such as the id of
+/// an uploaded file.
+fn image_url(source: &Value) -> Option<String> {
     if source["type"] == "base64" {
         let media_type = source["media_type"].as_str().unwrap_or_default();
-        let data = source["data"].as_str().unwrap_or_default();
-        return format!("data:{media_type};base64,{data}");
+        let data = source["data"].as_str()?;
+        return Some(format!("data:{media_type};base64,{data}"));
     }
-    source["url"].as_str().unwrap_or_default().to_owned()
+    source["url"].as_str().map(str::to_owned)
 }

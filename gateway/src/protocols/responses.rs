@@ -14,7 +14,8 @@ use super::chat::{free_text_of, parse_tool, read_tool_choice};
 use super::hints::RequestHints;
 use super::{
     Answer, AnswerItem, ApiError, CONTEXT_FULL_CODE, ErrorKind, EventEncoder, Fields, GenerateRequest,
-    OutputEvent, Protocol, ReplyOptions, StopReason, Usage, parse_parts, to_u32, typed_event, unix_seconds,
+    OutputEvent, Protocol, ReplyOptions, StopReason, Usage, is_media, parse_parts, to_u32, typed_event,
+    unix_seconds,
 };
 use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, ToolCall, ToolDefinition, text_of,
@@ -288,18 +289,33 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
                 "only OpenAI's servers can read this item; send its content as a message",
             ));
         }
-        // Other items are dropped, such as calls that OpenAI's servers made.
-        _ => return Ok(None),
+        kind => {
+            let kind = format!("{kind:.100}");
+            if has_input(&kind, &item.into_value()) {
+                return Err(ApiError::unsupported(&kind, "send the content of this item in a `message`"));
+            }
+            // Other items are dropped, such as calls that OpenAI's servers made.
+            return Ok(None);
+        }
     };
     Ok(Some(content))
+}
+
+/// Whether an item of an unknown `kind` has input for the model, as a message or a part of one does. The calls of tools that
+/// OpenAI's servers run, and their results, do not count.
+fn has_input(kind: &str, item: &Value) -> bool {
+    if kind.ends_with("_call") || kind.ends_with("_output") {
+        return false;
+    }
+    is_media(item) || ["role", "content", "text"].into_iter().any(|name| !item[name].is_null())
 }
 
 /// Returns the content of an item of the type `message`.
 fn parse_message(mut item: Fields) -> Result<ItemContent, ApiError> {
     let parts = parse_parts(item.take("content").unwrap_or_default())?;
     match item.required("role")? {
-        api::Role::Assistant if matches!(parts.first(), Some(Part::Media(_))) => {
-            Err(ApiError::invalid("a message of the assistant has media; send them as the user"))
+        api::Role::Assistant if parts.iter().any(|part| matches!(part, Part::Media(_))) => {
+            Err(ApiError::media_of_assistant())
         }
         api::Role::Assistant => Ok(ItemContent::Text(text_of(&parts))),
         api::Role::User => Ok(ItemContent::User(parts)),

@@ -19,7 +19,7 @@ use rustls::sign::CertifiedKey;
 use crate::engines::{SilenceLimits, crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
 use crate::gateway::{ModelAlias, Policy, PriorityOrder};
-use crate::protocols::is_own_field;
+use crate::protocols::{MediaHost, is_own_field};
 use crate::tenants::{KeyFile, TenantSettings, Tenants};
 
 /// The key of the tables with the tenants, which have no flag.
@@ -101,6 +101,10 @@ pub struct Settings {
     /// Fields of requests that engines receive besides the known ones, such as a sampling parameter of a new release.
     #[arg(long, value_name = "FIELD,...", value_delimiter = ',')]
     pub pass_fields: Vec<String>,
+    /// Hosts from which engines may fetch the images, audio, video and files of requests. A host without a port has the
+    /// default ports of HTTP and HTTPS. A request with any other URL than these or a data: URL receives the status 400.
+    #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]
+    pub media_hosts: Vec<MediaHost>,
     /// Passes conversations on as clients send them, even if that changes the start of their prompts or an engine refuses them.
     #[arg(long)]
     pub no_rewrites: bool,
@@ -211,6 +215,7 @@ impl Settings {
             priority_order: self.engine_priority,
             aliases: self.alias.clone(),
             passed_fields: self.pass_fields.clone(),
+            media_hosts: self.media_hosts.clone(),
             rewrites: !self.no_rewrites,
             retained_percent: self.retained_percent,
             wait_limit: self.wait_limit(),

@@ -43,6 +43,9 @@ REFUSED = {
         OWN_FIELDS,
         # vLLM leaves out the image. The gateway passes it on, and this model reads only text.
         r"system\](\.content)?\[image\]|^system\[image\]",
+        # vLLM leaves out the blocks that a role cannot have.
+        r"^(system|messages\[(user|system)\]\.content)\[(thinking|redacted_thinking|tool_use|tool_reference)\]",
+        r"^(system|messages\[system\]\.content)\[tool_result\]",
     ],
     "responses": [
         OWN_FIELDS,
@@ -61,7 +64,7 @@ ACCEPTED = {
         r"^(system|messages\[(user|assistant)\]\.content)\[(tool_addition\]|tool_removal\]($| at))",
     ],
     "responses": [
-        r"^input\[message \w+\]\.content\[(refusal|input_video_reference)\]",
+        r"^input\[message \w+\]\.content\[refusal\]",
         r"^input\[(local_shell|shell|apply_patch)_call(_output)?\]",
         r"^input\[additional_tools (?!developer)",
         r"^tools\[custom\]\.format\[grammar\]",

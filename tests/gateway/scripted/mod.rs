@@ -37,6 +37,8 @@ const MARKERS: [&str; 9] = [
 ];
 const SPECIAL_MARKERS: usize = 2;
 pub(crate) const CONTEXT_TOKENS: usize = 1 << 20;
+/// The words of vLLM.
+pub(crate) const IMAGE_LIMIT_ERROR: &str = "At most 1 image(s) may be provided in one prompt.";
 /// Characters in an event.
 const CHUNK_CHARACTERS: usize = 7;
 const TEMPLATE: &str = include_str!("chat_template.jinja");
@@ -118,7 +120,8 @@ impl ScriptedEngine {
         (engine, port)
     }
 
-    /// Returns the prompt of a request, or the message of its refusal. Images that are not `AAAA` cannot be read.
+    /// Returns the prompt of a request, or the message of its refusal. Images whose URL does not end with `AAAA` cannot
+    /// be read, and a prompt may have one image.
     fn render(&self, body: &Value) -> Result<String, String> {
         let list = |name: &str| body[name].as_array().cloned().unwrap_or_default();
         if body.get("messages").is_none() {
@@ -147,9 +150,12 @@ impl ScriptedEngine {
             messages.insert(0, json!({ "role": "system", "content": instructions.join("\n\n") }));
         }
         let fields = body.as_object().expect("an object");
-        self.files
-            .render(ChatInput { messages, tools: list("tools") }, fields)
-            .map_err(|error| format!("{error:#}"))
+        let input = ChatInput { messages, tools: list("tools") };
+        let prompt = self.files.render(input, fields).map_err(|error| format!("{error:#}"))?;
+        if prompt.matches("<image>").count() > 1 {
+            return Err(IMAGE_LIMIT_ERROR.into());
+        }
+        Ok(prompt)
     }
 
     /// The requests so far.
