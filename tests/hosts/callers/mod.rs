@@ -60,11 +60,12 @@ async fn calls_the_node() {
     println!("served {} times", served_count + 1);
 }
 
-/// Returns the settings file of the deployment guide.
+/// Returns the settings file of the deployment guide, with the line that permits RDMA.
 fn settings_of_guide() -> String {
     let guide = std::fs::read_to_string("docs/operations/deploy.md").expect("the guide exists");
     let (_, rest) = guide.split_once("```toml\n").expect("the guide has settings");
-    rest.split_once("```").expect("the settings end").0.to_owned()
+    let (settings, _) = rest.split_once("```").expect("the settings end");
+    format!("{PERMISSION}\n{settings}")
 }
 
 /// Starts a node on `host` with a settings file, and stores a chain for its tenant. Flags replace only the folders, ports,
