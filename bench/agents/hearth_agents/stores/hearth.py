@@ -78,8 +78,7 @@ class HearthStore(Store):
             *("--host-capacity", self.settings.memory_bytes, "--nvme-capacity", self.settings.disk_bytes),
         ]
         if self.settings.is_safest:
-            # Without the socket, no engine maps the blocks of another.
-            options += ["--tls-dir", self._certificates / "node", "--socket-dir", "off"]
+            options += ["--tls-dir", self._certificates / "node"]
         else:
             options += ["--insecure"]
         host.processes.start(NODE, "hearthd", *options)
