@@ -96,7 +96,7 @@ impl Attempts {
             let sent_at = Instant::now();
             clock.pause();
             if let Some(writer) = &mut writer {
-                writer.await_acceptance(prepared.count_omissible_results() > 0);
+                writer.await_acceptance(prepared.request.conversation.has_media());
             }
             let sending = self.send(prepared, placed, clock.remaining());
             let error = match EventWriter::with_pings(writer.as_deref_mut(), answer, sending).await {

@@ -220,7 +220,7 @@ impl EngineRequest {
     }
 
     /// Returns the number of tool results whose media a note may replace if an engine refuses the request.
-    pub(super) fn count_omissible_results(&self) -> usize {
+    fn count_omissible_results(&self) -> usize {
         if self.policy.rewrites { count_results_with_media(&self.request.conversation) } else { 0 }
     }
 

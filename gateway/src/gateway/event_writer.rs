@@ -17,8 +17,8 @@ const ENDING_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Time for which the response headers wait for an engine to accept the request. An error within this time gets its own
 /// HTTP status; a later error is an event.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which the response headers wait if a note may replace media, because a header must report the note. An engine may
-/// fetch and decode media for several seconds before it refuses them. Load balancers commonly wait for 60 seconds.
+/// Time for which the response headers wait if the request has media. An engine may fetch and decode them for several seconds
+/// before it refuses them, and the status or a header must report that. Load balancers commonly wait for 60 seconds.
 const MEDIA_ACCEPT_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time without an event after which a ping is sent. Claude Code and Codex end a stream that is silent for five minutes.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -63,9 +63,9 @@ impl EventWriter {
 
     /// Postpones the first ping, because the request is about to be sent to an engine. A ping would send the status 200,
     /// so an immediate refusal by the engine could no longer determine the HTTP status. The call does not wait.
-    pub(super) fn await_acceptance(&mut self, may_omit_media: bool) {
+    pub(super) fn await_acceptance(&mut self, has_media: bool) {
         if !self.has_responded {
-            let timeout = if may_omit_media { MEDIA_ACCEPT_TIMEOUT } else { ACCEPT_TIMEOUT };
+            let timeout = if has_media { MEDIA_ACCEPT_TIMEOUT } else { ACCEPT_TIMEOUT };
             self.next_ping = Instant::now() + timeout;
         }
     }

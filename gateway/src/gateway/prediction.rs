@@ -96,7 +96,7 @@ impl Predictor<'_> {
 
         let input = self.input(conversation);
         let json = input.to_json();
-        let has_media = conversation.items.iter().any(|item| item.content.has_media());
+        let has_media = conversation.has_media();
         let mut prompt = if has_media {
             self.predict_without_media(conversation.clone(), fields, first_source)
         } else {

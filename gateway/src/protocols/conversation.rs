@@ -152,6 +152,11 @@ impl ToolDefinition {
 }
 
 impl Conversation {
+    /// Whether any item has an image or other media.
+    pub fn has_media(&self) -> bool {
+        self.items.iter().any(|item| item.content.has_media())
+    }
+
     /// Returns a copy of the conversation without its items. The encoders of answers need only the tools.
     pub fn only_tools(&self) -> Self {
         Self { tools: self.tools.clone(), items: Vec::new() }
