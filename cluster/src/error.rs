@@ -295,7 +295,7 @@ impl CommandError {
 impl Classified for CommandError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Refused { reason: RefusalReason::Limit, .. } => ErrorKind::Retry,
+            Self::Refused { reason: RefusalReason::Limit | RefusalReason::TooEarly, .. } => ErrorKind::Retry,
             Self::Refused { .. } => ErrorKind::FixRequest,
             Self::Uncommitted(error) => error.kind(),
             Self::Read(error) => error.kind(),
@@ -557,8 +557,8 @@ pub enum MemberError {
         /// The address of this process.
         copy: String,
     },
-    /// The node was removed permanently, and no group needs its vote any more. It must stop serving. To join again it
-    /// needs an empty folder.
+    /// The node was removed permanently, and no group needs its vote any more. It must erase its blocks and stop. To
+    /// join again it needs an empty folder.
     #[error(
         "node {node} was removed from the cluster and stops serving; to join again, start it with an empty \
          --data-dir and --join"

@@ -112,15 +112,25 @@ data:
       done
       rm -f "$VOLUME/drained"
     }
+    # A removed node keeps its identity until hearthd has erased its drives, and then joins as a new node. It stays out in the
+    # pod in which it was removed, because that container restarts until the operator takes the pod from the host.
+    rejoin_after_removal() {
+      if [ "$states" = removed ]; then
+        member_pod=$(cat "$VOLUME/pod" 2>/dev/null || true)
+        if [ ! -e "$HEARTH_DATA_DIR/erased.json" ] || [ "$member_pod" = "$POD_UID" ]; then
+          return 0
+        fi
+        # Without its metadata, hearthd takes a new identity.
+        log "this node was removed from the cluster and has erased its drives; it joins as a new one"
+        rm -rf "$HEARTH_DATA_DIR/meta"
+      fi
+      echo "$POD_UID" >"$VOLUME/pod"
+    }
     if [ "$ROLE" != voter ]; then
       read_cluster
       check_owner
       undo_drain
-      if [ "$states" = removed ]; then
-        # Without its metadata, hearthd takes a new identity and keeps its blocks.
-        log "this node was removed from the cluster, and joins as a new one"
-        rm -rf "$HEARTH_DATA_DIR/meta"
-      fi
+      rejoin_after_removal
     fi
     # A cold node creates no folder, because its mount may be missing. A pod starts only with its volume.
     if [ "$ROLE" = cold ] && [ ! -d "$HEARTH_DATA_DIR" ]; then
@@ -150,7 +160,7 @@ data:
     # The preStop hook of a storage node: drains it for at most DRAIN_SECONDS.
     #
     # A hook cannot distinguish a restart from the end of a host. It therefore neither waits for all blocks nor removes the
-    # node, and start.sh cancels the drain.
+    # node, which would erase its drives, and start.sh cancels the drain.
     set -eu
     state=$(hearth --deadline-ms 2000 nodes | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "removed" && $3 != "replaced" { print $3 }')
     # An operator drains this node already, or the node does not serve.
@@ -314,6 +324,7 @@ spec:
           env:
             - {name: ROLE, value: storage}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             # The name and the address of the pod change with every restart. The name of its host identifies the node.
             - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: HEARTH_SOCKET_DIR, value: /run/hearth}
@@ -432,6 +443,7 @@ spec:
           env:
             - {name: ROLE, value: voter}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HEARTH_SOCKET_DIR, value: "off"}
             # A voter keeps its address, so that the other nodes and the clients find it after a restart.

@@ -55,15 +55,26 @@ def test_the_drain_of_an_operator_outlasts_a_restart(release: Release) -> None:
     release.wait_complete()
 
 
-def test_a_host_that_returns_after_its_removal_joins_with_its_blocks(release: Release) -> None:
-    hashes = release.put()
+def test_a_host_that_returns_after_its_removal_erases_its_drives_and_joins(release: Release) -> None:
+    release.put()
     release.kubectl("label", "node", HOST, "hearth/storage=off")
     wait(lambda: not release.pods(STORAGE))
     release.hearth("node", "remove", HOST, "--force")
     release.kubectl("label", "node", HOST, "hearth/storage-")
     release.wait_complete()
-    wait(lambda: all(HOST in str(block["replicas"]) for block in release.hearth("locate", *hashes)["blocks"]))
-    release.assert_readable(hashes)
+    assert "all blocks are erased" in release.kubectl("logs", "--previous", "daemonset/hearth-storage")
+    assert release.hearth("purge", "--status")["unerased_nodes"]["named"] == []
+    release.assert_readable(release.put())
+
+
+def test_a_host_that_is_retired_as_documented_erases_its_drives_and_stays_out(release: Release) -> None:
+    release.put()
+    assert not release.hearth("node", "remove", HOST, "--force", "--wait")["may_be_unerased"]
+    wait(lambda: "was removed from the cluster and stops" in release.kubectl("logs", "--previous", "daemonset/hearth-storage"))
+    wait(lambda: "CrashLoopBackOff" in release.kubectl("get", "pods", "--selector", STORAGE))
+    assert HOST not in release.members("state")
+    release.kubectl("delete", "pods", "--selector", STORAGE)
+    release.wait_complete()
 
 
 def test_a_host_path_of_another_cluster_is_refused_until_its_id_is_given(release: Release) -> None:

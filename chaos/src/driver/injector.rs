@@ -485,10 +485,9 @@ impl<'a> Injector<'a> {
 
 /// Whether the node behind `channel` answers, and lists no node that still has to finish a purge and is able to.
 async fn are_purges_finished(channel: Channel) -> bool {
-    let Ok(listed) = OperateClient::new(channel).list_purges(ListPurgesRequest {}).await else {
+    let Ok(listed) = OperateClient::new(channel).list_purges(ListPurgesRequest::default()).await else {
         return false;
     };
-    // Some checks register nodes without a process and an address, which never finish a purge. A replaced node has lost
-    // its disk.
-    listed.get_ref().pending_nodes.iter().all(|node| node.control_address.is_empty() || node.is_replaced)
+    // Some checks register nodes without a process and an address, which never finish a purge.
+    listed.get_ref().pending_nodes.iter().all(|node| node.control_address.is_empty())
 }

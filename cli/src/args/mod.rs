@@ -143,7 +143,10 @@ pub(crate) enum Command {
         command: PolicyCommand,
     },
     /// Drains and removes nodes.
-    #[command(subcommand, after_help = "Example:\n  hearth node drain 3 --wait && hearth node remove 3")]
+    #[command(
+        subcommand,
+        after_help = "Example:\n  hearth node drain 3 --wait && hearth node remove 3 --wait"
+    )]
     Node(NodeCommand),
     /// Shows or changes the nodes that record where the blocks are, and shows their Raft groups.
     #[command(after_help = "Examples:\n  hearth directory\n  hearth directory resize --nodes 7")]
@@ -212,15 +215,29 @@ pub(crate) enum NodeCommand {
         /// Id or name of the node.
         node: String,
     },
-    /// Removes a node permanently. Its process stops, and neither the node nor its data folder can join
-    /// again.
-    #[command(after_help = "Example:\n  hearth node drain 3 --wait && hearth node remove 3")]
+    /// Removes a node permanently. A running node erases its drives and then stops, and the command shows how long
+    /// that takes. Neither the node nor its data folder can join again.
+    #[command(after_help = "Example:\n  hearth node drain 3 --wait && hearth node remove 3 --wait")]
     Remove {
         /// Id or name of the node.
         node: String,
         /// Removes the node even if it is not drained. Blocks without a replica on another node are lost.
         #[arg(long)]
         force: bool,
+        /// Waits until the node has erased its drives, and fails if it stops or does not respond before that.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Records that the drives of removed or replaced nodes were destroyed or sanitized, so that erasures no longer wait
+    /// for them. This command erases nothing.
+    #[command(after_help = "Example:\n  hearth node declare-destroyed 3 7")]
+    DeclareDestroyed {
+        /// Ids of the nodes, as `hearth purge --status` lists them.
+        #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
+        node_ids: Vec<u64>,
+        /// Covers all nodes that are removed or replaced at present.
+        #[arg(long)]
+        all: bool,
     },
 }
 

@@ -54,6 +54,7 @@ pub(crate) struct PurgeArgs {
 #[derive(Debug, Args)]
 pub(crate) struct PurgeWaitArgs {
     /// Waits until the running nodes have overwritten the blocks, and not only until they have stopped serving them.
+    /// Fails if a node that is down, removed or replaced may still have them.
     #[arg(long)]
     pub(crate) wait_for_zeros: bool,
     /// How long to wait for the running nodes. They continue after that.

@@ -1,25 +1,31 @@
-//! `node drain`, `node undrain`, `node progress`, `node remove` and `upgrade finalize`.
+//! `node drain`, `node undrain`, `node progress`, `node remove`, `node declare-destroyed` and `upgrade finalize`.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use hearth_client::{Client, NodeRemoval};
+use hearth_client::{CallError, Client, NodeRemoval};
 use hearth_proto::{NodeId, v1};
 use serde_json::json;
 
+use super::cluster::unerased::{ErasurePoller, REMEDY, UNKNOWN_LIST, UnerasedNode};
 use crate::args::{NodeCommand, OutputFormat, UpgradeCommand};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Interval at which the progress of a drain is polled. Each poll prints a line.
+/// Interval at which the progress of a drain or an erasure is polled. Each poll may print a line.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the progress of a drain may be unavailable before waiting fails. It has to cover the election of a leader.
+/// How long the progress may be unavailable before waiting fails. It has to cover the election of a leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long `node remove` without `--wait` waits for the first estimate of the erasure's duration. The node passes on its
+/// votes and removes its blocks before it can measure the rate of its drives.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The first command version with which a cluster records that a removed node has erased its drives.
+const DRIVE_REPORTS_VERSION: u32 = 2;
 
 const _: () =
     assert!(POLL_INTERVAL.as_millis() < PROGRESS_TIMEOUT.as_millis(), "a failed poll must be retried");
 
-/// Drains or removes a node, cancels a drain, or shows the progress of drains.
+/// Drains or removes a node, cancels a drain, shows the progress of drains, or declares drives destroyed.
 pub(crate) async fn node(
     client: &Client,
     format: OutputFormat,
@@ -45,12 +51,23 @@ pub(crate) async fn node(
             let text = if changed { "is no longer being drained" } else { "was not being drained" };
             print_change(format, node_id, changed, text)?;
         }
-        NodeCommand::Remove { node, force } => {
+        NodeCommand::Remove { node, force, wait } => {
             let node_id = find_node_id(client, &node).await?;
             let removal = if force { NodeRemoval::Forced } else { NodeRemoval::IfDrained };
-            let changed = client.admin().remove_node(NodeId(node_id), removal).await?;
-            let text = if changed { "is removed" } else { "was removed already" };
-            print_change(format, node_id, changed, text)?;
+            return remove_node(client, format, NodeId(node_id), removal, wait).await;
+        }
+        NodeCommand::DeclareDestroyed { node_ids, all } => {
+            let request = v1::DeclareDestroyedRequest { node_ids, is_for_all_nodes: all };
+            let changed = client.admin().declare_destroyed(request).await?;
+            if format == OutputFormat::Json {
+                output::print_json(&json!({ "changed": changed }))?;
+            } else if changed {
+                output::print_line(
+                    "the drives are recorded as destroyed, and erasures no longer wait for them",
+                );
+            } else {
+                output::print_line("none of these nodes had unerased drives");
+            }
         }
         NodeCommand::Progress => {
             let progress = client.admin().progress().await?;
@@ -61,6 +78,81 @@ pub(crate) async fn node(
         }
     }
     Ok(ExitStatus::Done)
+}
+
+/// Removes a node, and reports the erasure of its drives. With `wait`, the exit status is "failed" while they may be unerased.
+async fn remove_node(
+    client: &Client,
+    format: OutputFormat,
+    node: NodeId,
+    removal: NodeRemoval,
+    wait: bool,
+) -> anyhow::Result<ExitStatus> {
+    let changed = client.admin().remove_node(node, removal).await?;
+    if format == OutputFormat::Table {
+        print_change(format, node.0, changed, if changed { "is removed" } else { "was removed already" })?;
+    }
+
+    let erasure = follow_erasure(client, node, wait).await;
+    let is_unlisted = matches!(erasure, Ok(None));
+    if format == OutputFormat::Json {
+        let unerased = erasure.as_ref().ok().and_then(Option::as_ref);
+        let document = json!({ "node_id": node.0, "changed": changed, "may_be_unerased": !is_unlisted, "erasure": unerased });
+        output::print_json(&document)?;
+    } else {
+        output::print_line(describe_erasure(client, node, erasure).await);
+    }
+    Ok(if wait && !is_unlisted { ExitStatus::Failed } else { ExitStatus::Done })
+}
+
+/// Polls the erasure of a removed node until it ends or the node stops responding, or without `wait` until its duration
+/// is known. Prints the progress to standard error meanwhile. Returns `None` if the cluster no longer lists the node.
+async fn follow_erasure(client: &Client, node: NodeId, wait: bool) -> anyhow::Result<Option<UnerasedNode>> {
+    let started = Instant::now();
+    let mut last_progress = String::new();
+    let mut poller = ErasurePoller::default();
+    loop {
+        let (_, list) = read_with_retries(async || poller.read(client, Some(node)).await).await?;
+        let Some(unerased) = list.context(UNKNOWN_LIST)?.named.pop() else { return Ok(None) };
+        let may_end = unerased.eta_seconds.is_some() || started.elapsed() >= ESTIMATE_TIMEOUT;
+        if !unerased.is_running || (may_end && !wait) {
+            return Ok(Some(unerased));
+        }
+        if unerased.progress != last_progress {
+            eprintln!("node {node}: {}", unerased.progress);
+            last_progress = unerased.progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Describes the result of [`follow_erasure`], with the operator's next step.
+async fn describe_erasure(
+    client: &Client,
+    node: NodeId,
+    erasure: anyhow::Result<Option<UnerasedNode>>,
+) -> String {
+    match erasure {
+        Ok(None) => format!("the cluster lists no unerased drives of node {node}"),
+        Ok(Some(UnerasedNode { is_running: true, progress, .. })) => format!(
+            "node {node}: {progress}; keep it running until it stops by itself, and follow it with `hearth node remove \
+             {node} --wait`"
+        ),
+        Ok(Some(_))
+            if client
+                .admin()
+                .policy()
+                .await
+                .is_ok_and(|policy| policy.finalized_version < DRIVE_REPORTS_VERSION) =>
+        {
+            format!(
+                "node {node} does not respond, and the cluster cannot record an erasure before `hearth upgrade finalize`; after \
+             that, {REMEDY}"
+            )
+        }
+        Ok(Some(_)) => format!("node {node} does not respond, and its drives are not erased; {REMEDY}"),
+        Err(error) => format!("it is unknown whether node {node} has erased its drives: {error:#}"),
+    }
 }
 
 /// Prints the result of a change of a node: `changed` in JSON, and otherwise a sentence that ends with `text`.
@@ -79,7 +171,7 @@ async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64)
     let started = Instant::now();
     let mut was_listed = false;
     loop {
-        let progress = read_progress_with_retries(client).await?;
+        let progress = read_with_retries(async || client.admin().progress().await).await?;
         let drain = progress.drains.iter().find(|drain| drained_node_id(drain) == Some(node_id));
         match drain {
             Some(drain) if drain.remaining_blocks == 0 && !drain.unconfirmed => return Ok(()),
@@ -97,12 +189,12 @@ async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64)
     }
 }
 
-/// Reads the progress of drains and of replication. After the first failure, the call is retried for
-/// [`PROGRESS_TIMEOUT`], because the cluster may be without a leader for a moment while a drain continues.
-async fn read_progress_with_retries(client: &Client) -> anyhow::Result<v1::ReadProgressResponse> {
+/// Reads the progress of a drain or an erasure. After the first failure, the call is retried for [`PROGRESS_TIMEOUT`],
+/// because the cluster may be without a leader for a moment while the work continues.
+async fn read_with_retries<T>(mut read: impl AsyncFnMut() -> Result<T, CallError>) -> anyhow::Result<T> {
     let mut first_failure_at = None;
     loop {
-        let error = match client.admin().progress().await {
+        let error = match read().await {
             Ok(progress) => return Ok(progress),
             Err(error) => error,
         };

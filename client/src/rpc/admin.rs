@@ -135,13 +135,25 @@ impl Admin {
         Ok(())
     }
 
-    /// Lists the purges, and the nodes that have not finished them.
+    /// Lists the purges, the members that have not finished them, and the removed or replaced nodes with unerased drives.
+    /// `unerased_node` limits the last list to one node.
     ///
     /// # Errors
     /// [`CallError`], also if the cluster has no leader.
-    pub async fn purges(&self) -> Result<v1::ListPurgesResponse, CallError> {
+    pub async fn purges(&self, unerased_node: Option<NodeId>) -> Result<v1::ListPurgesResponse, CallError> {
+        let request = v1::ListPurgesRequest { unerased_node_id: unerased_node.map_or(0, |node| node.0) };
         let call = async |channel, request| OperateClient::new(channel).list_purges(request).await;
-        self.cluster.call_any(v1::ListPurgesRequest {}, None, RetryPolicy::FewNodes, call).await
+        self.cluster.call_any(request, None, RetryPolicy::FewNodes, call).await
+    }
+
+    /// Records that the drives of removed or replaced nodes were destroyed. Returns false if nothing changed.
+    ///
+    /// # Errors
+    /// [`CallError`]; the call is idempotent.
+    pub async fn declare_destroyed(&self, request: v1::DeclareDestroyedRequest) -> Result<bool, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).declare_destroyed(request).await;
+        let answer = self.cluster.call_any(request, None, RetryPolicy::FewNodes, call).await?;
+        Ok(answer.changed)
     }
 
     /// Lists all namespaces and their pinned bytes, as known to the node that answers.
@@ -207,7 +219,8 @@ impl Admin {
         self.cluster.call_any(v1::ReadProgressRequest {}, None, RetryPolicy::FewNodes, call).await
     }
 
-    /// Removes a node from the cluster permanently, and returns whether the call has changed anything.
+    /// Removes a node from the cluster permanently, and returns whether the call has changed anything. A running node
+    /// then erases its drives, which [`Self::purges`] shows.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.

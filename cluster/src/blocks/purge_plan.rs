@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hearth_proto::{BlockId, GroupId, NamespaceId, v1};
+use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, v1};
 use parking_lot::Mutex;
 
 use super::EpochlessLayouts;
 use crate::config::ClusterConfig;
 use crate::node::{ControlState, Leaders, NodeParts};
 use crate::state::PurgeEpochs;
+
+/// Largest number of unerased nodes that a response names. An autoscaler can leave thousands behind (INV-BOUND).
+const NAMED_NODES_MAX: usize = 64;
 
 /// Some of the cluster's purges, with everything that selects their blocks.
 #[derive(Clone, Debug, Default)]
@@ -135,14 +138,52 @@ impl Purges {
         plan.position_of(id).is_some()
     }
 
-    /// All purges, and the nodes that have not finished them.
-    pub(crate) fn list(&self) -> v1::ListPurgesResponse {
+    /// All purges, the members that have not finished them, and the unerased nodes, or only `unerased_node` of those.
+    pub(crate) fn list(&self, unerased_node: Option<NodeId>) -> v1::ListPurgesResponse {
         let control = self.control.read();
         let purges = control.purges().to_vec();
         let last_id = purges.last().map_or(0, |last| last.id);
+        let pending = control.nodes_before_purge(last_id).filter(|node| !node.is_replaced);
+
+        let is_selected = |node: &&v1::NodeRecord| unerased_node.is_none_or(|id| id.0 == node.node_id);
+        let unerased = control.unerased_nodes().filter(is_selected).collect();
+        let describe = |record: &v1::NodeRecord| control.describe_nodes([record]).pop();
         v1::ListPurgesResponse {
             purges,
-            pending_nodes: control.describe_nodes(control.nodes_before_purge(last_id)),
+            pending_nodes: control.describe_nodes(pending),
+            unerased_nodes: Some(list_unerased(unerased, describe)),
         }
+    }
+}
+
+/// Names the unerased nodes that have missed the most purges, and counts the others. If any node has missed a purge, a
+/// named one has therefore missed it too.
+fn list_unerased(
+    mut records: Vec<&v1::NodeRecord>,
+    describe: impl Fn(&v1::NodeRecord) -> Option<v1::Node>,
+) -> v1::UnerasedNodes {
+    records.sort_by_key(|record| record.purge_id);
+    let mut named = Vec::new();
+    for record in records.iter().take(NAMED_NODES_MAX) {
+        named.push(v1::UnerasedNode {
+            node: describe(record),
+            purge_id: record.purge_id,
+            is_expired: record.is_expired,
+        });
+    }
+    v1::UnerasedNodes { unnamed_count: (records.len() - named.len()) as u64, named }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unerased_nodes_beyond_the_bound_are_counted_and_hide_no_missed_purge() {
+        let record = |purge_id| v1::NodeRecord { purge_id, ..Default::default() };
+        let records: Vec<_> = (0..1_000).rev().map(record).collect();
+        let list = list_unerased(records.iter().collect(), |_| None);
+        assert_eq!((list.named.len(), list.unnamed_count), (NAMED_NODES_MAX, 936));
+        assert_eq!(list.named[0].purge_id, 0);
     }
 }

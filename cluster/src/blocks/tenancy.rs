@@ -19,6 +19,8 @@ const LISTING_WAIT_MAX: Duration = Duration::from_secs(5);
 const _: () = assert!(2 * (RAFT_ELECTION_MS_MAX as u128) < LISTING_WAIT_MAX.as_millis());
 /// Pause between two reads of the directory during that wait.
 const LISTING_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Pause before a new namespace is proposed again in a recovered cluster, which gains one id per second.
+const ID_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of a pin that the cluster has granted, such as its expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +82,35 @@ impl TenancyCalls {
         if max_age_ms == 0 { None } else { Some(max_age_ms) }
     }
 
+    /// Creates or changes a namespace, and returns whether anything has changed. In a recovered cluster, a new namespace
+    /// waits for its id until the deadline.
+    pub(crate) async fn put_namespace(
+        &self,
+        spec: v1::NamespaceSpec,
+        deadline: Instant,
+    ) -> Result<bool, CommandError> {
+        // The refusal must not rest on a state from before the finalization.
+        if self.may_reuse_id(&spec) {
+            self.reads.refresh_control(deadline).await?;
+        }
+        if self.may_reuse_id(&spec) {
+            let detail = "the cluster was recovered, so a new namespace could get the id and the blocks of a lost one; \
+                run `hearth upgrade finalize` first";
+            return Err(CommandError::Refused { reason: v1::RefusalReason::Version, detail: detail.into() });
+        }
+
+        let put = Body::PutNamespace(v1::PutNamespace { spec: Some(spec) });
+        loop {
+            let result = self.proposer.change_control(put.clone(), deadline).await;
+            let is_early =
+                matches!(result, Err(CommandError::Refused { reason: v1::RefusalReason::TooEarly, .. }));
+            if !is_early || Instant::now() + ID_POLL_INTERVAL >= deadline {
+                return result;
+            }
+            tokio::time::sleep(ID_POLL_INTERVAL).await;
+        }
+    }
+
     /// Deletes the namespace with this name. Returns false if there is none.
     pub(crate) async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
         // Without a leader this node may not know a new namespace yet, and would report that it does not exist.
@@ -91,6 +122,16 @@ impl TenancyCalls {
         let Some(namespace) = self.find_namespace(name) else { return Ok(false) };
         let delete = v1::DeleteNamespace { namespace_id: namespace.0 };
         self.proposer.change_control(Body::DeleteNamespace(delete), deadline).await
+    }
+
+    /// Whether `spec` creates a namespace in a recovered cluster that cannot take its ids from the clock yet. Another
+    /// recovery of the same metadata may have issued the next id (INV-TENANT).
+    fn may_reuse_id(&self, spec: &v1::NamespaceSpec) -> bool {
+        let control = self.control.read();
+        let is_new =
+            spec.namespace_id == 0 && control.tenancy().namespaces().find_by_name(&spec.name).is_none();
+        let was_recovered = control.cluster_record().is_some_and(|cluster| !cluster.former_epochs.is_empty());
+        is_new && was_recovered && control.finalized_version() < command::SECOND_VERSION
     }
 
     /// Every namespace, with the bytes that it pins.

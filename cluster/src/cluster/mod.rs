@@ -1,6 +1,7 @@
 //! Handle of a running member, with every operation that other crates may call.
 //!
-//! The feature `sim` adds methods for the checkers of the simulation. They are in `sim/view.rs`.
+//! The methods for purges are in `purges.rs`. The feature `sim` adds methods for the checkers of the simulation, which are
+//! in `sim/view.rs`.
 
 mod bootstrap;
 mod format;
@@ -8,6 +9,7 @@ mod gateways;
 mod group_status;
 mod handover;
 mod member;
+mod purges;
 mod readiness;
 mod router_choice;
 mod service;
@@ -32,9 +34,7 @@ pub use self::format::check_metadata_format;
 use self::member::RunningMember;
 use self::router_choice::choose_router;
 pub use self::service::grpc_server;
-use crate::blocks::{
-    BlockSource, ClaimGrant, ClaimResult, EpochlessLayouts, PinResult, PinTarget, PurgePlan, WatchResult,
-};
+use crate::blocks::{BlockSource, ClaimGrant, ClaimResult, PinResult, PinTarget, WatchResult};
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
 use crate::membership::ForeignMembers;
@@ -43,7 +43,6 @@ use crate::node::replicas::assignment::{NodeReplica, ReplicaAssignment};
 use crate::node::replicas::{LookupResult, OfflineReplica, ReplicaTotals, ReplicationPolicy, assignment_of};
 use crate::raft::StopReason;
 use crate::roles::Role;
-use crate::state::PurgeEpochs;
 
 /// A running member of the cluster. Clones are handles to the same member.
 #[derive(Clone, Debug)]
@@ -230,46 +229,6 @@ impl Cluster {
     /// (INV-MEMBER). The result is `None` again some seconds after the last contact with that cluster.
     pub fn suspension(&self) -> Option<String> {
         self.0.other_clusters.suspension()
-    }
-
-    /// Records that the node's store has removed the blocks of all purges up to and including `purge_id`.
-    /// [`Self::awaits_removal`] and [`Self::may_copy`] no longer consider these purges.
-    pub fn record_removal(&self, purge_id: u64) {
-        self.0.purges.record_removal(purge_id);
-    }
-
-    /// Whether the block is selected by a purge that is newer than the last one passed to [`Self::record_removal`].
-    pub fn awaits_removal(&self, id: &BlockId) -> bool {
-        self.0.purges.awaits_removal(id)
-    }
-
-    /// Whether an engine has computed this block before a purge of its model, according to this node's copy of the
-    /// control state. Such a block is never stored or served again (INV-REVOKE).
-    pub fn is_revoked(&self, id: &BlockId) -> bool {
-        self.0.purges.is_revoked(id)
-    }
-
-    /// Whether this node has learnt of all purges from before its start. Until then, any block of an engine may be
-    /// revoked, and must not be served (INV-REVOKE).
-    pub fn knows_earlier_purges(&self) -> bool {
-        self.0.purges.has_caught_up()
-    }
-
-    /// Adds the registered layouts whose keys have no epoch to `known`, and returns the result. From now on, the purges of
-    /// served models select the blocks of these layouts too.
-    pub fn extend_epochless_layouts(&self, known: EpochlessLayouts) -> Arc<EpochlessLayouts> {
-        self.0.purges.extend_epochless(known)
-    }
-
-    /// The purge epochs of a namespace, according to this node's copy of the control state.
-    pub fn purge_epochs(&self, namespace: NamespaceId) -> Arc<PurgeEpochs> {
-        self.0.purges.epochs(namespace)
-    }
-
-    /// Whether this node may send a block to another one. It may not if the block [awaits its
-    /// removal](Self::awaits_removal), or if the node may have missed a purge.
-    pub fn may_copy(&self, id: &BlockId) -> bool {
-        self.0.purges.may_copy(id)
     }
 
     /// Records that this node has no file descriptors for new connections. Its next heartbeats carry the report to the
@@ -548,8 +507,7 @@ impl Cluster {
         spec: v1::NamespaceSpec,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        let put = v1::PutNamespace { spec: Some(spec) };
-        self.0.node.proposer.change_control(Body::PutNamespace(put), deadline).await
+        self.0.tenancy.put_namespace(spec, deadline).await
     }
 
     /// Deletes a namespace, and starts the purge of its blocks. Returns false if there is no namespace with this name.
@@ -558,43 +516,6 @@ impl Cluster {
     /// [`CommandError`]. The default namespace and namespaces with pins cannot be deleted.
     pub async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
         self.0.tenancy.delete_namespace(name, deadline).await
-    }
-
-    /// Commits the order to erase some blocks. Each node erases its blocks later, and [`Self::purges`] shows
-    /// which nodes have not finished.
-    ///
-    /// # Errors
-    /// [`CommandError`]. A repeated call also erases the blocks that were put in between.
-    pub async fn start_purge(&self, purge: v1::Purge, deadline: Instant) -> Result<(), CommandError> {
-        self.0.node.proposer.change_control(Body::StartPurge(purge), deadline).await?;
-        Ok(())
-    }
-
-    /// Reports that this node has finished all purges up to `purge_id`. `removed` has the number of blocks that each
-    /// purge has erased.
-    ///
-    /// # Errors
-    /// [`CommandError`]. The call may be repeated.
-    pub async fn report_purges(
-        &self,
-        purge_id: u64,
-        removed: Vec<v1::Purge>,
-        deadline: Instant,
-    ) -> Result<(), CommandError> {
-        let report = v1::ReportPurges { node_id: self.node_id().0, purge_id, removed };
-        self.0.node.proposer.change_control(Body::ReportPurges(report), deadline).await?;
-        Ok(())
-    }
-
-    /// The purges whose id is greater than `after_id`, according to this node's copy of the control state; `None` if
-    /// there are none.
-    pub fn purge_plan(&self, after_id: u64) -> Option<PurgePlan> {
-        self.0.purges.plan(after_id)
-    }
-
-    /// All purges and the nodes that have not finished them, according to this node's copy of the control state.
-    pub fn purges(&self) -> v1::ListPurgesResponse {
-        self.0.purges.list()
     }
 
     /// The replicated time as far as this node knows it, in milliseconds since 1970.
@@ -780,7 +701,7 @@ impl Cluster {
         self.0.node.proposer.operate(Body::DrainNode(undrain), deadline).await
     }
 
-    /// Removes a node permanently. The node stops serving, leaves all groups and stops. Neither the node nor another
+    /// Removes a node permanently. The node leaves all groups, erases its blocks and stops. Neither the node nor another
     /// process with its identity can join again. Returns whether anything changed.
     ///
     /// # Errors

@@ -37,7 +37,7 @@ pub(crate) fn new(body: Body) -> v1::Command {
     let version = match body {
         // Stands for a new feature, so that the test of upgrades has a command that old builds must not receive.
         Body::PutPolicy(_) if is_next_release() => newest_version(),
-        Body::CreateSaltSecret(_) => SECOND_VERSION,
+        Body::CreateSaltSecret(_) | Body::ReportDrives(_) | Body::DeclareDestroyed(_) => SECOND_VERSION,
         _ => FIRST_VERSION,
     };
     v1::Command { version, stamp_ms: 0, body: Some(body) }

@@ -46,15 +46,26 @@ undo_drain() {
   rm -f "$VOLUME/drained"
 }
 
+# A removed node keeps its identity until hearthd has erased its drives, and then joins as a new node. It stays out in the
+# pod in which it was removed, because that container restarts until the operator takes the pod from the host.
+rejoin_after_removal() {
+  if [ "$states" = removed ]; then
+    member_pod=$(cat "$VOLUME/pod" 2>/dev/null || true)
+    if [ ! -e "$HEARTH_DATA_DIR/erased.json" ] || [ "$member_pod" = "$POD_UID" ]; then
+      return 0
+    fi
+    # Without its metadata, hearthd takes a new identity.
+    log "this node was removed from the cluster and has erased its drives; it joins as a new one"
+    rm -rf "$HEARTH_DATA_DIR/meta"
+  fi
+  echo "$POD_UID" >"$VOLUME/pod"
+}
+
 if [ "$ROLE" != voter ]; then
   read_cluster
   check_owner
   undo_drain
-  if [ "$states" = removed ]; then
-    # Without its metadata, hearthd takes a new identity and keeps its blocks.
-    log "this node was removed from the cluster, and joins as a new one"
-    rm -rf "$HEARTH_DATA_DIR/meta"
-  fi
+  rejoin_after_removal
 fi
 
 # A cold node creates no folder, because its mount may be missing. A pod starts only with its volume.

@@ -2,7 +2,7 @@
 # The preStop hook of a storage node: drains it for at most DRAIN_SECONDS.
 #
 # A hook cannot distinguish a restart from the end of a host. It therefore neither waits for all blocks nor removes the
-# node, and start.sh cancels the drain.
+# node, which would erase its drives, and start.sh cancels the drain.
 set -eu
 
 state=$(hearth --deadline-ms 2000 nodes | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "removed" && $3 != "replaced" { print $3 }')

@@ -183,6 +183,7 @@ spec:
 {{- $values := .root.Values -}}
 - {name: ROLE, value: {{ .role }}}
 - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+- {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
 {{- if .hasHostPaths }}
 # The name and the address of the pod change with every restart. The name of its host identifies the node.
 - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

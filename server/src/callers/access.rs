@@ -36,7 +36,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Salts, Status, Workers};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 94] = [
+pub(crate) const CALLS: [(&str, CallGroup); 95] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -55,6 +55,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 94] = [
     ("/hearth.v1.Directory/LookupBlocks", Blocks),
     ("/hearth.v1.Discovery/IntroduceNode", Membership),
     ("/hearth.v1.Operate/CountUnreportedBlocks", Status),
+    ("/hearth.v1.Operate/DeclareDestroyed", Operation),
     ("/hearth.v1.Operate/DeleteNamespace", Operation),
     ("/hearth.v1.Operate/DrainNode", Operation),
     ("/hearth.v1.Operate/FinalizeVersion", Operation),

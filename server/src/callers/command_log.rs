@@ -145,6 +145,7 @@ type Describer = fn(&[u8]) -> Option<String>;
 fn describer_of(path: &str) -> Option<Describer> {
     let (_, method) = path.strip_prefix(GRPC_PREFIX)?.split_once('/')?;
     let describer: Describer = match method {
+        "DeclareDestroyed" => describe::<v1::DeclareDestroyedRequest>,
         "DeleteNamespace" => describe::<v1::DeleteNamespaceRequest>,
         "DrainNode" => describe::<v1::DrainNodeRequest>,
         "FinalizeVersion" => describe::<v1::FinalizeVersionRequest>,

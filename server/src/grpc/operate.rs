@@ -151,7 +151,22 @@ impl Operate for OperateService {
                 "no leader has confirmed the state of the purges; see `hearth doctor`",
             ));
         }
-        Ok(Response::new(self.cluster.purges()))
+        let unerased_node = Some(NodeId(request.get_ref().unerased_node_id)).filter(|node| node.0 != 0);
+        Ok(Response::new(self.cluster.purges(unerased_node)))
+    }
+
+    async fn declare_destroyed(
+        &self,
+        request: Request<v1::DeclareDestroyedRequest>,
+    ) -> Result<Response<v1::DeclareDestroyedResponse>, Status> {
+        let deadline = deadline_of(request.metadata());
+        let v1::DeclareDestroyedRequest { node_ids, is_for_all_nodes } = request.into_inner();
+        let declared = self
+            .cluster
+            .declare_destroyed(v1::DeclareDestroyed { node_ids, is_for_all_nodes }, deadline)
+            .await;
+        let changed = declared.map_err(|error| status_of(&error))?;
+        Ok(Response::new(v1::DeclareDestroyedResponse { changed }))
     }
 
     async fn list_namespaces(

@@ -223,7 +223,8 @@ impl Node {
             find_member(&config, &mut data_dir, &addresses, tls.as_ref(), &mut listeners.control, &frontend)
                 .await?;
         let cluster = open_cluster(&config, &mut data_dir, member, addresses.clone(), tls).await?;
-        let purger = Purger::open(cluster.clone(), store.clone(), mark_path, mark, member).await?;
+        let node_uuid = data_dir.identity().uuid_bytes();
+        let purger = Purger::open(cluster.clone(), store.clone(), mark_path, mark, member, node_uuid).await?;
         let pool = create_pool(&config, &cluster, &store, own_rails.clone());
         let rdma_problems = std::mem::take(&mut listeners.blocks.rdma_problems.0);
         let rdma_use = RdmaUse::new(&config, rdma_problems, addresses.rdma.as_deref());
@@ -359,7 +360,8 @@ impl Node {
             pool: Arc::clone(&self.pool),
         });
         let founder_uuid = if member.founder { Some(self.data_dir.identity().uuid_bytes()) } else { None };
-        self.tasks.spawn(run_member(self.cluster.clone(), source, founder_uuid, self.stop.clone()));
+        let purger = Arc::clone(&self.purger);
+        self.tasks.spawn(run_member(self.cluster.clone(), source, purger, founder_uuid, self.stop.clone()));
         Ok(())
     }
 
@@ -375,10 +377,12 @@ impl Node {
 
 /// Takes part in the cluster until `stop` is cancelled. The node that has formed the cluster passes its `founder_uuid`,
 /// and bootstraps the cluster first. If the metadata plane stops for good, this keeps waiting for `stop` instead of
-/// failing, so that the node continues to serve its blocks.
+/// failing, so that the node continues to serve its blocks. A node that an operator has removed erases its blocks before
+/// this fails.
 async fn run_member(
     cluster: Cluster,
     source: Arc<StoreSource>,
+    purger: Arc<Purger>,
     founder_uuid: Option<[u8; 16]>,
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
@@ -400,6 +404,13 @@ async fn run_member(
             // would stop the node.
             stop.cancelled().await;
             Ok(())
+        }
+        // The services keep running, so that probes succeed and the operator can follow the erasure.
+        Err(error @ MemberError::Removed { .. }) => {
+            match stop.run_until_cancelled(purger.erase_store()).await {
+                Some(()) => Err(error.into()),
+                None => Ok(()),
+            }
         }
         Err(error) => Err(error.into()),
     }

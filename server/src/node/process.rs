@@ -5,6 +5,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::Context;
+use hearth_cluster::MemberError;
 use hearth_daemon::open_files::raise_open_file_limit;
 use hearth_daemon::settings::SettingSources;
 use hearth_daemon::telemetry::{LogFormat, Telemetry};
@@ -17,6 +18,8 @@ use crate::config::Config;
 
 /// The signal for a write beyond the limit of the file size, on Linux.
 const SIGXFSZ: i32 = 25;
+/// The exit status of a node that an operator has removed. A service manager should not restart it.
+const REMOVED_EXIT_STATUS: u8 = 3;
 /// Longest wait at exit for blocking calls, such as a name lookup or the writing of a snapshot.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,7 +47,10 @@ pub fn main() -> ExitCode {
     } else {
         print_error(&error);
     }
-    ExitCode::FAILURE
+    match error.downcast_ref() {
+        Some(NodeError::Member(MemberError::Removed { .. })) => ExitCode::from(REMOVED_EXIT_STATUS),
+        _ => ExitCode::FAILURE,
+    }
 }
 
 /// Runs a node until it stops, or until SIGTERM or SIGINT arrives. If the node has left its cluster because its metadata

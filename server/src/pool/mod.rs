@@ -10,6 +10,7 @@ mod hints;
 mod host;
 mod metrics;
 pub(crate) mod purge;
+mod rate;
 mod service;
 
 pub(crate) use hearth_pool::ReplicationCounters;

@@ -17,7 +17,7 @@ use super::{BLOCK, config, start_alone, wait_nodes};
 use crate::router::stored::{engine_layout, report_of, segments_of};
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
 
-fn has_traces(node: &NodeProcess, blocks: &Chain) -> bool {
+pub(super) fn has_traces(node: &NodeProcess, blocks: &Chain) -> bool {
     has_any_sector(node, blocks.keys())
 }
 
@@ -35,7 +35,7 @@ fn has_any_sector(node: &NodeProcess, keys: &[BlockKey]) -> bool {
         .any(|is_found| is_found)
 }
 
-fn layout_of(model: &str, number: u8) -> LayoutId {
+pub(super) fn layout_of(model: &str, number: u8) -> LayoutId {
     let mut layout = LayoutId([number; 32]);
     layout.0[..4].copy_from_slice(&LayoutId::model_tag(model));
     layout
@@ -276,7 +276,7 @@ async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
 
     cluster.nodes[2].kill().expect("the node runs");
     hearth(&address, &["purge", "--layout-model=a", "--wait-for-zeros"])
-        .assert_printed(0, "it erases the blocks when it returns");
+        .assert_printed(1, "it erases the blocks when it returns");
     assert!(!has_traces(&cluster.nodes[0], &chains[0]) && has_traces(&cluster.nodes[2], &chains[1]));
     cluster.launch_all().await.expect("the node returns");
     wait_until("no node is pending", async || hearth(&address, &["purge", "--status"]).code == Some(0)).await;

@@ -5,6 +5,7 @@ mod command_log;
 mod erasure;
 mod issuing;
 mod permissions;
+mod removed_nodes;
 mod settings;
 
 use std::path::Path;

@@ -4,6 +4,7 @@ mod directory;
 pub(super) mod purge;
 pub(super) mod recover;
 mod status;
+pub(super) mod unerased;
 
 use hearth_client::Client;
 use hearth_proto::{ClusterId, v1};

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use bytes::Bytes;
 use futures::StreamExt;
-use hearth_client::Client;
+use hearth_client::{CallError, Client};
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{LayoutId, v1};
 use serde::Serialize;
 use serde_json::json;
 
+use super::unerased::{ErasurePoller, UNKNOWN_LIST, UnerasedNode, UnerasedNodes};
 use crate::args::{OutputFormat, PurgeArgs, PurgeWaitArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
@@ -32,12 +33,19 @@ enum ReportedPurges {
     Earlier,
 }
 
-/// A node that has not finished a purge.
+/// Some purges, and the nodes that may still have their blocks.
+struct PurgeState {
+    purges: Vec<v1::Purge>,
+    pending_nodes: Vec<PendingNode>,
+    /// `None` if the responding node is too old to list them.
+    unerased_nodes: Option<UnerasedNodes>,
+}
+
+/// A member that has not finished a purge.
 #[derive(Default, Serialize)]
 struct PendingNode {
     name: String,
     is_running: bool,
-    is_replaced: bool,
     /// Whether the node has confirmed that it no longer serves the blocks.
     has_revoked: bool,
     removed_blocks: u64,
@@ -92,75 +100,64 @@ fn subject_of(namespace: &str, model: Option<&str>) -> String {
     if namespace == "default" { models } else { format!("{models} in namespace {namespace}") }
 }
 
-/// Prints the state of the purges that were started earlier. The exit status is "failed" while a node that was not
-/// replaced has yet to finish one.
+/// Prints the state of the purges that were started earlier. The exit status is "failed" while any node may still have
+/// their blocks.
 async fn show_earlier_purges(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
-    let state = client.admin().purges().await?;
-    let nodes = describe_pending_nodes(client, &state).await;
-    print_state(client, format, &state, &nodes, ReportedPurges::Earlier).await?;
-    Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed })
+    let state = PurgeState::read(client, &mut ErasurePoller::default(), |_| true).await?;
+    print_state(client, format, &state, ReportedPurges::Earlier).await?;
+    Ok(if state.is_complete() { ExitStatus::Done } else { ExitStatus::Failed })
 }
 
 /// Waits for the purges that `is_followed` selects, and prints their result. Nodes that are down are not awaited.
 ///
-/// The exit status is "failed" if a running node has not revoked the blocks in time, or with `--wait-for-zeros` has not
-/// overwritten them. A purge of a tag that has found no blocks is an error, because the name is probably wrong.
+/// The exit status is "failed" if a running node has not revoked the blocks in time, or with `--wait-for-zeros` if any
+/// node may still have them. A purge of a tag that has found no blocks is an error, because the name is probably wrong.
 pub(crate) async fn follow(
     client: &Client,
     format: OutputFormat,
     is_followed: impl Fn(&v1::Purge) -> bool,
     wait: &PurgeWaitArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let (state, nodes) = wait_for_running_nodes(client, is_followed, wait).await?;
-    print_state(client, format, &state, &nodes, ReportedPurges::New).await?;
-    if nodes.iter().any(|node| is_awaited(node, wait)) {
+    let state = wait_for_running_nodes(client, is_followed, wait).await?;
+    print_state(client, format, &state, ReportedPurges::New).await?;
+    if state.awaits_revocation() || (wait.wait_for_zeros && !state.is_complete()) {
         return Ok(ExitStatus::Failed);
     }
 
     // Other purges have an empty tag. The cluster has checked the name of their namespace or served model.
-    let may_have_blocks =
-        nodes.iter().any(|node| !node.is_replaced && (!node.has_revoked || node.removed_blocks > 0));
+    let may_have_blocks = state.pending_nodes.iter().any(|node| !node.has_revoked || node.removed_blocks > 0);
     let has_found_nothing = !may_have_blocks && state.purges.iter().all(|purge| purge.blocks == 0);
     if has_found_nothing
         && let Some(purge) = state.purges.first()
         && !purge.tag.is_empty()
     {
-        let problem = format!("no node had blocks of the {}; check the name", purge.subject);
+        let problem = format!("no member had blocks of the {}; check the name", purge.subject);
         return Err(BadRequest(problem).into());
     }
     Ok(ExitStatus::Done)
 }
 
-/// Polls the followed purges until no node is awaited, or until the time limit in `wait`. Prints the progress to standard
-/// error meanwhile. Returns the last state of these purges and of their pending nodes, also at the time limit.
+/// Polls the followed purges until no running node is awaited, or until the time limit in `wait`. Prints the progress to
+/// standard error meanwhile. Returns the last state, also at the time limit.
 async fn wait_for_running_nodes(
     client: &Client,
     is_followed: impl Fn(&v1::Purge) -> bool,
     wait: &PurgeWaitArgs,
-) -> anyhow::Result<(v1::ListPurgesResponse, Vec<PendingNode>)> {
+) -> anyhow::Result<PurgeState> {
     let started = Instant::now();
     let mut last_line = String::new();
+    let mut poller = ErasurePoller::default();
     loop {
-        let mut state = client
-            .admin()
-            .purges()
+        let state = PurgeState::read(client, &mut poller, &is_followed)
             .await
             .context("the purge continues; follow it with `hearth purge --status`")?;
-        state.purges.retain(&is_followed);
-        let nodes = describe_pending_nodes(client, &state).await;
-        let Some(node) = nodes.iter().filter(|node| node.is_running).min_by_key(|node| node.has_revoked)
-        else {
-            return Ok((state, nodes));
-        };
-        let may_end = !is_awaited(node, wait) && started.elapsed() >= ERASURE_WAIT;
-        if may_end || started.elapsed().as_secs() >= wait.timeout_seconds {
-            return Ok((state, nodes));
+        let Some(progress) = state.describe_running_node() else { return Ok(state) };
+        let is_awaited = state.awaits_revocation() || wait.wait_for_zeros || started.elapsed() < ERASURE_WAIT;
+        if !is_awaited || started.elapsed().as_secs() >= wait.timeout_seconds {
+            return Ok(state);
         }
 
-        let mut line = format!("{}; {}: {}", describe_revocation(&nodes), node.name, node.progress);
-        if node.left_bytes > 0 {
-            line = format!("{line}, at most {} left", output::format_bytes(node.left_bytes));
-        }
+        let line = format!("{}; {progress}", state.describe_revocation());
         if line != last_line {
             eprintln!("{line}");
             last_line = line;
@@ -169,28 +166,73 @@ async fn wait_for_running_nodes(
     }
 }
 
-/// Whether the command has to wait for a node before it succeeds.
-fn is_awaited(node: &PendingNode, wait: &PurgeWaitArgs) -> bool {
-    node.is_running && (!node.has_revoked || wait.wait_for_zeros)
-}
+impl PurgeState {
+    /// Reads the purges that `is_followed` selects, and asks the running nodes for their progress.
+    async fn read(
+        client: &Client,
+        poller: &mut ErasurePoller,
+        is_followed: impl Fn(&v1::Purge) -> bool,
+    ) -> Result<Self, CallError> {
+        let (mut listed, unerased_nodes) = poller.read(client, None).await?;
+        listed.purges.retain(is_followed);
+        // Without a purge, the node that was asked has not applied the command yet, and nothing is confirmed.
+        let purge_id = listed.purges.last().map_or(u64::MAX, |purge| purge.id);
+        let calls: Vec<_> =
+            listed.pending_nodes.iter().map(|node| describe_pending_node(client, node, purge_id)).collect();
+        let pending_nodes = futures::stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await;
+        Ok(Self { purges: listed.purges, pending_nodes, unerased_nodes })
+    }
 
-/// Whether no node is pending, apart from replaced nodes, which have usually lost their disks.
-fn is_finished(state: &v1::ListPurgesResponse) -> bool {
-    state.pending_nodes.iter().all(|node| node.is_replaced)
+    /// Whether the cluster has confirmed that no memory and no drive has the blocks.
+    fn is_complete(&self) -> bool {
+        self.pending_nodes.is_empty()
+            && self.unerased_nodes.is_some()
+            && self.retired_nodes().next().is_none()
+    }
+
+    /// Whether a running member may still serve the blocks.
+    fn awaits_revocation(&self) -> bool {
+        self.pending_nodes.iter().any(|node| node.is_running && !node.has_revoked)
+    }
+
+    /// The removed and replaced nodes that may have the blocks on their drives.
+    fn retired_nodes(&self) -> impl Iterator<Item = &UnerasedNode> {
+        self.unerased_nodes.iter().flat_map(|list| &list.named).filter(|node| node.has_purged_blocks)
+    }
+
+    /// Describes the progress of the running node that is furthest behind; `None` if all running nodes have finished.
+    fn describe_running_node(&self) -> Option<String> {
+        let running = self.pending_nodes.iter().filter(|node| node.is_running);
+        let Some(node) = running.min_by_key(|node| node.has_revoked) else {
+            let node = self.retired_nodes().find(|node| node.is_running)?;
+            return Some(format!("{}: {}", node.name, node.progress));
+        };
+        let mut text = format!("{}: {}", node.name, node.progress);
+        if node.left_bytes > 0 {
+            text = format!("{text}, at most {} left", output::format_bytes(node.left_bytes));
+        }
+        Some(text)
+    }
+
+    /// States which nodes no longer serve the blocks, and names the others.
+    fn describe_revocation(&self) -> String {
+        let pending = self.pending_nodes.iter().filter(|node| !node.has_revoked);
+        let mut missing: Vec<&str> = pending.map(|node| node.name.as_str()).collect();
+        if self.awaits_revocation() {
+            return format!("not revoked yet on {}", missing.join(", "));
+        }
+        missing.extend(self.retired_nodes().map(|node| node.name.as_str()));
+        if missing.is_empty() {
+            return "revoked on all nodes".into();
+        }
+        format!("revoked on all running nodes; missing: {}", missing.join(", "))
+    }
 }
 
 /// Describes how far a pending node is with the purges up to `purge_id`. Only a running node is asked.
 async fn describe_pending_node(client: &Client, node: &v1::Node, purge_id: u64) -> PendingNode {
-    let is_running = !node.is_replaced && node.state() != v1::NodeState::Down;
-    let pending = PendingNode {
-        name: node.name.clone(),
-        is_running,
-        is_replaced: node.is_replaced,
-        ..PendingNode::default()
-    };
-    if node.is_replaced {
-        return PendingNode { progress: "replaced; it erases the blocks if it returns".into(), ..pending };
-    }
+    let is_running = node.state() != v1::NodeState::Down;
+    let pending = PendingNode { name: node.name.clone(), is_running, ..PendingNode::default() };
     if !is_running {
         return PendingNode { progress: "down; it erases the blocks when it returns".into(), ..pending };
     }
@@ -209,27 +251,6 @@ async fn describe_pending_node(client: &Client, node: &v1::Node, purge_id: u64) 
     }
 }
 
-async fn describe_pending_nodes(client: &Client, state: &v1::ListPurgesResponse) -> Vec<PendingNode> {
-    // Without a purge, the node that was asked has not applied the command yet, and nothing is confirmed.
-    let purge_id = state.purges.last().map_or(u64::MAX, |purge| purge.id);
-    let calls: Vec<_> =
-        state.pending_nodes.iter().map(|node| describe_pending_node(client, node, purge_id)).collect();
-    futures::stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await
-}
-
-/// States which nodes no longer serve the blocks, and names the others.
-fn describe_revocation(nodes: &[PendingNode]) -> String {
-    let missing: Vec<&str> =
-        nodes.iter().filter(|node| !node.has_revoked).map(|node| node.name.as_str()).collect();
-    if missing.is_empty() {
-        "revoked on all nodes".into()
-    } else if nodes.iter().any(|node| node.is_running && !node.has_revoked) {
-        format!("not revoked yet on {}", missing.join(", "))
-    } else {
-        format!("revoked on all running nodes; missing: {}", missing.join(", "))
-    }
-}
-
 /// Prints the progress of the pending nodes, and what their zeros cost.
 fn print_pending_nodes(nodes: &[PendingNode]) {
     let rows = nodes.iter().map(|node| vec![node.name.clone(), node.progress.clone()]);
@@ -244,15 +265,13 @@ fn print_pending_nodes(nodes: &[PendingNode]) {
             output::format_bytes(left_bytes)
         ));
     }
-    output::print_line("the erasure is not complete; follow it with `hearth purge --status`");
 }
 
-/// Prints the erased blocks of each purge, the progress of the pending nodes, and the engines that must be emptied.
+/// Prints the erased blocks of each purge, the nodes that may still have some, and the engines that must be emptied.
 async fn print_state(
     client: &Client,
     format: OutputFormat,
-    state: &v1::ListPurgesResponse,
-    pending_nodes: &[PendingNode],
+    state: &PurgeState,
     reported: ReportedPurges,
 ) -> anyhow::Result<()> {
     let engines = find_engines_to_empty(client, state).await;
@@ -260,7 +279,14 @@ async fn print_state(
     if format == OutputFormat::Json {
         let changed = reported == ReportedPurges::New;
         let purges: Vec<_> = state.purges.iter().map(purge_json).collect();
-        let document = json!({ "changed": changed, "purges": purges, "pending_nodes": pending_nodes, "engines_to_empty": engines });
+        let document = json!({
+            "changed": changed,
+            "is_complete": state.is_complete(),
+            "purges": purges,
+            "pending_nodes": state.pending_nodes,
+            "unerased_nodes": state.unerased_nodes,
+            "engines_to_empty": engines,
+        });
         return output::print_json(&document);
     }
 
@@ -269,12 +295,19 @@ async fn print_state(
     });
     output::print_table(&["PURGE", "ERASED BLOCKS", "ZEROS WRITTEN"], purge_rows);
     if !state.purges.is_empty() {
-        output::print_line(describe_revocation(pending_nodes));
+        output::print_line(state.describe_revocation());
     }
-    if pending_nodes.is_empty() {
+    if !state.pending_nodes.is_empty() {
+        print_pending_nodes(&state.pending_nodes);
+    }
+    match &state.unerased_nodes {
+        Some(nodes) => nodes.print(),
+        None => output::print_line(UNKNOWN_LIST),
+    }
+    if state.is_complete() {
         output::print_line("no node is pending");
     } else {
-        print_pending_nodes(pending_nodes);
+        output::print_line("the erasure is not complete; follow it with `hearth purge --status`");
     }
     if state.purges.iter().any(|purge| purge.model.is_some()) {
         print_engines(engines);
@@ -283,10 +316,7 @@ async fn print_state(
 }
 
 /// Returns the engines that must be emptied; `None` if the router does not answer, which a purge does not need.
-async fn find_engines_to_empty(
-    client: &Client,
-    state: &v1::ListPurgesResponse,
-) -> Option<Vec<EngineToEmpty>> {
+async fn find_engines_to_empty(client: &Client, state: &PurgeState) -> Option<Vec<EngineToEmpty>> {
     let mut engines = Vec::new();
     if state.purges.iter().any(|purge| purge.model.is_some()) {
         // Engines with other served names may have the purged weights too.

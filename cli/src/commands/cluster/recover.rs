@@ -106,5 +106,8 @@ fn print_losses(survivor: &Survivor) -> anyhow::Result<()> {
          ago"
     ));
     output::print_line("- blocks that only nodes without an answer have, until these nodes return");
+    output::print_line(
+        "No drive is erased. `hearth purge --status` lists the nodes with drives that have not returned.",
+    );
     Ok(())
 }

@@ -3,11 +3,9 @@
 use hearth_proto::{NodeId, limits, planted_bug, v1};
 use v1::{NodeState, RefusalReason};
 
-use super::{Control, is_retired, is_serving};
+use super::{Control, is_retired, is_serving, namespaces};
+use crate::state::command::SECOND_VERSION;
 use crate::state::outcome::{self, refused};
-
-/// Number of namespace ids that a recovery skips. It is far more than the lost log entries can plausibly have issued.
-const SKIPPED_NAMESPACE_IDS: u32 = 1 << 20;
 
 impl Control {
     /// The newest command version that the logs may contain; zero until the cluster is bootstrapped.
@@ -141,7 +139,7 @@ impl Control {
     }
 
     /// Applies the recovery from the loss of a majority: removes all nodes except the survivor that continues the
-    /// cluster, and records the earlier epochs. Also skips the namespace ids that lost entries may have issued.
+    /// cluster, and records the earlier epochs. Later namespaces get no id that lost entries may have issued.
     pub(super) fn recover(&mut self, stamp_ms: u64, recover: &v1::RecoverCluster) -> v1::Outcome {
         let survivor = NodeId(recover.node_id);
         if let Err(refusal) = self.find_member_mut(survivor) {
@@ -158,8 +156,7 @@ impl Control {
 
         if let Some(cluster) = &mut self.cluster {
             cluster.former_epochs.clone_from(&recover.former_epochs);
-            // Lost entries may have created namespaces, whose blocks return with the other nodes (INV-TENANT).
-            cluster.last_namespace_id = cluster.last_namespace_id.saturating_add(SKIPPED_NAMESPACE_IDS);
+            namespaces::skip_lost_ids(cluster);
         }
         outcome::done(true)
     }
@@ -173,7 +170,12 @@ impl Control {
         if finalize.version <= cluster.finalized_version {
             return outcome::done(false);
         }
-        cluster.finalized_version = finalize.version;
+        let previous_version = std::mem::replace(&mut cluster.finalized_version, finalize.version);
+        // A recovery at version 1 could not use the clock.
+        let reaches_second_version = previous_version < SECOND_VERSION && finalize.version >= SECOND_VERSION;
+        if reaches_second_version && !cluster.former_epochs.is_empty() {
+            namespaces::skip_lost_ids(cluster);
+        }
         outcome::done(true)
     }
 

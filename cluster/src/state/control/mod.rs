@@ -156,6 +156,8 @@ impl Control {
 
             Body::StartPurge(purge) => self.start_purge(purge),
             Body::ReportPurges(report) => self.report_purges(report),
+            Body::ReportDrives(report) => self.report_drives(report),
+            Body::DeclareDestroyed(declare) => self.declare_destroyed(declare),
 
             Body::PutNamespace(_)
             | Body::DeleteNamespace(_)
@@ -400,6 +402,7 @@ impl Control {
         }
 
         node.is_replaced = false;
+        node.are_drives_released = false;
         self.by_name.update(&mut node.name, &register.name, id);
         node.control_address = register.control_address.clone();
         node.data_address = register.data_address.clone();

@@ -1,4 +1,9 @@
 //! Namespaces: the tenants of a cluster, with their quotas and the defaults for their blocks.
+//!
+//! Blocks name their namespace by its id, so no id may be issued twice (INV-TENANT). A recovery loses log entries, and the
+//! same old metadata can be recovered several times, so no stored counter can ensure that. A recovered cluster therefore
+//! starts its ids at the seconds of its clock, and never issues one that is ahead of the clock. Ids have 32 bits, which
+//! suffices until the year 2106.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +11,7 @@ use hearth_proto::{NamespaceId, Priority, limits, v1};
 use prost::Message;
 use v1::RefusalReason;
 
+use crate::state::command::SECOND_VERSION;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey, encode_if_present};
 
@@ -13,6 +19,9 @@ use crate::state::record::{RecordError, RecordKey, encode_if_present};
 pub(in crate::state) const NAMESPACES_MAX: usize = 1_024;
 /// Longest name of a namespace.
 pub(in crate::state) const NAMESPACE_NAME_BYTES_MAX: usize = 64;
+/// Number of ids that a recovery skips if it cannot use the clock. It is far more than the lost log entries can plausibly
+/// have issued.
+const SKIPPED_IDS: u32 = 1 << 20;
 
 /// Every namespace, by id.
 #[derive(Debug)]
@@ -58,16 +67,16 @@ impl Namespaces {
         unstored_default.into_iter().chain(self.by_id.values())
     }
 
-    /// Creates or changes a namespace. `last_id` is the highest id that was ever issued. Ids are not reused, so that no
-    /// tenant can read the blocks of a deleted namespace (INV-TENANT).
-    pub(super) fn put(&mut self, put: &v1::PutNamespace, last_id: &mut u32) -> v1::Outcome {
+    /// Creates or changes a namespace. Ids are not reused, so that no tenant can read the blocks of a deleted namespace
+    /// (INV-TENANT).
+    pub(super) fn put(&mut self, put: &v1::PutNamespace, cluster: &mut v1::ClusterRecord) -> v1::Outcome {
         let Some(spec) = &put.spec else {
             return refused(RefusalReason::Malformed, "the namespace is missing");
         };
         if let Err(detail) = check_spec(spec) {
             return refused(RefusalReason::Malformed, detail);
         }
-        let id = match self.resolve_id(spec, *last_id) {
+        let id = match self.resolve_id(spec, cluster) {
             Ok(id) => id,
             Err(refusal) => return refusal,
         };
@@ -76,23 +85,21 @@ impl Namespaces {
         if self.find(NamespaceId(id)) == Some(&spec) {
             return done(false);
         }
-        if id > *last_id {
-            *last_id = id;
-        }
+        cluster.last_namespace_id = cluster.last_namespace_id.max(id);
         self.by_id.insert(NamespaceId(id), spec);
         done(true)
     }
 
-    /// Returns the id of the namespace that `spec` changes or creates. `last_id` is the highest id that was ever issued.
+    /// Returns the id of the namespace that `spec` changes or creates.
     /// Refuses an unknown id, a name that another namespace has, and a new namespace beyond the limit.
-    fn resolve_id(&self, spec: &v1::NamespaceSpec, last_id: u32) -> Result<u32, v1::Outcome> {
+    fn resolve_id(&self, spec: &v1::NamespaceSpec, cluster: &v1::ClusterRecord) -> Result<u32, v1::Outcome> {
         let id_with_name = self.find_by_name(&spec.name).map(|namesake| namesake.namespace_id);
         let id = spec.namespace_id;
         // Without an id, the name selects the namespace, and an unknown name creates one.
         if id == 0 {
             return match id_with_name {
                 Some(id) => Ok(id),
-                None => self.next_id(last_id),
+                None => self.next_id(cluster),
             };
         }
 
@@ -125,11 +132,19 @@ impl Namespaces {
         done(true)
     }
 
-    /// Returns the id for a new namespace, or the refusal if the cluster can have no further one.
-    fn next_id(&self, last_id: u32) -> Result<u32, v1::Outcome> {
+    /// Returns the id for a new namespace, or the refusal if the cluster can have no further one now.
+    fn next_id(&self, cluster: &v1::ClusterRecord) -> Result<u32, v1::Outcome> {
+        let last_id = cluster.last_namespace_id;
         if self.all().count() >= NAMESPACES_MAX || last_id == u32::MAX {
             let detail = format!("a cluster has at most {NAMESPACES_MAX} namespaces; delete one");
             return Err(refused(RefusalReason::Limit, detail));
+        }
+        // A counter that is already ahead does not wait, because a wrong clock may have put it years ahead.
+        let follows_clock = cluster.finalized_version >= SECOND_VERSION && !cluster.former_epochs.is_empty();
+        if follows_clock && id_of_clock(cluster) == Some(last_id) {
+            let detail =
+                "a recovered cluster creates one namespace per second on average; repeat the command";
+            return Err(refused(RefusalReason::TooEarly, detail));
         }
         Ok(last_id + 1)
     }
@@ -152,6 +167,32 @@ impl Namespaces {
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {
         self.by_id.keys().map(|id| RecordKey::Namespace(*id))
     }
+}
+
+/// Keeps a recovered cluster from issuing an id of its lost entries, whose blocks return with the other nodes.
+pub(super) fn skip_lost_ids(cluster: &mut v1::ClusterRecord) {
+    if cluster.finalized_version >= SECOND_VERSION {
+        // The recovery has the time of the old metadata. The next command has the time at which the cluster runs again.
+        cluster.awaits_clock = true;
+    } else {
+        cluster.last_namespace_id = cluster.last_namespace_id.saturating_add(SKIPPED_IDS);
+    }
+}
+
+/// Raises the counter of ids to the seconds of the replicated time, if this is the first command after a recovery.
+pub(super) fn raise_ids_after_recovery(cluster: &mut v1::ClusterRecord) {
+    if !std::mem::take(&mut cluster.awaits_clock) {
+        return;
+    }
+    cluster.last_namespace_id = match id_of_clock(cluster) {
+        Some(id) if id >= cluster.last_namespace_id => id,
+        _ => cluster.last_namespace_id.saturating_add(SKIPPED_IDS),
+    };
+}
+
+/// The replicated time in seconds; `None` if it would leave too few ids.
+fn id_of_clock(cluster: &v1::ClusterRecord) -> Option<u32> {
+    u32::try_from(cluster.time_ms / 1_000).ok().filter(|id| *id <= u32::MAX - SKIPPED_IDS)
 }
 
 /// Checks the name and the limits of a namespace. The error is the text of the refusal.

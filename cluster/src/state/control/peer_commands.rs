@@ -107,6 +107,8 @@ impl Control {
                 | Body::DeleteNamespace(_)
                 | Body::StartPurge(_)
                 | Body::ReportPurges(_)
+                | Body::ReportDrives(_)
+                | Body::DeclareDestroyed(_)
                 | Body::PinBlocks(_)
                 | Body::UnpinBlocks(_)
                 | Body::PutPolicy(_)

@@ -4,7 +4,7 @@ use hearth_proto::{NamespaceId, limits, v1};
 use v1::RefusalReason;
 use v1::command::Body;
 
-use super::namespaces::Namespaces;
+use super::namespaces::{Namespaces, raise_ids_after_recovery};
 use super::pins::Pins;
 use super::purges;
 use crate::state::outcome::{self, done, refused};
@@ -39,13 +39,14 @@ impl Tenancy {
             cluster.time_ms = stamp_ms;
             self.pins.expire(stamp_ms);
         }
+        raise_ids_after_recovery(cluster);
     }
 
     /// Applies a command that changes a namespace, a pin or the policy, or that only advances the time. Other commands
     /// are refused.
     pub(super) fn apply(&mut self, cluster: &mut v1::ClusterRecord, body: &Body) -> v1::Outcome {
         match body {
-            Body::PutNamespace(put) => self.namespaces.put(put, &mut cluster.last_namespace_id),
+            Body::PutNamespace(put) => self.namespaces.put(put, cluster),
             Body::DeleteNamespace(delete) => self.delete_namespace(cluster, NamespaceId(delete.namespace_id)),
             Body::PinBlocks(pin) => {
                 let spec = self.namespaces.find(NamespaceId(pin.namespace_id));

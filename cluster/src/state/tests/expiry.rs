@@ -6,7 +6,7 @@ use v1::command::Body;
 use v1::outcome::Kind;
 
 use super::{apply, as_control, control, refusal, report};
-use crate::state::command::pack_keys;
+use crate::state::command::{SECOND_VERSION, pack_keys};
 use crate::state::control::namespaces::{NAMESPACE_NAME_BYTES_MAX, NAMESPACES_MAX};
 use crate::state::control::pins::{PIN_TTL_MS_MAX, PINNED_BLOCKS_MAX, PINS_MAX};
 use crate::state::expiry::claims::CLAIMS_MAX;
@@ -170,6 +170,61 @@ fn a_recovery_from_stale_metadata_does_not_reuse_namespace_ids() {
         super::as_control(&state).tenancy().namespaces().find_by_name("a").unwrap().namespace_id
     });
     assert!(recovered > lost, "INV-TENANT");
+}
+
+/// A cluster at version 2 that was recovered, and has applied no command since.
+fn recovered() -> State {
+    let mut state = control();
+    apply(&mut state, 10, Body::FinalizeVersion(v1::FinalizeVersion { version: SECOND_VERSION }));
+    recover(&mut state);
+    state
+}
+
+fn recover(state: &mut State) {
+    let recover = v1::RecoverCluster { node_id: 1, former_epochs: vec![vec![1; 16].into()] };
+    assert_eq!(apply(state, 10, Body::RecoverCluster(recover)), done(true));
+}
+
+/// Creates a namespace, and returns its id; `None` if the cluster defers the command.
+fn create(state: &mut State, stamp_ms: u64, name: &str) -> Option<u32> {
+    let outcome = apply(state, stamp_ms, namespace(0, name, 0));
+    let spec = as_control(state).tenancy().namespaces().find_by_name(name);
+    if spec.is_none() {
+        assert_eq!(refusal(&outcome), RefusalReason::TooEarly);
+    }
+    spec.map(|spec| spec.namespace_id)
+}
+
+#[test]
+fn recoveries_of_the_same_metadata_within_one_second_issue_different_namespace_ids() {
+    const NOW_MS: u64 = 1_800_000_000_000;
+    let (mut first, mut second) = (recovered(), recovered());
+    assert_eq!(create(&mut first, NOW_MS, "a"), None);
+    assert_eq!(create(&mut first, NOW_MS + 2_000, "a"), Some(1_800_000_001));
+    assert_eq!(create(&mut first, NOW_MS + 2_001, "b"), Some(1_800_000_002));
+    assert_eq!(create(&mut first, NOW_MS + 2_002, "c"), None, "its id would be ahead of the clock");
+
+    assert_eq!(create(&mut second, NOW_MS + 2_003, "d"), None);
+    assert_eq!(create(&mut second, NOW_MS + 3_000, "d"), Some(1_800_000_003), "INV-TENANT");
+    recover(&mut second);
+    assert_eq!(create(&mut second, NOW_MS + 9_000, "e"), None);
+    assert_eq!(create(&mut second, NOW_MS + 10_000, "e"), Some(1_800_000_010), "the ids stay with the clock");
+}
+
+#[test]
+fn the_finalization_raises_the_namespace_ids_of_a_cluster_that_was_recovered_before() {
+    let mut state = control();
+    recover(&mut state);
+    apply(&mut state, 10, Body::FinalizeVersion(v1::FinalizeVersion { version: SECOND_VERSION }));
+    assert_eq!(create(&mut state, 1_800_000_000_000, "a"), None);
+    assert_eq!(create(&mut state, 1_800_000_001_000, "a"), Some(1_800_000_001));
+}
+
+#[test]
+fn a_recovery_with_a_clock_beyond_the_last_id_skips_ids_instead() {
+    for seconds in [u64::from(u32::MAX), 1 << 33] {
+        assert_eq!(create(&mut recovered(), seconds * 1_000, "a"), Some((1 << 20) + 1));
+    }
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Progress of drains and repairs, computed from the directory.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,14 +11,10 @@ use rustc_hash::FxHashMap;
 use super::BlockTotals;
 use super::handoff::HandoffCheck;
 use crate::pool::ReplicationCounters;
+use crate::pool::rate::ProgressRate;
 
 /// Time for which a result is reused, because each one requires a scan of the directory.
 const CACHE_LIFETIME: Duration = Duration::from_millis(500);
-/// Time over which the rate of a drain is measured. Older measurements are dropped, so that the estimate of the remaining
-/// time follows a change of the rate.
-const RATE_WINDOW: Duration = Duration::from_secs(60);
-/// Largest number of measurements that are kept for a drain: one for each result within the window.
-const SAMPLES_MAX: usize = (RATE_WINDOW.as_millis() / CACHE_LIFETIME.as_millis()) as usize + 1;
 
 /// Computes the progress of drains and repairs. Each result requires a scan of the directory, so it is
 /// cached for a short time, and only one scan runs at a time.
@@ -38,7 +33,7 @@ struct ProgressInner {
 #[derive(Default)]
 struct ProgressCache {
     latest: Option<CachedScan>,
-    rates: DrainRates,
+    rates: FxHashMap<NodeId, ProgressRate>,
 }
 
 /// The result of a scan of the directory.
@@ -71,17 +66,6 @@ pub(crate) enum ProgressError {
     /// The node may hold blocks that the directory does not list.
     #[error("the node did not confirm that the directory lists all its blocks: {0}")]
     Unconfirmed(String),
-}
-
-/// Remaining bytes of each drain, measured over the last minute.
-#[derive(Debug, Default)]
-struct DrainRates(FxHashMap<NodeId, VecDeque<DrainSample>>);
-
-/// One measurement of a drain.
-#[derive(Debug)]
-struct DrainSample {
-    taken_at: Instant,
-    remaining_bytes: u64,
 }
 
 impl ProgressTracker {
@@ -156,7 +140,7 @@ impl ProgressTracker {
             drains.push(v1::DrainProgress {
                 remaining_blocks: remaining.blocks,
                 remaining_bytes: remaining.bytes,
-                eta_seconds: cache.rates.eta_seconds(node_id),
+                eta_seconds: cache.rates.get(&node_id).map_or(0, ProgressRate::eta_seconds),
                 unconfirmed: totals.unconfirmed.contains_key(&node_id),
                 node: Some(node),
             });
@@ -181,9 +165,12 @@ impl ProgressCache {
     /// Caches a scan, and adds the remaining bytes of each draining node to the measurements from which the drain's
     /// remaining time is estimated. Forgets the measurements of nodes that no longer drain.
     fn record(&mut self, scan: CachedScan) {
-        self.rates.retain(|node| scan.draining_ids.contains(&node));
+        self.rates.retain(|node, _| scan.draining_ids.contains(node));
         for &node in &scan.draining_ids {
-            self.rates.record(node, scan.totals.remaining_on(node).bytes, scan.finished_at);
+            self.rates
+                .entry(node)
+                .or_default()
+                .record(scan.totals.remaining_on(node).bytes, scan.finished_at);
         }
         self.latest = Some(scan);
     }
@@ -256,74 +243,5 @@ impl ProgressInner {
             only_on_draining,
             unconfirmed: FxHashMap::default(),
         })
-    }
-}
-
-impl DrainRates {
-    fn retain(&mut self, is_draining: impl Fn(NodeId) -> bool) {
-        self.0.retain(|node, _| is_draining(*node));
-    }
-
-    /// Adds a measurement of a drain, and drops those that are outside the window or beyond the limit.
-    fn record(&mut self, node: NodeId, remaining_bytes: u64, now: Instant) {
-        let samples = self.0.entry(node).or_default();
-        while let Some(oldest) = samples.front() {
-            let is_in_window = now.saturating_duration_since(oldest.taken_at) <= RATE_WINDOW;
-            if is_in_window && samples.len() < SAMPLES_MAX {
-                break;
-            }
-            samples.pop_front();
-        }
-        samples.push_back(DrainSample { taken_at: now, remaining_bytes });
-    }
-
-    /// Returns the remaining time of a drain at the rate of the last minute, or 0 if there is no rate.
-    fn eta_seconds(&self, node: NodeId) -> u64 {
-        let Some(samples) = self.0.get(&node) else { return 0 };
-        let Some(oldest) = samples.front() else { return 0 };
-        let Some(latest) = samples.back() else { return 0 };
-        let moved_bytes = oldest.remaining_bytes.saturating_sub(latest.remaining_bytes);
-        if moved_bytes == 0 {
-            return 0;
-        }
-        let elapsed_ms = latest.taken_at.saturating_duration_since(oldest.taken_at).as_millis();
-        let eta_ms = u128::from(latest.remaining_bytes) * elapsed_ms / u128::from(moved_bytes);
-        u64::try_from(eta_ms.div_ceil(1_000)).unwrap_or(u64::MAX)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NODE: NodeId = NodeId(2);
-
-    #[test]
-    fn eta_follows_the_rate_of_the_last_minute() {
-        let (mut rates, start) = (DrainRates::default(), Instant::now());
-        assert_eq!(rates.eta_seconds(NODE), 0, "there is no measurement");
-        let at = |seconds| start + Duration::from_secs(seconds);
-        rates.record(NODE, 10_000, at(0));
-        assert_eq!(rates.eta_seconds(NODE), 0, "one measurement gives no rate");
-        rates.record(NODE, 9_000, at(10));
-        assert_eq!(rates.eta_seconds(NODE), 90);
-        // The first measurements have expired, so the rate is now 10 bytes per second.
-        rates.record(NODE, 8_900, at(65));
-        rates.record(NODE, 8_400, at(115));
-        assert_eq!(rates.eta_seconds(NODE), 840);
-        rates.record(NODE, 0, at(116));
-        assert_eq!(rates.eta_seconds(NODE), 0);
-        rates.record(NODE, 500, at(117));
-        rates.retain(|node| node != NODE);
-        assert!(rates.0.is_empty());
-    }
-
-    #[test]
-    fn number_of_samples_is_bounded() {
-        let (mut rates, start) = (DrainRates::default(), Instant::now());
-        for n in 0..1_000 {
-            rates.record(NODE, 1_000 - n, start + Duration::from_millis(n));
-        }
-        assert!(rates.0[&NODE].len() <= SAMPLES_MAX);
     }
 }

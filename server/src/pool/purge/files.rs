@@ -1,11 +1,17 @@
-//! The files in which a node records its purges: `purged.json`, and `epochless.json` in a cluster from before 0.1.0.
+//! The files in which a node records its purges: `purged.json`, `erased.json`, `nodes.json` in the directory of the disk
+//! tier, and `epochless.json` in a cluster from before 0.1.0.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearth_cluster::{Cluster, EpochlessLayouts};
+use hearth_proto::hex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+/// Largest number of uuids in `nodes.json`. A node reports the earlier ones at each start, so older ones are rarely needed.
+const NODE_UUIDS_MAX: usize = 16;
 
 /// The content of `purged.json`.
 #[derive(Clone, Copy, Default, Deserialize, Serialize)]
@@ -35,11 +41,8 @@ pub(super) struct EpochlessFile {
 impl EpochlessFile {
     /// Reads the file, which most nodes do not have.
     pub(super) fn read(path: PathBuf) -> Self {
-        let parsed = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let saved = parsed.unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, path = %path.display(), "cannot read the layouts of earlier engines");
-            }
+        let saved = read_json(&path).unwrap_or_else(|error| {
+            tracing::warn!(%error, path = %path.display(), "cannot read the layouts of earlier engines");
             EpochlessLayouts::default()
         });
         Self { path, saved: Arc::new(saved) }
@@ -58,6 +61,62 @@ impl EpochlessFile {
     }
 }
 
+/// Adds this node to the list of nodes that have used the disk tier in `tier_dir`, and returns the uuids of the earlier
+/// ones. The list is stored with the blocks, so that a backup of the metadata does not bring it to other drives. Without
+/// the list, the cluster only keeps reporting the earlier nodes as unerased. Blocks the thread.
+pub(super) fn record_node(tier_dir: &Path, own_uuid: [u8; 16]) -> Vec<[u8; 16]> {
+    if !tier_dir.exists() {
+        return Vec::new();
+    }
+    let path = tier_dir.join("nodes.json");
+    let mut uuids: Vec<String> = read_json(&path).unwrap_or_else(|error| {
+        tracing::warn!(%error, path = %path.display(), "cannot read which nodes have used the drives");
+        Vec::new()
+    });
+
+    let own_text = hex::encode(&own_uuid);
+    if !uuids.contains(&own_text) {
+        uuids.insert(0, own_text);
+        uuids.truncate(NODE_UUIDS_MAX);
+        if let Err(error) = write_json(&path, &uuids) {
+            tracing::warn!(%error, path = %path.display(), "cannot record that this node uses the drives");
+        }
+    }
+    uuids.iter().filter_map(|text| hex::decode_array::<16>(text)).filter(|uuid| *uuid != own_uuid).collect()
+}
+
+/// The file `erased.json`, which has the uuid of a removed node once that node has erased all blocks. The start script of
+/// the Helm chart checks whether it exists.
+pub(super) struct ErasedFile {
+    path: PathBuf,
+    node_uuid: String,
+}
+
+impl ErasedFile {
+    pub(super) fn new(path: PathBuf, node_uuid: [u8; 16]) -> Self {
+        Self { path, node_uuid: hex::encode(&node_uuid) }
+    }
+
+    /// Whether the file records the erasure of this node. Deletes the file of an earlier identity.
+    pub(super) fn check(&self) -> bool {
+        let is_own = read_json::<String>(&self.path).is_ok_and(|uuid| uuid == self.node_uuid);
+        if !is_own
+            && self.path.exists()
+            && let Err(error) = std::fs::remove_file(&self.path)
+        {
+            tracing::warn!(%error, path = %self.path.display(), "cannot delete the record of an earlier erasure");
+        }
+        is_own
+    }
+
+    /// Records the erasure. If that fails, the next start repeats the erasure. Blocks the thread.
+    pub(super) fn write(&self) {
+        if let Err(error) = write_json(&self.path, &self.node_uuid) {
+            tracing::warn!(%error, path = %self.path.display(), "cannot record the erasure");
+        }
+    }
+}
+
 /// Reads the mark in a file. Returns an error only if the file exists and its bytes cannot be read. Such a fault may be
 /// transient, so it must not count as damage, for which the node erases blocks.
 pub(crate) fn read_mark(path: &Path) -> io::Result<StoredMark> {
@@ -69,6 +128,15 @@ pub(crate) fn read_mark(path: &Path) -> io::Result<StoredMark> {
     match serde_json::from_slice(&bytes) {
         Ok(mark) => Ok(StoredMark::Valid(mark)),
         Err(error) => Ok(StoredMark::Damaged(error)),
+    }
+}
+
+/// Parses a file, or returns the default value if the file does not exist.
+fn read_json<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(error),
     }
 }
 

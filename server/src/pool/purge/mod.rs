@@ -1,10 +1,11 @@
 //! Carries out the cluster's purges on this node: removes their blocks, erases the free space, and reports that.
-//! The erasure also follows each sweep for the maximum age.
+//! The erasure also follows each sweep for the maximum age, and the removal of the node.
 //!
 //! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
 mod files;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,7 +23,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 pub(crate) use self::files::read_mark;
-use self::files::{EpochlessFile, PurgeMark, StoredMark, write_json};
+use self::files::{EpochlessFile, ErasedFile, PurgeMark, StoredMark, record_node, write_json};
+use self::removal::NodeRemoval;
 use super::expiry::{Expiry, rest_after};
 
 /// The folder of the disk tier within the data folder.
@@ -84,6 +86,9 @@ pub(crate) struct Purger {
     left_bytes: AtomicU64,
     /// The number of the store's shards in which all records of a previous run are verified.
     verified_shards: AtomicUsize,
+    /// The nodes that have used the same drives before.
+    former_uuids: Vec<[u8; 16]>,
+    removal: NodeRemoval,
 }
 
 /// The concurrent parts of a purge. The status shows the error of the first one that has any.
@@ -101,6 +106,8 @@ struct Removals {
     /// The last purge whose blocks were removed.
     purge_id: u64,
     sweep_count: u64,
+    /// How often all blocks were removed, after the removal of the node.
+    clear_count: u64,
     /// Whether the records that a crash has torn were removed.
     is_verified: bool,
 }
@@ -129,6 +136,7 @@ impl Purger {
         path: PathBuf,
         stored_mark: StoredMark,
         member: Member,
+        node_uuid: [u8; 16],
     ) -> Result<Arc<Self>, EraseError> {
         let formed_at_ms = member.epoch.formed_at_ms();
         let own_mark = match stored_mark {
@@ -141,6 +149,8 @@ impl Purger {
             cluster,
             store,
             epochless: Mutex::new(EpochlessFile::read(path.with_file_name("epochless.json"))),
+            former_uuids: record_node(&path.with_file_name(DISK_TIER_FOLDER), node_uuid),
+            removal: NodeRemoval::new(ErasedFile::new(path.with_file_name("erased.json"), node_uuid)),
             path,
             mark: watch::Sender::new(own_mark.unwrap_or(empty_mark)),
             all_purges: RwLock::default(),
@@ -176,8 +186,12 @@ impl Purger {
     }
 
     /// Refuses a put that conflicts with a purge: the block is revoked, its namespace was deleted, another node sends a
-    /// copy of a recently purged block, or this node has not carried out a purge of the block yet.
+    /// copy of a recently purged block, or this node has not carried out a purge of the block yet. A removed node refuses
+    /// all puts.
     pub(crate) fn check_put(&self, id: &BlockId, sender: PutSender) -> Result<(), BlockStatus> {
+        if self.removal.has_started() {
+            return Err(BlockStatus::Full);
+        }
         // An engine that has not learnt of the purge would bring the block back (INV-REVOKE).
         if self.cluster.is_revoked(id) {
             return Err(BlockStatus::BadRequest);
@@ -208,13 +222,17 @@ impl Purger {
         // Gets refuse the blocks of a served model before their removal (INV-REVOKE).
         let last_revoked = unremoved.iter().take_while(|purge| purge.model.is_some()).last();
 
-        let is_measured = unremoved.is_empty() && self.erasing_id.load(Ordering::Relaxed) == mark.removed_id;
+        let is_removed = self.removal.has_started();
+        let covers_purges =
+            unremoved.is_empty() && self.erasing_id.load(Ordering::Relaxed) == mark.removed_id;
+        let is_measured = is_removed || covers_purges;
         let left_bytes =
             if is_measured { self.left_bytes.load(Ordering::Relaxed) } else { self.drive_bytes() };
 
         let verified_percent = 100 * self.verified_shards.load(Ordering::Relaxed) / Store::SHARDS;
         let step = match self.obstacles.lock().values().next() {
             Some(obstacle) => format!("waiting: {obstacle}"),
+            None if is_removed => "erasing all blocks".into(),
             None if !unremoved.is_empty() => "removing blocks".into(),
             None if mark.erased_id == mark.removed_id => "waiting for the cluster".into(),
             None if left_bytes == 0 && verified_percent < 100 => {
@@ -227,6 +245,7 @@ impl Purger {
             revoked_purge_id: last_revoked.map_or(mark.removed_id, |purge| purge.id),
             removed_blocks: self.removed_blocks.load(Ordering::Relaxed),
             left_bytes,
+            eta_seconds: self.removal.eta_seconds(),
         }
     }
 
@@ -239,7 +258,8 @@ impl Purger {
             self.verify_records(),
             self.erase_memory(),
             self.erase_drives(),
-            self.report_purges()
+            self.report_purges(),
+            self.report_own_drives()
         );
     }
 
@@ -340,6 +360,7 @@ impl Purger {
         let mut erasure = self.begin_erasure(PurgeTask::EraseMemory, Tier::Host).await;
         loop {
             erasure = self.erase_or_pause(erasure).await;
+            self.removal.record_erased(Tier::Host, erasure.covered.clear_count);
             if erasure.covered.is_verified {
                 self.memory_erased_id.store(erasure.covered.purge_id, Ordering::Release);
             }
@@ -357,6 +378,7 @@ impl Purger {
                 counted_bytes = self.store.zeroed_bytes();
             }
             erasure = self.erase_or_pause(erasure).await;
+            self.removal.record_erased(Tier::Nvme, erasure.covered.clear_count);
 
             let purge_id = erasure.covered.purge_id.min(self.memory_erased_id.load(Ordering::Acquire));
             if erasure.covered.is_verified && purge_id > self.mark.borrow().erased_id {
@@ -368,7 +390,8 @@ impl Purger {
     }
 
     async fn begin_erasure(self: &Arc<Self>, task: PurgeTask, tier: Tier) -> Erasure {
-        let covered = Removals { purge_id: self.mark.borrow().erased_id, sweep_count: 0, is_verified: false };
+        let purge_id = self.mark.borrow().erased_id;
+        let covered = Removals { purge_id, sweep_count: 0, clear_count: 0, is_verified: false };
         let scrub = self.blocking(move |this| this.store.begin_scrub(tier)).await;
         Erasure { task, scrub, covered, awaits_transfers: false, rests_until: Instant::now() }
     }
@@ -549,6 +572,7 @@ impl Purger {
         Removals {
             purge_id: self.mark.borrow().removed_id,
             sweep_count: if defers_sweeps { erasure.covered.sweep_count } else { self.expiry.sweep_count() },
+            clear_count: self.removal.clear_count(),
             is_verified: self.verified_shards.load(Ordering::Acquire) == Store::SHARDS,
         }
     }

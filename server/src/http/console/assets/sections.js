@@ -366,7 +366,7 @@ function drainItem(drain, cluster) {
     return progressItem({ title, doneShare: 1, text: "Waiting for the node to confirm that no block is left" });
   }
   if (drain.remaining_blocks === 0) {
-    const nextCommand = `hearth node remove ${drain.node_id}`;
+    const nextCommand = `hearth node remove ${drain.node_id} --wait`;
     return progressItem({ title, doneShare: 1, text: "Complete: the node can be removed", nextCommand });
   }
 

@@ -1,5 +1,7 @@
 //! Purges: the orders to erase blocks, and how far each node has carried them out.
 
+mod drives;
+
 use std::collections::BTreeSet;
 
 use hearth_proto::limits::{NODE_TEXT_BYTES_MAX, PARTITION_NAME_BYTES_MAX};
@@ -7,6 +9,7 @@ use hearth_proto::{NamespaceId, NodeId, v1};
 use v1::RefusalReason;
 
 use super::Control;
+use crate::state::command::SECOND_VERSION;
 use crate::state::outcome::{done, not_bootstrapped, refused};
 
 /// Purges that are remembered. Beyond that, the oldest one is forgotten if all members have finished it.
@@ -20,10 +23,10 @@ impl Control {
         self.cluster.as_ref().map_or(&[], |cluster| &cluster.purges)
     }
 
-    /// The nodes that have not finished the purge with this id yet, except removed ones. Nodes that are down are
-    /// included.
+    /// The nodes that have not finished the purge with this id yet, except removed ones and those whose drives
+    /// are released. Nodes that are down are included.
     pub(crate) fn nodes_before_purge(&self, id: u64) -> impl Iterator<Item = &v1::NodeRecord> {
-        self.nodes_not_removed().filter(move |node| node.purge_id < id)
+        self.nodes_not_removed().filter(move |node| node.purge_id < id && !node.are_drives_released)
     }
 
     /// Records an order to all nodes to erase the blocks with a tag, or those of a served model, which it also revokes.
@@ -57,6 +60,9 @@ impl Control {
         let Some(cluster) = &mut self.cluster else { return not_bootstrapped() };
         if let Some(id) = forgotten_id {
             cluster.purges.retain(|purge| purge.id != id);
+            if cluster.finalized_version >= SECOND_VERSION {
+                cluster.forgotten_purge_id = id;
+            }
         }
         if let Some(model) = &purge.model {
             self.epochs.raise(model, cluster.time_ms);
