@@ -230,6 +230,7 @@ async fn by_default_no_media_url_reaches_an_engine() {
             json!({ "type": "video_url", "video_url": { "url": REMOTE } }),
             json!({ "type": "input_audio", "input_audio": { "data": REMOTE } }),
             json!({ "type": "input_file", "file_url": REMOTE }),
+            json!({ "type": "input_file", "file_data": REMOTE }),
             json!({ "type": "document", "source": { "type": "url", "url": REMOTE } }),
         ] {
             requests.push((path, request(path, &[message("user", part.clone())])));

@@ -29,6 +29,8 @@ const URL_FIELDS: [&str; 10] = [
 ];
 /// Fields of a request that describe the output. Clients choose the names in them, and engines fetch nothing for them.
 const SCHEMA_FIELDS: [&str; 3] = ["response_format", "structured_outputs", "json_schema"];
+/// Fields of media whose text is Base64. Some engines accept a URL in its place.
+const INLINE_FIELDS: [&str; 4] = ["file_data", "image_pil", "image_embeds", "audio_embeds"];
 const DATA_SCHEME: &str = "data:";
 
 /// An entry of `--media-hosts`: `HOST` for the default ports of HTTP and HTTPS, or `HOST:PORT`. It is in lower case.
@@ -120,9 +122,13 @@ impl UrlCheck<'_> {
         if is_url_in_media || URL_FIELDS.contains(&name) {
             return self.value(value, Place::Url);
         }
-        // Some engines accept a URL in place of inline audio. Base64 has no colon.
-        if name == "input_audio"
-            && let Some(data) = value["data"].as_str()
+        let inline_data = match name {
+            "input_audio" => value["data"].as_str(),
+            _ if INLINE_FIELDS.contains(&name) => value.as_str(),
+            _ => None,
+        };
+        // Base64 has no colon.
+        if let Some(data) = inline_data
             && data.contains(':')
         {
             self.url(data)?;
@@ -131,10 +137,8 @@ impl UrlCheck<'_> {
     }
 
     fn url(&self, text: &str) -> Result<(), ApiError> {
-        let is_data =
-            text.get(..DATA_SCHEME.len()).is_some_and(|start| start.eq_ignore_ascii_case(DATA_SCHEME));
         // With an empty URL, vLLM uses the media that it has cached under the part's `uuid`.
-        if is_data || text.is_empty() {
+        if is_data_url(text) || text.is_empty() {
             return Ok(());
         }
 
@@ -155,6 +159,12 @@ impl UrlCheck<'_> {
     }
 }
 
+/// Whether a text has the form `data:[TYPE],DATA`. A parser could take `data://HOST/PATH` or `data:/PATH` for a location.
+fn is_data_url(text: &str) -> bool {
+    let Some((scheme, rest)) = text.split_at_checked(DATA_SCHEME.len()) else { return false };
+    scheme.eq_ignore_ascii_case(DATA_SCHEME) && !rest.starts_with('/') && rest.contains(',')
+}
+
 /// The server of an HTTP or HTTPS URL.
 struct HttpOrigin {
     /// `HOST:PORT`
@@ -170,7 +180,7 @@ impl HttpOrigin {
     /// of IP addresses. With any of these, an engine could connect to another host than the one that was checked.
     fn of(text: &str) -> Option<Self> {
         let url = Url::parse(text).ok()?;
-        if !matches!(url.scheme(), "http" | "https") {
+        if !matches!(url.scheme(), "http" | "https") || text.contains(char::is_control) {
             return None;
         }
         let host = url.host_str()?;
@@ -236,6 +246,10 @@ mod tests {
             "http://0300.0.2.1/",
             " http://media.example/",
             " data:,A",
+            "data://other.example/a,b",
+            "data:/images/a.png",
+            "data:a.png",
+            "http://media.example/a\r\nHost: other.example",
             "//media.example/a",
             "httpx://media.example/",
             "ftp://media.example/a",

@@ -67,7 +67,8 @@ pub(super) async fn follow_files(
                 let problem = format!("{error:#}");
                 if problem != logged_problem {
                     tracing::error!(
-                        "the settings have changed, but are invalid, and the old ones stay: {problem}"
+                        "the settings have changed, but are invalid. The old ones stay, except that a key is refused once its \
+                         file no longer has it: {problem}"
                     );
                     logged_problem = problem;
                 }

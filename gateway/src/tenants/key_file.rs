@@ -21,7 +21,8 @@ impl KeyFile {
     /// The file cannot be read.
     pub fn read(path: &Path) -> io::Result<Self> {
         let bytes = std::fs::read(path)?;
-        Ok(Self(String::from_utf8_lossy(&bytes).into_owned()))
+        // A carriage return alone also ends a line. Otherwise a comment would hide the keys after it.
+        Ok(Self(String::from_utf8_lossy(&bytes).replace("\r\n", "\n").replace('\r', "\n")))
     }
 
     /// Returns the digests of all keys. A file without keys is valid, so that the last key can be revoked.
@@ -63,8 +64,8 @@ impl KeyFile {
         for (number, line) in self.key_lines() {
             ensure!(
                 is_key(line),
-                "line {number} is not a key; use only visible ASCII characters without white space, and put a comment on \
-                 a line of its own"
+                "line {number} is not a key; use only visible ASCII characters without white space, put a comment on a \
+                 line of its own, and save the file as UTF-8, not UTF-16"
             );
             keys.push(line);
         }
@@ -104,6 +105,7 @@ mod tests {
             &b"# research\na\n#sk-old\n\n \t\n  # indented\nb#c"[..],
             b"\xEF\xBB\xBFa\r\n\r\nb#c\r\n",
             b"\xEF\xBB\xBF#sk-old\r\n a\t\n\xEF\xBB\xBF#sk-older\nb#c \n",
+            b"# research\ra\rb#c\r",
             b"# Ren\xE9\na\nb#c\n",
         ] {
             assert_eq!(file(content).keys().expect("valid lines"), ["a", "b#c"], "{content:?}");
@@ -116,7 +118,6 @@ mod tests {
             &b"s3cret # bob"[..],
             b"s3cret\tbob",
             b"Bearer s3cret",
-            b"s3cret\rs3cret",
             b"s3cret\0",
             b"s3cret\xFF",
             "s3cret\u{A0}bob".as_bytes(),
