@@ -233,12 +233,17 @@ pub(crate) enum NodeCommand {
     #[command(after_help = "Example:\n  hearth node declare-destroyed 3 7")]
     DeclareDestroyed {
         /// Ids of the nodes, as `hearth purge --status` lists them.
-        #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
+        #[arg(value_name = "ID", value_parser = parse_node_id, required_unless_present = "all", conflicts_with = "all")]
         node_ids: Vec<u64>,
         /// Covers all nodes that are removed or replaced at present.
         #[arg(long)]
         all: bool,
     },
+}
+
+fn parse_node_id(text: &str) -> Result<u64, &'static str> {
+    text.parse()
+        .map_err(|_| "use the node's ID from `hearth purge --status`, because a later node may have its name")
 }
 
 #[derive(Debug, Subcommand)]

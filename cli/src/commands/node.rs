@@ -293,8 +293,11 @@ async fn find_node_id(client: &Client, name: &str) -> anyhow::Result<u64> {
     }
 
     let mut nodes = client.admin().nodes().await?.nodes;
+    nodes.retain(|node| node.name == name);
     // The name of a removed node may be used again.
-    nodes.retain(|node| node.name == name && node.state() != v1::NodeState::Removed);
+    if nodes.iter().any(|node| node.state() != v1::NodeState::Removed) {
+        nodes.retain(|node| node.state() != v1::NodeState::Removed);
+    }
     // The name means a replaced node only if no current node has that name.
     if nodes.iter().any(|node| !node.is_replaced) {
         nodes.retain(|node| !node.is_replaced);

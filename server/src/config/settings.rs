@@ -85,7 +85,7 @@ pub struct Config {
     #[arg(long, env = "HEARTH_RDMA_UNENCRYPTED", value_name = "BOOL", num_args = 0..=1)]
     pub rdma_unencrypted: bool,
     /// Folder of the Unix socket through which clients on this host read blocks in shared memory. The clients must use
-    /// the same folder. All clients other than tenants can read every block in memory there. `off` disables it.
+    /// the same folder. Without TLS, each of them can read every block in memory there. `off` disables it.
     /// Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
     #[arg(long, env = SOCKET_DIR_VARIABLE, value_name = "DIR")]
     #[arg(default_value = DEFAULT_SOCKET_DIR.as_os_str())]
