@@ -46,12 +46,13 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         guard.report_to(self._problems)
         with guard:
             choose_chunk_length(vllm_config, kv_cache_config)
-            if role == KVConnectorRole.WORKER:
+            is_worker = role == KVConnectorRole.WORKER
+            if is_worker:
                 enable_nan_counts(running_worker())
         if guard.has_failed:
             transfer.kv_connector_extra_config = without_hearth_tiers(given_options)
         # Some other tiers refuse to start with events that their user has not configured.
-        elif role == KVConnectorRole.SCHEDULER and not without_hearth_tiers(given_options)["secondary_tiers"]:
+        elif not is_worker and not without_hearth_tiers(given_options)["secondary_tiers"]:
             record_host_events(vllm_config)
         # The constructor creates the tiers, which can read the configuration only from this context.
         with set_current_vllm_config(vllm_config):

@@ -31,6 +31,7 @@ from configuration import (
     state,
 )
 from fake_gpu import FakeGpu, shorten_self_test
+from renaming import SUFFIX as RENAMED_SUFFIX
 from runner import Runner
 from vllm import SamplingParams
 from vllm.config import ModelConfig, VllmConfig
@@ -97,6 +98,15 @@ def use_own_layers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ModelConfig, "using_transformers_backend", lambda _: False)
 
 
+class StandInWorker(Mock):
+    """A worker that does nothing. Like vLLM's, it has none of the names that `renamed` invents."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.endswith(RENAMED_SUFFIX):
+            raise AttributeError(f"the worker has no attribute {name!r}")
+        return super().__getattr__(name)
+
+
 class StandInCore(EngineCore):
     """vLLM's core and its executor, with a worker that has a few parameters and does nothing."""
 
@@ -105,7 +115,7 @@ class StandInCore(EngineCore):
         self.model = torch.nn.Embedding.from_pretrained(torch.arange(32.0).view(8, 4))
         self.model.load_weights = lambda weights: None
         self.model_executor = UniProcExecutor.__new__(UniProcExecutor)
-        self.model_executor.driver_worker = Mock(
+        self.model_executor.driver_worker = StandInWorker(
             get_model=lambda: self.model,
             get_draft_model=lambda: None,
             device=torch.device("cpu"),
