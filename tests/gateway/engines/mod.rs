@@ -103,6 +103,14 @@ fn question(mut fields: Value) -> Value {
     fields
 }
 
+/// Returns a streamed request in the protocol of `path`.
+fn question_for(path: &str) -> Value {
+    if path == PATHS[1] {
+        return json!({ "model": MODEL, "input": "Well?", "stream": true });
+    }
+    question(json!({}))
+}
+
 fn events(events: &[Value]) -> Response {
     let events = events.iter().map(|event| format!("data: {event}\n\n"));
     events.chain(["data: [DONE]\n\n".into()]).collect::<String>().into_response()
@@ -325,8 +333,7 @@ async fn an_error_after_the_status_is_an_event_of_the_protocol() {
     };
     let engines = RawEngines::start(1, "", plain, answer).await;
     let Fixture { client, address, .. } = &engines.gateway;
-    let body = question(json!({ "input": "Well?", "stream": true }));
-    let send = |path| client.post(format!("{address}{path}")).json(&body).send();
+    let send = |path| client.post(format!("{address}{path}")).json(&question_for(path)).send();
     let responses = futures::future::try_join_all(PATHS.map(send)).await.expect("pings arrive");
     release.send_replace(true);
     let mut streams: Vec<Vec<Value>> = Vec::new();

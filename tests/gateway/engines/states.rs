@@ -181,10 +181,10 @@ async fn a_wait_ends_with_the_status_and_the_error_of_each_protocol_and_without_
     let engines =
         RawEngines::start(1, settings, plain, move |request| answer_when(released.clone(), request)).await;
     let Fixture { client, address, .. } = &engines.gateway;
-    let body = question(json!({ "input": "Well?" }));
-    let _running = tokio::spawn(client.post(format!("{address}{}", PATHS[0])).json(&body).send());
+    let send = |path| client.post(format!("{address}{path}")).json(&question_for(path)).send();
+    let _running = tokio::spawn(send(PATHS[0]));
     until(async || !engines.received().is_empty()).await;
-    let waiting = PATHS.map(|path| client.post(format!("{address}{path}")).json(&body).send());
+    let waiting = PATHS.map(send);
     let responses = futures::future::try_join_all(waiting).await.expect("the gateway answers");
     for (response, kind) in responses.into_iter().zip(["server_error", "server_error", "overloaded_error"]) {
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
