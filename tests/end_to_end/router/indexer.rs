@@ -196,7 +196,7 @@ async fn a_stalled_engine_gets_no_requests() {
     assert!(last.contains("1 do not respond"), "{last}");
     let placed = hearth(&cluster.nodes[0].control_address(), &["place", "--model", "m", "--tokens", "1,2"]);
     // The router has answered, so the error is about the engine alone.
-    placed.assert_printed(1, "hearth: no worker can take the request: 0 are draining, 1 do not respond");
+    placed.assert_printed(1, "hearth: no worker can take the request: 1 do not respond");
     // The second new connection shows that an attempt has failed and was repeated.
     let connections = proxy.connections() + 2;
     let tries_again = async || proxy.connections() >= connections;
