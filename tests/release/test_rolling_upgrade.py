@@ -19,8 +19,8 @@ REPLICAS = 2
 HITS_PER_STEP = 5
 """Rounds without a miss that each client must complete after each stop and each start of a node."""
 REPLICATED_HASHES = [key.hex() for key in load.REPLICATED_KEYS]
-UNKNOWN_MODEL = "no-such-model"
-"""Only the router names it in its error, so such an error shows that a call was allowed."""
+ROUTER_RESPONSE = "no worker is registered"
+"""The router's error for a lookup in a cluster without engines, which shows that the call was allowed."""
 
 
 class LoadClient:
@@ -222,7 +222,7 @@ def look_up_prompt(cluster: Cluster, release: Build, role: str) -> str:
     if not (authority / role).exists():
         release.cli("certs", "issue", f"--authority={authority}", role, authority / role)
     caller = release.with_certificate(authority / role)
-    return caller.run_cli(cluster.nodes[0].addr_flag, "lookup", f"--model={UNKNOWN_MODEL}", "--tokens=1,2,3").stderr
+    return caller.run_cli(cluster.nodes[0].addr_flag, "lookup", "--model=m", "--tokens=1,2,3").stderr
 
 
 def test_the_previous_release_is_upgraded_while_its_clients_use_it(previous_release: Build, release: Build, tmp_path: Path):
@@ -238,9 +238,9 @@ def test_the_previous_release_is_upgraded_while_its_clients_use_it(previous_rele
             assert cluster.metadata(first) == metadata
 
         # Gateways keep their old role until the finalization. The operator's lookup waits for the election of a router.
-        until(lambda: UNKNOWN_MODEL in look_up_prompt(cluster, release, "operator"), TIMEOUT_SECONDS)
-        assert UNKNOWN_MODEL in look_up_prompt(cluster, release, "reader")
-        assert UNKNOWN_MODEL in look_up_prompt(cluster, release, "router")
+        until(lambda: ROUTER_RESPONSE in look_up_prompt(cluster, release, "operator"), TIMEOUT_SECONDS)
+        assert ROUTER_RESPONSE in look_up_prompt(cluster, release, "reader")
+        assert ROUTER_RESPONSE in look_up_prompt(cluster, release, "router")
         cluster.operator.cli(first.addr_flag, "upgrade", "finalize")
         assert "use one with the role router" in look_up_prompt(cluster, release, "reader")
         for node in cluster.nodes:
