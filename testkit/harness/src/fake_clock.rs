@@ -6,8 +6,9 @@ use std::process::Command;
 
 /// The folders in which packages install libraries, directly or in a subfolder for the architecture.
 const LIBRARY_ROOTS: [&str; 3] = ["/usr/lib", "/usr/lib64", "/usr/local/lib"];
-/// The paths of the library within such a folder.
-const LIBRARY_PATHS: [&str; 2] = ["faketime/libfaketime.so.1", "libfaketime.so.1"];
+/// The paths of the library within such a folder. Only its variant for threads locks the buffer into which each call reads
+/// the offset.
+const LIBRARY_PATHS: [&str; 2] = ["faketime/libfaketimeMT.so.1", "libfaketimeMT.so.1"];
 
 /// The library libfaketime, which changes the clock of a process. It changes the time of day, not monotonic clocks.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -291,7 +291,8 @@ impl NodeProcess {
                 return Ok(());
             }
             if !self.is_running() {
-                bail!("hearthd ended before it was ready:\n{}", self.log_tail());
+                let status = self.child.as_mut().map(Child::try_wait);
+                bail!("hearthd ended before it was ready, with {status:?}:\n{}", self.log_tail());
             }
             if Instant::now() > deadline {
                 bail!(
