@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn eta_follows_the_rate_of_the_last_minute() {
-        let (mut rate, start) = (ProgressRate::default(), Instant::now());
+        let mut rate = ProgressRate::default();
+        let start = Instant::now();
         assert_eq!(rate.eta_seconds(), 0, "there is no measurement");
         let at = |seconds| start + Duration::from_secs(seconds);
         rate.record(10_000, at(0));
@@ -69,7 +70,8 @@ mod tests {
 
     #[test]
     fn number_of_samples_is_bounded() {
-        let (mut rate, start) = (ProgressRate::default(), Instant::now());
+        let mut rate = ProgressRate::default();
+        let start = Instant::now();
         for n in 0..1_000 {
             rate.record(1_000 - n, start + Duration::from_millis(n));
         }

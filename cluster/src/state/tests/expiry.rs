@@ -198,7 +198,8 @@ fn create(state: &mut State, stamp_ms: u64, name: &str) -> Option<u32> {
 #[test]
 fn recoveries_of_the_same_metadata_within_one_second_issue_different_namespace_ids() {
     const NOW_MS: u64 = 1_800_000_000_000;
-    let (mut first, mut second) = (recovered(), recovered());
+    let mut first = recovered();
+    let mut second = recovered();
     assert_eq!(create(&mut first, NOW_MS, "a"), None);
     assert_eq!(create(&mut first, NOW_MS + 2_000, "a"), Some(1_800_000_001));
     assert_eq!(create(&mut first, NOW_MS + 2_001, "b"), Some(1_800_000_002));

@@ -256,7 +256,8 @@ class ChunkStore:
     def submit_store(self, job_metadata: TransferJob) -> None:
         """Starts to store the chunks of vLLM's job from its host memory. `take_finished_jobs` returns the result later.
 
-        The job fails at once if its chunks may depend on earlier weights or have NaN. Chunks after named media are left out.
+        The job fails immediately if its chunks may depend on earlier weights or have NaN.
+        Chunks after named media are left out.
         """
         context = job_metadata.req_context
         keys = [key for key in job_metadata.keys if self._is_shared(key, context)] if self._is_current(context) else []

@@ -272,7 +272,9 @@ fn the_least_loaded_of_equal_workers_is_chosen() {
 
 #[test]
 fn excluded_workers_have_a_reason() {
-    let (mut small, mut full, mut offline) = (idle(2), idle(3), idle(5));
+    let mut small = idle(2);
+    let mut full = idle(3);
+    let mut offline = idle(5);
     offline.is_offline = true;
     small.blocks_max = 100;
     full.load.blocks = 9_900;
@@ -306,7 +308,9 @@ fn an_expected_output_beyond_the_memory_excludes_no_worker() {
 
 #[test]
 fn the_best_of_full_workers_is_chosen_unless_refused() {
-    let (mut offline, mut full, mut small) = (idle(1), idle(2), idle(3));
+    let mut offline = idle(1);
+    let mut full = idle(2);
+    let mut small = idle(3);
     offline.is_offline = true;
     full.load.blocks = 9_900;
     small.blocks_max = 100;
