@@ -72,6 +72,7 @@ pub use index::{EvictionReason, EvictionRecord, LocalTier};
 pub use nvme::device::DiskDriver;
 pub use nvme::drive::DriveFault;
 pub use nvme::format::codec::Compression;
+pub use nvme::slab_register::FormerSlab;
 pub use store::{
     BlockCopy, EraseError, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta, PutOrigin, PutOutcome,
     RankedBlock, RecoveryReport, RepeatedPut, Scrub, SlabConfig, Store, StoreConfig, Tiers,

@@ -7,4 +7,5 @@ pub(crate) mod drive;
 pub(crate) mod format;
 pub(crate) mod growth;
 mod record;
+pub(crate) mod slab_register;
 pub(crate) mod volume;

@@ -22,6 +22,7 @@ use crate::index::{BlockVersion, EvictionReason, IndexEntry, NvmeReplica};
 use crate::nvme::damaged;
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
+use crate::nvme::slab_register::FormerSlab;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
@@ -55,6 +56,9 @@ pub enum EraseError {
         "the disk tier in {0} is switched off; restart with it, or overwrite its slabs and delete that folder"
     )]
     TierOff(PathBuf),
+    /// A slab was removed from the configuration with its blocks.
+    #[error(transparent)]
+    FormerSlab(FormerSlab),
     /// Some of the space is in use by transfers.
     #[error("{0} bytes are being transferred or read by clients")]
     InUse(u64),
@@ -265,7 +269,13 @@ impl Scrub {
             }
             result
         })?;
-        if self.offline_slabs.is_empty() { Ok(()) } else { Err(EraseError::DriveChanging) }
+        if !self.offline_slabs.is_empty() {
+            return Err(EraseError::DriveChanging);
+        }
+        match store.inner.former_slabs.iter().find(|former| !former.is_declared_destroyed()) {
+            Some(former) => Err(EraseError::FormerSlab(former.clone())),
+            None => Ok(()),
+        }
     }
 }
 

@@ -35,6 +35,7 @@ use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, Reser
 use crate::eviction::Tick;
 use crate::index::EvictionRecord;
 use crate::nvme::drive::{Drive, DriveFault};
+use crate::nvme::slab_register::FormerSlab;
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaStatus;
 use crate::tiers::nvme::write::abandon_waiting_writes;
@@ -488,7 +489,8 @@ impl Store {
 
     pub(crate) fn new(core: Arc<Core>, threads: Option<StoreThreads>) -> Self {
         let drives = threads.as_ref().map(|threads| threads.drives.clone()).unwrap_or_default();
-        Self { inner: Arc::new(Inner { core, drives, threads: Mutex::new(threads) }) }
+        let former_slabs = threads.as_ref().map(|threads| threads.former_slabs.clone()).unwrap_or_default();
+        Self { inner: Arc::new(Inner { core, drives, former_slabs, threads: Mutex::new(threads) }) }
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
@@ -500,6 +502,7 @@ impl Store {
 struct Inner {
     core: Arc<Core>,
     drives: Vec<Arc<Drive>>,
+    former_slabs: Vec<FormerSlab>,
     /// `None` without an NVMe tier, and once the store closes.
     threads: Mutex<Option<StoreThreads>>,
 }

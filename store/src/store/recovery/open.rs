@@ -15,6 +15,7 @@ use crate::nvme::device::Device;
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::drive::Drive;
 use crate::nvme::format::{StoreId, Superblock};
+use crate::nvme::slab_register::{FormerSlab, SlabRegister};
 use crate::nvme::volume::VolumeSlab;
 use crate::store::{NvmeConfig, StoreConfig};
 use crate::sync::{Clock, Mailbox};
@@ -30,6 +31,7 @@ pub(crate) struct StoreThreads {
     mailbox: Arc<Mailbox<WriterMessage>>,
     writer: JoinHandle<()>,
     pub(crate) drives: Vec<Arc<Drive>>,
+    pub(crate) former_slabs: Vec<FormerSlab>,
     monitors: Vec<MonitorThread>,
 }
 
@@ -129,8 +131,10 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let create_options = create_options(config, &clock, known_store)?;
     let disk_index = RocksDiskIndex::open(dir, create_options)?;
     let has_lost_changes = disk_index.has_lost_changes;
+    let register = SlabRegister::read(dir).map_err(OpenError::io("read the register of slabs"))?;
     let OpenedSlabs { slabs, set_aside } =
-        probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
+        probed.open(config, nvme, &disk_index.metadata()?, &register, clock.unix_ms())?;
+    let former_slabs = register_slabs(register, nvme, &slabs);
 
     // Before the first read: memory that a device is writing to cannot be moved into a huge page.
     if config.is_arena_prefaulted {
@@ -143,7 +147,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     if let Some(wrap_parts) = wrap_parts {
         parts = wrap_parts(parts);
     }
-    match recover_and_start_threads(config, nvme, arena, parts, &started) {
+    match recover_and_start_threads(config, nvme, arena, parts, &started, former_slabs) {
         Ok(mut opened) => {
             opened.report.slabs_set_aside = set_aside;
             opened.report.is_index_lost = is_index_lost;
@@ -158,6 +162,24 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     }
 }
 
+/// Adds the configured slabs to the register, and returns the others. A full file system does not prevent the start.
+fn register_slabs(
+    mut register: SlabRegister,
+    nvme: &NvmeConfig,
+    slabs: &[ConfiguredSlab],
+) -> Vec<FormerSlab> {
+    for (slab_config, slab) in nvme.slabs.iter().zip(slabs) {
+        if let Err(error) = register.add_configured(slab.superblock.slab, &slab_config.path) {
+            tracing::warn!(%error, path = %slab_config.path.display(), "cannot register a slab");
+        }
+    }
+    let former_slabs = register.former_slabs();
+    for former in &former_slabs {
+        tracing::warn!("{former}");
+    }
+    former_slabs
+}
+
 /// Loads the index into memory, and starts the monitors of the drives and the durability thread.
 fn recover_and_start_threads(
     config: &StoreConfig,
@@ -165,6 +187,7 @@ fn recover_and_start_threads(
     arena: Arc<Arena>,
     parts: StoreParts,
     slabs: &[StartedSlab],
+    former_slabs: Vec<FormerSlab>,
 ) -> Result<OpenedStore, OpenError> {
     let AssembledStore { core, disk_index, report } = assemble(config, arena, parts)?;
 
@@ -185,7 +208,8 @@ fn recover_and_start_threads(
 
     let writer = spawn_writer(&core, disk_index)?;
     let nvme_tier = core.nvme.as_ref().expect("it was assembled with an NVMe tier");
-    let threads = StoreThreads { mailbox: Arc::clone(&nvme_tier.mailbox), writer, drives, monitors };
+    let mailbox = Arc::clone(&nvme_tier.mailbox);
+    let threads = StoreThreads { mailbox, writer, drives, former_slabs, monitors };
     Ok(OpenedStore { core, threads: Some(threads), report })
 }
 

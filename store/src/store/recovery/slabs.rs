@@ -16,6 +16,7 @@ use crate::nvme::device::{self, FileIdentity, SlabFile};
 use crate::nvme::disk_index::DiskIndexMetadata;
 use crate::nvme::drive::OpenSlab;
 use crate::nvme::format::{CreatedWith, StoreId, Superblock, SuperblockError};
+use crate::nvme::slab_register::SlabRegister;
 use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
 
 /// The fault of a drive whose path does not exist.
@@ -103,6 +104,7 @@ impl ProbedSlabs {
         config: &StoreConfig,
         nvme: &NvmeConfig,
         metadata: &DiskIndexMetadata,
+        register: &SlabRegister,
         unix_ms: u64,
     ) -> Result<OpenedSlabs, OpenError> {
         // The errors of `check` advise deleting a slab. That advice must not be given for the slab of a running node.
@@ -114,7 +116,7 @@ impl ProbedSlabs {
         let indexed_numbers: BTreeSet<u16> =
             metadata.extents.iter().map(|extent| extent.location.slab).collect();
         let is_slab_missing = !indexed_numbers.is_subset(&found_numbers);
-        let highest_number = found_numbers.union(&indexed_numbers).max();
+        let highest_number = found_numbers.union(&indexed_numbers).copied().chain(register.numbers()).max();
         let mut next_number = highest_number.map_or(0, |number| number + 1);
 
         let mut opener = SlabOpener { unix_ms, identities: BTreeSet::new(), set_aside: Vec::new() };

@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
 use hearth_proto::{AckLevel, Retention, Tier};
-use hearth_store::{EraseError, Scrub, Store};
+use hearth_store::{EraseError, Scrub, SlabConfig, Store};
 use tempfile::{TempDir, tempdir};
 
-use crate::common::{BLOCK_BYTES, assert_bytes, hit, id, open, payload, put, put_with, soon};
+use crate::common::{BLOCK_BYTES, assert_bytes, config, hit, id, open, payload, put, put_with, soon};
 
 /// Bytes of the record of a block.
 const RECORD_BYTES: u64 = 16_384;
@@ -153,6 +153,44 @@ async fn space_that_returns_to_the_file_system_has_no_blocks() {
         assert!(!report.slabs_set_aside[0].exists());
         assert!(image.traces().is_empty());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erasure_is_incomplete_while_a_former_slab_may_have_blocks() {
+    let dir = tempdir().unwrap();
+    let first = dir.path().join("blocks.slab");
+    let second = dir.path().join("second");
+    let moved = dir.path().join("moved");
+    let open_with = |paths: &[&PathBuf]| {
+        let mut config = config(Some(dir.path()), 16, 32);
+        let slab = |path: &&PathBuf| SlabConfig { path: path.into(), capacity_bytes: 32 << 20 };
+        config.nvme.as_mut().unwrap().slabs = paths.iter().map(slab).collect();
+        Store::open(config).unwrap().0
+    };
+    let awaited_slab = |store: &Store| match store.begin_scrub(Tier::Nvme).run(&AtomicU64::new(0)) {
+        Err(EraseError::FormerSlab(former)) => former,
+        other => panic!("{other:?}"),
+    };
+    filled(dir.path()).await.close().await;
+
+    for _ in 0..2 {
+        let store = open_with(&[&second]);
+        assert_eq!(awaited_slab(&store).path, first);
+        store.close().await;
+    }
+
+    // The slab returns, and another one is only moved.
+    std::fs::rename(&second, &moved).unwrap();
+    let store = open_with(&[&moved, &first]);
+    scrub(&store);
+    assert!(traces(&store, dir.path()).is_empty());
+    store.close().await;
+
+    let store = open_with(&[&first]);
+    let former = awaited_slab(&store);
+    assert_eq!(former.path, moved);
+    std::fs::remove_file(former.entry).unwrap();
+    scrub(&store);
 }
 
 /// A crash between the write of a record and the next commit leaves the evicted block in the index.
