@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
@@ -44,7 +44,9 @@ const EVENTS_MAX: usize = 1_024;
 /// Names the part of a prompt that changed since the last request of the session.
 const CHANGED_HEADER: &str = "x-hearth-prefix-changed";
 /// Has the number of images and files in tool results that a note has replaced.
-const OMITTED_HEADER: &str = "x-hearth-omitted-media";
+const OMITTED_MEDIA_HEADER: &str = "x-hearth-omitted-media";
+/// Names the kinds of the offered tools that the model has not received.
+const OMITTED_TOOLS_HEADER: &str = "x-hearth-omitted-tools";
 /// Without this header, the libraries of OpenAI and Anthropic repeat every request that gets a status of 500 or above.
 const SHOULD_RETRY_HEADER: &str = "x-should-retry";
 
@@ -328,7 +330,7 @@ impl FromRequestParts<ServerState> for Client {
 }
 
 /// Handles a request that a model answers, and returns a stream of events or one body. Headers of the response name the
-/// part of the prompt that has changed since the session's previous request, and count the omitted media, if there are any.
+/// part of the prompt that has changed since the session's previous request, and the omitted media and tools, if there are any.
 async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     let gateway = Arc::clone(&client.state.gateway);
     let record = Arc::clone(&client.record);
@@ -339,6 +341,7 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     };
     let changed_part = prepared.turn.origin.changed;
     let omitted_media = prepared.omitted_media.clone();
+    let omitted_tools = prepared.request.reply.omitted_tools.clone();
 
     let mut response = if prepared.request.is_streamed {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
@@ -366,7 +369,10 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     }
     let omitted_count = omitted_media.report();
     if omitted_count > 0 && response.status().is_success() {
-        response.headers_mut().insert(OMITTED_HEADER, omitted_count.into());
+        response.headers_mut().insert(OMITTED_MEDIA_HEADER, omitted_count.into());
+    }
+    for kind in omitted_tools {
+        response.headers_mut().append(OMITTED_TOOLS_HEADER, HeaderValue::from_static(kind));
     }
     response
 }

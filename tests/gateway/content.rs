@@ -287,3 +287,15 @@ async fn a_listed_host_is_passed_on_until_the_operator_removes_it() {
     let next = json!({ "model": MODEL, "previous_response_id": stored_id, "input": "And now?" });
     assert_refused(&fixture, RESPONSES, &next, "media.example").await;
 }
+
+#[tokio::test]
+async fn a_prompt_that_must_stay_in_memory_is_refused() {
+    let fixture = Fixture::start(1, yes).await;
+    let messages = json!([{ "role": "user", "content": "secret" }]);
+    for (path, field) in [(CHAT, "messages"), (RESPONSES, "input")] {
+        for retention in ["in_memory", "in-memory"] {
+            let body = json!({ "model": MODEL, field: messages, "prompt_cache_retention": retention });
+            assert_refused(&fixture, path, &body, "written to drives").await;
+        }
+    }
+}

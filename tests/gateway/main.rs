@@ -264,6 +264,7 @@ async fn responses_continue_by_id_and_with_echoed_items() {
         let reply = fixture.ask("/v1/responses", &body).await;
         let answer = reply.json();
         assert_eq!((reply.status, &answer["status"]), (StatusCode::OK, &json!("completed")), "{answer}");
+        assert_eq!(reply.headers["x-hearth-omitted-tools"], "web_search");
         previous = answer["id"].clone();
         for item in answer["output"].as_array().expect("items") {
             let mut item = item.clone();

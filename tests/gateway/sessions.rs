@@ -162,7 +162,6 @@ async fn the_markers_of_every_api_retain_the_prompt_unless_retention_is_off() {
         ("nvext", json!({ "cache_control": marker }), 90),
         ("nvext", json!({ "session_control": { "timeout": 7 } }), 7),
         ("prompt_cache_retention", "24h".into(), 86_400),
-        ("prompt_cache_retention", "in_memory".into(), 300),
         ("prompt_cache_options", json!({ "ttl": "30m" }), 1_800),
         ("kv_cache_retention_config", json!({ "token_range_retention_configs": range }), 5),
     ]

@@ -17,6 +17,8 @@ pub mod responses;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use axum::http::StatusCode;
 use axum::response::sse::Event;
 use dynamo_protocols::error as openai;
@@ -131,6 +133,13 @@ impl GenerateRequest {
             reply.repeated = responses::repeated_fields(&body);
         }
 
+        // The client relies on this value to keep its prompt off persistent storage.
+        if matches!(body["prompt_cache_retention"].as_str(), Some("in_memory" | "in-memory")) {
+            return Err(ApiError::invalid(
+                "`prompt_cache_retention` is `in_memory`, but cached prompts are written to drives; omit it or send `24h`",
+            ));
+        }
+
         let mut fields = Fields::new(body, "the request")?;
         let model = fields.required("model")?;
         let wants_stream = fields.optional("stream")?.unwrap_or(false);
@@ -240,6 +249,8 @@ pub struct ReplyOptions {
     pub is_stored: bool,
     /// Responses: the id of the answer that this request continues.
     pub previous_response: Option<String>,
+    /// Responses: the kinds of the offered tools that the model does not receive.
+    pub omitted_tools: BTreeSet<&'static str>,
 }
 
 /// Writes the events of one answer.

@@ -21,8 +21,8 @@ use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, ToolCall, ToolDefinition, text_of,
 };
 
-/// Starts of the types of tools that only OpenAI's servers run, and that Codex offers in every request. They are left out.
-/// Other such tools are refused.
+/// Starts of the types of tools that only OpenAI's servers run, and that Codex offers in every request. They are left out,
+/// and a header of the response names them. Other such tools are refused.
 const OMITTED_TOOLS: [&str; 3] = ["web_search", "tool_search", "image_generation"];
 
 /// Returns the parameters of a request that a response has to echo, such as `temperature` and `tools`. Parameters that
@@ -71,7 +71,7 @@ fn add_defaults(object: &mut Value, defaults: Value) {
 /// from `fields` into the `request`. Fields that need no translation stay in `fields`.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     for tool in fields.list("tools")? {
-        read_tool(tool, None, &mut request.conversation.tools)?;
+        read_tool(tool, None, &mut request.conversation.tools, &mut request.reply)?;
     }
     if let Some(instructions) = fields.optional::<String>("instructions")?
         && !instructions.is_empty()
@@ -104,7 +104,7 @@ fn read_input(input: Option<Value>, request: &mut GenerateRequest) -> Result<(),
         Some(Value::Array(items)) => {
             let last_index = items.len().checked_sub(1);
             let is_continued = items.last().is_some_and(is_unfinished_text);
-            read_items(items, conversation, &mut request.hints)?;
+            read_items(items, conversation, &mut request.hints, &mut request.reply)?;
             // If the unfinished item was left out of the conversation, there is nothing to continue.
             if is_continued && conversation.items.last().is_some_and(|last| last.message == last_index) {
                 request.fields.insert("continue_final_message".into(), true.into());
@@ -172,12 +172,13 @@ fn read_items(
     items: Vec<Value>,
     conversation: &mut Conversation,
     hints: &mut RequestHints,
+    reply: &mut ReplyOptions,
 ) -> Result<(), ApiError> {
     let declared_tool_count = conversation.tools.len();
     for (index, mut item) in items.into_iter().enumerate() {
         if item["type"] == "additional_tools" {
             for tool in Fields::new(item, "an item of `input`")?.list("tools")? {
-                read_tool(tool, None, &mut conversation.tools)?;
+                read_tool(tool, None, &mut conversation.tools, reply)?;
             }
             continue;
         }
@@ -227,21 +228,23 @@ fn response_format(format: Value) -> Result<Value, ApiError> {
 }
 
 /// Parses the definition of a `tool` and appends it to `tools`. A definition of the type `namespace` adds each tool in
-/// it, with `namespace` set to its name. The tools in [`OMITTED_TOOLS`] are skipped.
+/// it, with `namespace` set to its name. The tools in [`OMITTED_TOOLS`] are only noted in the `reply`.
 fn read_tool(
     mut tool: Value,
     namespace: Option<&str>,
     tools: &mut Vec<ToolDefinition>,
+    reply: &mut ReplyOptions,
 ) -> Result<(), ApiError> {
     let kind = tool["type"].as_str().unwrap_or_default();
-    if OMITTED_TOOLS.iter().any(|omitted| kind.starts_with(omitted)) {
+    if let Some(omitted) = OMITTED_TOOLS.into_iter().find(|omitted| kind.starts_with(omitted)) {
+        reply.omitted_tools.insert(omitted);
         return Ok(());
     }
     if kind == "namespace" {
         let name = tool["name"].as_str().unwrap_or_default().to_owned();
         if let Some(Value::Array(nested_tools)) = tool.get_mut("tools") {
             for nested in nested_tools {
-                read_tool(nested.take(), Some(&name), tools)?;
+                read_tool(nested.take(), Some(&name), tools, reply)?;
             }
         }
         return Ok(());

@@ -49,7 +49,7 @@ REFUSED = {
     ],
     "responses": [
         OWN_FIELDS,
-        r"^(background=true|request_id|previous_input_messages)",
+        r"^(background=true|request_id|previous_input_messages|prompt_cache_retention=in.memory)",
         # vLLM ignores these fields and tools.
         r"^reasoning\.(context=(current_turn|all_turns)|experimental|mode(=pro)?$)",
         r"^tools\[(file_search|computer|mcp|code_interpreter|clock|programmatic|local_shell|shell|apply_patch|video_read)",
