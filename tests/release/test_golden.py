@@ -79,7 +79,8 @@ def test_nodes_continue_with_the_data_folders_of_a_release(release: Build, nodes
 
 def test_the_backup_of_a_release_is_restored(release: Build, nodes: tuple[Node, Node]):
     directory, _ = nodes
-    # A backup has only `identity.json` and `meta` (docs/operations/maintenance.md). The only voter needs no `hearth recover`.
+    # A backup has only `identity.json` and `meta` (docs/operations/maintenance.md). The guide of 0.1.0 lets the only
+    # voter start without `hearth recover`.
     shutil.rmtree(directory.data_dir / "blocks")
     (directory.data_dir / "purged.json").unlink()
 

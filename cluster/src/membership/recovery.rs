@@ -141,9 +141,11 @@ impl Survivor {
             }
         }
 
+        // The only voter has a quorum, but its metadata may be a backup, whose namespace ids have been used since.
+        let voters = self.groups.voters();
+        let is_only_voter = voters == BTreeSet::from([self.member.node_id]);
         // A quorum is reported before a newer node, because no node must recover such a cluster.
-        if self.groups.have_quorum(&running) {
-            let voters = self.groups.voters();
+        if !is_only_voter && self.groups.have_quorum(&running) {
             let answering = voters.intersection(&running).count();
             return Err(RecoverError::HasQuorum { answering, voters: voters.len() });
         }

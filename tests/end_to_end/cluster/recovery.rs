@@ -170,6 +170,15 @@ fn run_documented(part: &str, cluster: &TestCluster, index: usize) {
     assert!(output.status.success(), "{line}: {output:?}");
 }
 
+/// Creates a namespace, and returns its id.
+async fn create_namespace(cluster: &TestCluster, name: &str) -> u32 {
+    hearth_ok(&cluster.nodes[0].control_address(), &["namespace", "put", name]);
+    let client = cluster.client(0).await.expect("the cluster answers");
+    let namespaces = client.admin().namespaces().await.expect("the node answers");
+    let mut specs = namespaces.into_iter().filter_map(|namespace| namespace.spec);
+    specs.find(|spec| spec.name == name).expect("it was created").namespace_id
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes() {
     for nodes in [3, 1] {
@@ -202,6 +211,7 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
         cluster.nodes[source].stop(TIMEOUT).await.expect("a clean stop");
         run_documented("--create", &cluster, source);
         cluster.launch_all().await.expect("the node continues after the backup");
+        let lost_id = create_namespace(&cluster, "lost").await;
         for node in &mut cluster.nodes {
             node.kill().expect("the node runs");
             std::fs::remove_dir_all(node.data_dir()).expect("the disk is lost");
@@ -210,13 +220,12 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
 
         std::fs::create_dir(cluster.nodes[source].data_dir()).expect("writable");
         run_documented("--extract", &cluster, source);
-        if nodes > 1 {
-            run_documented("--yes", &cluster, source);
-        }
+        run_documented("--yes", &cluster, source);
         cluster.launch_all().await.expect("the restored node and the empty ones are ready");
         let client = cluster.client(0).await.expect("the cluster answers");
         assert_eq!(client.admin().nodes().await.expect("listed").cluster_id, cluster_id);
         assert_eq!(metadata(&client).await, before);
+        assert!(create_namespace(&cluster, "new").await > lost_id, "INV-TENANT");
         wait_until("the engine is registered and the lost blocks are unlisted", async || {
             let workers = http_get(cluster.nodes[0].http_port, "/workers", TIMEOUT).await;
             workers.is_ok_and(|(_, body)| body.contains("\"e1\""))
