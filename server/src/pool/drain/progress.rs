@@ -245,3 +245,22 @@ impl ProgressInner {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_of_a_node_is_forgotten_when_its_drain_ends() {
+        let mut cache = ProgressCache::default();
+        for draining_ids in [vec![NodeId(1), NodeId(2)], vec![NodeId(2)]] {
+            let totals = DirectoryTotals {
+                missing: BlockTotals::default(),
+                only_on_draining: FxHashMap::default(),
+                unconfirmed: FxHashMap::default(),
+            };
+            cache.record(CachedScan { finished_at: Instant::now(), draining_ids, totals });
+        }
+        assert_eq!(cache.rates.keys().collect::<Vec<_>>(), [&NodeId(2)]);
+    }
+}
