@@ -87,11 +87,15 @@ class HearthStore(Store):
         host.processes.wait_for_url(NODE, f"http://{host.address}:{self._ports[host].probe}/readyz")
 
     def connect(self, host: Host, engine_name: str, deployment: Deployment) -> Connection:
+        """Returns the flags and the variables that `hearth run` adds, so that a meter can wrap the connector."""
         run = ["--run", deployment.run] if deployment.run else []
-        flags = self._run_cli(host, deployment.tenant, "engine-config", "vllm", *run)
-        transfer_config = flags.pop("kv_transfer_config")
-        options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
-        return Connection(transfer_config, options)
+        engine = ["vllm", "serve", "MODEL"]
+        launch = self._run_cli(host, deployment.tenant, "run", "--dry-run", *run, "--", *engine)
+        options = launch["command"][len(engine) :]
+        position = options.index("--kv-transfer-config")
+        transfer_config = json.loads(options[position + 1])
+        del options[position : position + 2]
+        return Connection(transfer_config, options, launch["variables"])
 
     def find_leader(self) -> tuple[Host, str]:
         """Returns the leader of the control group. The groups of the directory may have other leaders."""
@@ -112,10 +116,10 @@ class HearthStore(Store):
 
     def _run_cli(self, host: Host, certificate: str, *arguments: str) -> Any:
         """Runs `hearth` against the node of a host, and returns its output. Without TLS, the certificate is not used."""
-        command = [find_program("hearth"), "--addr", self.address_of(host), "--output", "json", *arguments]
+        command = [find_program("hearth"), "--addr", self.address_of(host), "--output", "json"]
         if self.settings.is_safest:
             command += ["--tls-dir", str(self._certificates / certificate)]
-        return json.loads(run_checked(command))
+        return json.loads(run_checked([*command, *arguments]))
 
 
 def create_certificates(folder: Path) -> None:

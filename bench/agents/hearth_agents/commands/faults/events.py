@@ -156,7 +156,7 @@ def compute_nan(cluster: Cluster) -> None:
 
 
 def name_run(cluster: Cluster) -> None:
-    """Starts the engines for a training run, which for Hearth means `engine-config vllm --run training`."""
+    """Starts the engines for a training run, which for Hearth means `hearth run --run training`."""
     for engine in cluster.engines:
         engine.deployment = Deployment(run=RUN_NAME)
 
