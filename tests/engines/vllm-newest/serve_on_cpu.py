@@ -40,7 +40,7 @@ def select_runner_without_triton() -> None:
 def keep_linear_weights() -> None:
     """Leaves the weights of linear layers in place, as on a GPU. vLLM cannot reload those that it has packed for a CPU."""
 
-    def use_plain_weights(layer: torch.nn.Module, **_: object) -> None:
+    def use_plain_weights(layer: torch.nn.Module, remove_weight: bool) -> None:  # noqa: FBT001 (the signature is vLLM's)
         layer.cpu_linear = torch.nn.functional.linear
 
     patch("vllm.model_executor.layers.utils.dispatch_cpu_unquantized_gemm", use_plain_weights).start()
