@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX};
-use hearth_proto::{BlockKey, LayoutId, PrefixHash};
+use hearth_proto::{BlockKey, BlockKind, LayoutId, PrefixHash};
 
 use crate::error::RequestError;
 
@@ -11,6 +11,7 @@ use crate::error::RequestError;
 pub struct Chain {
     keys: Vec<BlockKey>,
     first_depth: u32,
+    kind: BlockKind,
 }
 
 impl Chain {
@@ -30,7 +31,7 @@ impl Chain {
         match keys.len() {
             0 => Err(RequestError::EmptyChain),
             count if count > CHAIN_BLOCKS_MAX => Err(RequestError::ChainTooLong { count }),
-            _ => Ok(Self { keys, first_depth: 0 }),
+            _ => Ok(Self { keys, first_depth: 0, kind: BlockKind::Segment }),
         }
     }
 
@@ -39,7 +40,7 @@ impl Chain {
         match block_count {
             0 => Err(RequestError::EmptyChain),
             count if count > LOOKUP_BLOCKS_MAX => Err(RequestError::LookupTooLong { count }),
-            _ => Ok(Self { keys, first_depth: 0 }),
+            _ => Ok(Self { keys, first_depth: 0, kind: BlockKind::Segment }),
         }
     }
 
@@ -48,6 +49,17 @@ impl Chain {
     #[must_use]
     pub fn starting_at(self, depth: u32) -> Self {
         Self { first_depth: depth, ..self }
+    }
+
+    /// Marks the blocks of the chain as end-of-prompt snapshots. Puts send the kind to the nodes, which decide by it when
+    /// they write the blocks to their drives.
+    #[must_use]
+    pub fn of_kind(self, kind: BlockKind) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub(crate) fn kind(&self) -> BlockKind {
+        self.kind
     }
 
     /// The keys in order.

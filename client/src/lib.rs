@@ -66,7 +66,7 @@ pub use hearth_fabric::{
 };
 pub use hearth_proto::v1::RefusalReason;
 pub use hearth_proto::{
-    AckLevel, BlockKey, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, TraceId,
+    AckLevel, BlockKey, BlockKind, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, TraceId,
     TraceParent, Urgency,
 };
 pub use hearth_tls::{CertificateRefusal, TENANT_URI_PREFIX, TLS_DIR_VARIABLE, Tls, TlsError};

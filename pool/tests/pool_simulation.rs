@@ -29,6 +29,7 @@ fn moves_keep_up_with_a_host_that_writes_5_gb_per_second() {
         block_bytes: 32 << 20,
         replicas: 1,
         is_pooled: true,
+        has_drives: false,
         transfer_bytes_per_second: 0,
         link_bytes_per_second: 12_500_000_000,
         concurrency: 8,

@@ -47,7 +47,7 @@ pub use ids::{
 };
 pub use layout::{Layout, LayoutId, ModelTag};
 pub use prefetch::{prefetch, prefetch_address};
-pub use retention::{AckLevel, CopyPurpose, Priority, Retention, Tier, Urgency};
+pub use retention::{AckLevel, BlockKind, CopyPurpose, Priority, Retention, Tier, Urgency};
 pub use text::{hex, json, size};
 
 /// Whether this process acts as the next release, for the test of rolling upgrades. It then offers one frame version and

@@ -495,6 +495,15 @@ class AdapterClient(Client):
         other._parts = len(parts)
         return other
 
+    def with_snapshots(self, *, is_transient: bool) -> Self:
+        """Returns a client whose puts store end-of-prompt snapshots, and that shares the connections of this one.
+
+        A node writes a transient snapshot to its drives only if it lasts, and any other before the segments that wait.
+        """
+        other = self._copy()
+        other._native = self._native.with_snapshots(is_transient)
+        return other
+
     @property
     def parts(self) -> int:
         """Number of blocks that each key of a call stands for: the parts that `with_parts` has selected, or else 1."""

@@ -12,7 +12,9 @@ use hearth_client::{
 };
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX};
-use hearth_proto::{AckLevel, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router};
+use hearth_proto::{
+    AckLevel, BlockKind, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router,
+};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyBytes;
@@ -36,6 +38,8 @@ pub(crate) struct NativeClient {
     trace: Option<TraceParent>,
     /// The parts of segments that keys stand for.
     parts: SegmentParts,
+    /// The kind of the blocks that puts store.
+    kind: BlockKind,
     /// The load to which all gets belong.
     load: Option<LoadMember>,
 }
@@ -137,7 +141,7 @@ impl NativeClient {
         if let Some(Gpu { gpu, .. }) = gpu {
             jobs.attach(gpu)?;
         }
-        Ok(Self { jobs, trace: None, parts: SegmentParts::default(), load: None })
+        Ok(Self { jobs, trace: None, parts: SegmentParts::default(), kind: BlockKind::Segment, load: None })
     }
 
     /// Returns a client with the same connections, whose jobs belong to the trace of a W3C `traceparent`. If the text
@@ -150,6 +154,12 @@ impl NativeClient {
     /// jobs stands for the parts from `first` up to, but not including, `end`.
     fn with_parts(&self, first: u16, end: u16, count: u16) -> Result<Self, ClientError> {
         Ok(Self { parts: SegmentParts::new(first..end, count)?, ..self.clone() })
+    }
+
+    /// Returns a client with the same connections, whose puts store end-of-prompt snapshots.
+    fn with_snapshots(&self, is_transient: bool) -> Self {
+        let kind = if is_transient { BlockKind::TransientSnapshot } else { BlockKind::DueSnapshot };
+        Self { kind, ..self.clone() }
     }
 
     /// Returns a client with the same connections, whose gets belong to `load`. With `is_shared`, other ranks on this host
@@ -427,7 +437,11 @@ impl NativeClient {
         let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Read, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
-        let handle = self.jobs.submit_put(request, memory, PutJobOptions { depth, ack, retention })?;
+        let handle = self.jobs.submit_put(
+            request,
+            memory,
+            PutJobOptions { depth, kind: self.kind, ack, retention },
+        )?;
         Ok(Job::new(handle))
     }
 }

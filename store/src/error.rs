@@ -367,7 +367,7 @@ pub enum PutError {
 impl From<GetError> for PutError {
     fn from(error: GetError) -> Self {
         match error {
-            GetError::Deadline => Self::Overloaded,
+            GetError::Deadline | GetError::DriveOffline => Self::Overloaded,
             GetError::Closed => Self::Closed,
         }
     }
@@ -392,6 +392,9 @@ pub enum GetError {
     /// The block is stored but could not be read by the deadline.
     #[error("the block could not be read by the deadline")]
     Deadline,
+    /// The block's drive or its file system is interrupted. The block may return with it.
+    #[error("the drive of the block is out of service")]
+    DriveOffline,
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
@@ -401,7 +404,7 @@ impl Classified for GetError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Deadline => ErrorKind::Retry,
-            Self::Closed => ErrorKind::Reroute,
+            Self::DriveOffline | Self::Closed => ErrorKind::Reroute,
         }
     }
 }

@@ -9,7 +9,7 @@
 //! ```
 //! use std::time::{Duration, Instant};
 //!
-//! use hearth_proto::{AckLevel, BlockId, BlockKey, NamespaceId, Retention};
+//! use hearth_proto::{AckLevel, BlockId, BlockKey, BlockKind, NamespaceId, Retention};
 //! use hearth_store::{PutMeta, Store, StoreConfig};
 //!
 //! #[tokio::main(flavor = "current_thread")]
@@ -20,7 +20,8 @@
 //!
 //!     let mut slot = store.reserve(5, deadline).await?;
 //!     slot.copy_from_slice(b"hello");
-//!     let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+//!     let crc32 = crc32fast::hash(&slot);
+//!     let meta = PutMeta { crc32, retention: Retention::default(), depth: 0, kind: BlockKind::Segment };
 //!     store.put(id, slot, meta, AckLevel::Host, deadline).await?;
 //!
 //!     let lease = store.get_host(&id).ok_or("the block is not in the arena")?;
@@ -81,4 +82,5 @@ pub use tiers::RemoteReplicas;
 pub use tiers::deltas::DeltaStatus;
 #[doc(hidden)]
 pub use tiers::model;
+pub use tiers::nvme::write::WriteCause;
 pub use tiers::stats::StoreStats;

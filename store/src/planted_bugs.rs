@@ -33,8 +33,6 @@ hearth_proto::planted_bugs! {
     FailedExtentForgotten,
     /// A record whose index entry was refused keeps its slot.
     SlotLeakedOnRefusal,
-    /// An extent that was cut off and is allocated again gets a second number.
-    ExtentNumberedTwice,
     /// The second half of a record stays free.
     SectorAllocatedTwice,
     /// A drained window is reused while a block in it is leased.

@@ -32,12 +32,16 @@ class Site:
         self._ports = dict(zip(names, free_ports(len(names)), strict=True))
         flags = [f"-{name}={port}" for name, port in self._ports.items()]
         sizes = ["-master.volumeSizeLimitMB=512", "-volume.max=64"]
-        self.server = self._start_weed("server", "-filer", "-ip=127.0.0.1", f"-dir={folder}", *sizes, *flags)
+        self._server_arguments = ["server", "-filer", "-ip=127.0.0.1", f"-dir={folder}", *sizes, *flags]
+        self.start_server()
 
         self.warm = Node(hearthd, folder / "warm", host_capacity="128MiB", flags=RARE_HEARTBEATS)
         self.warm.start()
         cleanup.callback(self.warm.kill)
         self.client = cleanup.enter_context(hearth.Client([self.warm.addr], layout=hearth.Layout("cold"), deadline_ms=20_000))
+
+    def start_server(self) -> None:
+        self.server = self._start_weed(*self._server_arguments)
 
     def mount(self, name: str) -> Path:
         """Mounts the file system as a further host would, with caches of its own."""
@@ -175,6 +179,20 @@ def test_a_frozen_file_server_costs_only_its_own_blocks_until_it_returns(site: S
     until(lambda: site.client.get_into(keys_of(0), content_of(0)).prefix == BLOCKS, 60)
     site.read(0)
     until(lambda: not has_failed_drive(cold), 60)
+
+
+def test_the_blocks_return_with_a_killed_file_server(site: Site, cold: Node):
+    site.server.kill()
+    site.server.wait()
+    # Reads find the failure, and so does the node's probe.
+    until(lambda: site.client.get_into(keys_of(10), content_of(10), deadline_ms=500).statuses[0] == "not_stored", 120)
+    until(lambda: "blocks are hidden" in site.warm.findings().get("cold_blocks_lost", ""), 60)
+
+    site.start_server()
+    until(lambda: site.client.get_into(keys_of(0), content_of(0)).prefix == BLOCKS, 180)
+    for number in range(10):
+        site.read(number)
+    until(lambda: "cold_blocks_lost" not in site.warm.findings(), 60)
 
 
 def test_a_node_whose_mount_is_missing_creates_nothing(hearthd: Path, tmp_path: Path):

@@ -290,7 +290,7 @@ async fn a_listed_host_is_passed_on_until_the_operator_removes_it() {
 
 #[tokio::test]
 async fn a_prompt_that_must_stay_in_memory_is_refused() {
-    let fixture = Fixture::start(1, yes).await;
+    let fixture = Fixture::start(1, |_| unreachable!("no request reaches the engine")).await;
     let messages = json!([{ "role": "user", "content": "secret" }]);
     for (path, field) in [(CHAT, "messages"), (RESPONSES, "input")] {
         for retention in ["in_memory", "in-memory"] {

@@ -12,6 +12,7 @@ use hearth_workload::{Figure, Goal};
 use super::ideal::IdealCache;
 use super::nodes::{self, MEMORY_BYTES, NodesReport};
 use super::plan::{BUDGET_SHARE, MeasuredWindow, NodeSize, ScenarioPlan, record_bytes};
+use super::sessions::BlockSizes;
 
 /// Goal for the simulation: maximum points between its hit rate and that of real nodes.
 const PREDICTION_ERROR_POINTS_MAX: f64 = 2.0;
@@ -54,14 +55,19 @@ impl PoolComparison {
             NodeKind::Simulated => {
                 let counts = simulate(plan.scenario.clone()).await?;
                 figures.extend(self.compare_windows(plan, &counts.requests).await?);
-                figures.extend(steady_figures(plan, &counts));
+                let put_blocks: u64 = counts.requests.iter().map(|request| request.put_blocks).sum();
+                figures.extend(steady_figures(
+                    plan,
+                    &counts,
+                    counts.written_blocks as f64 / put_blocks as f64,
+                ));
             }
             NodeKind::Real => {
-                let report = nodes::replay(&plan.scenario, plan.write_budget_bytes).await?;
+                let report = nodes::replay(&plan.scenario, &plan.sizes, plan.write_budget_bytes).await?;
                 figures.extend(self.compare_windows(plan, &report.counts.requests).await?);
-                figures.extend(steady_figures(plan, &report.counts));
+                figures.extend(steady_figures(plan, &report.counts, report.written_per_put_byte));
                 figures.extend(real_figures(plan, &report));
-                if plan.steady.loss_points_max.is_some() {
+                if plan.steady.loss_points_max.is_some() && !plan.sizes.are_mixed() {
                     figures.extend(prediction_figures(plan, &report.counts.requests).await?);
                 }
             }
@@ -79,11 +85,11 @@ impl PoolComparison {
         plan: &ScenarioPlan,
         outcomes: &[RequestOutcome],
     ) -> anyhow::Result<Vec<Figure>> {
-        let peer_name = format!("one {} node", self.reference_kind.name());
+        let kind_name = if plan.sizes.are_mixed() { "ideal" } else { self.reference_kind.name() };
+        let peer_name = format!("one {kind_name} node");
         let mut figures = Vec::new();
         for window in std::iter::once(&plan.steady).chain(&plan.after_events) {
-            let reference =
-                self.single_node_outcomes(&plan.scenario, outcomes, window.reference_blocks).await?;
+            let reference = self.single_node_outcomes(plan, outcomes, window.reference_blocks).await?;
             let mut figure =
                 hit_rate(window, outcomes).with_peer(&peer_name, hit_percent(window, &reference));
             if let Some(loss_points_max) = window.loss_points_max {
@@ -94,16 +100,17 @@ impl PoolComparison {
         Ok(figures)
     }
 
-    /// Runs the requests of `scenario` on a single node of `capacity_blocks`, and returns an outcome for each request.
+    /// Runs the requests of `plan` on a single node of `capacity_blocks`, and returns an outcome for each request.
     ///
     /// The node skips the requests that the cluster has skipped because their node was down, so that both hit rates are
     /// about the same requests. The outcomes are cached for later scenarios.
     async fn single_node_outcomes(
         &mut self,
-        scenario: &Scenario,
+        plan: &ScenarioPlan,
         cluster_outcomes: &[RequestOutcome],
         capacity_blocks: usize,
     ) -> anyhow::Result<Vec<RequestOutcome>> {
+        let scenario = &plan.scenario;
         let served_indexes: Vec<usize> = (0..cluster_outcomes.len())
             .filter(|index| cluster_outcomes[*index].requested_blocks > 0)
             .collect();
@@ -126,12 +133,21 @@ impl PoolComparison {
             ..scenario.clone()
         };
         let counts = match self.reference_kind {
+            // Simulated nodes have blocks of one size.
+            _ if plan.sizes.are_mixed() => {
+                let requests = IdealCache::lru(capacity_blocks).replay(
+                    &single_node.requests,
+                    &plan.sizes,
+                    scenario.seed,
+                );
+                SimulationReport { requests, ..SimulationReport::default() }
+            }
             NodeKind::Simulated => simulate(single_node).await?,
             NodeKind::Real => {
                 // A disk consists of whole extents, so another capacity may need blocks of another size.
                 let size = NodeSize::new(nodes::count_extents(scenario, capacity_blocks), capacity_blocks)?;
                 single_node.block_bytes = size.block_bytes;
-                nodes::replay(&single_node, None).await?.counts
+                nodes::replay(&single_node, &BlockSizes::default(), None).await?.counts
             }
         };
 
@@ -212,7 +228,7 @@ async fn simulate(scenario: Scenario) -> anyhow::Result<SimulationReport> {
 ///
 /// An *orphan* is a stored block behind a missing one in its chain. *Overflow* is the new blocks that were put on another
 /// node than the engine's own.
-fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport) -> Vec<Figure> {
+fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport, written_per_put_byte: f64) -> Vec<Figure> {
     let scenario = &plan.scenario;
     let window = &plan.steady;
     if !scenario.events.is_empty() {
@@ -225,7 +241,7 @@ fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport) -> Vec<Figure>
         ideal.written_share = BUDGET_SHARE;
         ideal_name = "ideal LRU that writes a random third";
     }
-    let ideal_percent = hit_percent(window, &ideal.replay(&scenario.requests, scenario.seed));
+    let ideal_percent = hit_percent(window, &ideal.replay(&scenario.requests, &plan.sizes, scenario.seed));
 
     let measured = add_outcomes(&counts.requests, window.requests.clone());
     let orphan_percent = percent(measured.orphan_blocks, measured.requested_blocks);
@@ -238,7 +254,7 @@ fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport) -> Vec<Figure>
         hit_rate(window, &counts.requests).with_peer(ideal_name, ideal_percent),
         Figure::new(format!("{name}: blocks behind a hole"), "%", orphan_percent),
         Figure::new(format!("{name}: hits on the own node"), "%", local_percent),
-        Figure::new(format!("{name}: disk writes per put"), "", counts.written_blocks as f64 / put_blocks),
+        Figure::new(format!("{name}: bytes written per byte put"), "", written_per_put_byte),
         Figure::new(format!("{name}: moves per put"), "", counts.moved_blocks as f64 / put_blocks),
         Figure::new(format!("{name}: overflow per put"), "", whole_run.overflow_blocks as f64 / put_blocks),
     ]
@@ -260,7 +276,7 @@ fn real_figures(plan: &ScenarioPlan, report: &NodesReport) -> Vec<Figure> {
             "%",
             percent(memory_only_hits, requested_blocks),
         ),
-        // Transfer rates and budgets are shares of the planned rate of puts, which a slow machine does not reach.
+        // Budgets are shares of the planned rate of puts, which a slow machine does not reach.
         Figure::new(format!("{name}: duration"), "s", report.elapsed.as_secs_f64())
             .with_peer("planned", planned_s),
     ];

@@ -6,6 +6,8 @@ use hearth_pool::simulation::{RequestOutcome, SimulatedRequest};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use super::sessions::BlockSizes;
+
 /// A cache that keeps every block in memory, and writes a random share of the new blocks to its disk.
 pub(super) struct IdealCache {
     pub(super) memory_blocks: usize,
@@ -22,7 +24,12 @@ impl IdealCache {
 
     /// Serves `requests` in order, starting with an empty cache, and returns the hits, orphans and puts of each. `seed`
     /// decides which new blocks are written to the disk.
-    pub(super) fn replay(&self, requests: &[SimulatedRequest], seed: u64) -> Vec<RequestOutcome> {
+    pub(super) fn replay(
+        &self,
+        requests: &[SimulatedRequest],
+        sizes: &BlockSizes,
+        seed: u64,
+    ) -> Vec<RequestOutcome> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut memory = IdealTier::default();
         let mut disk = IdealTier::default();
@@ -41,15 +48,15 @@ impl IdealCache {
                 } else {
                     outcome.hit_blocks += 1;
                 }
-                memory.record_use(block);
+                memory.record_use(block, sizes);
                 let is_on_disk =
                     if is_new { rng.random_bool(self.written_share) } else { disk.contains(block) };
                 if is_on_disk {
-                    disk.record_use(block);
+                    disk.record_use(block, sizes);
                 }
             }
-            memory.evict_down_to(self.memory_blocks);
-            disk.evict_down_to(self.disk_blocks);
+            memory.evict_down_to(self.memory_blocks, sizes);
+            disk.evict_down_to(self.disk_blocks, sizes);
             outcomes.push(outcome);
         }
         outcomes
@@ -81,6 +88,8 @@ struct IdealTier {
     last_uses: HashMap<u32, u64>,
     blocks_by_use: BTreeMap<u64, u32>,
     use_count: u64,
+    /// The size of all blocks, as a multiple of the mean.
+    size: f64,
 }
 
 impl IdealTier {
@@ -89,18 +98,21 @@ impl IdealTier {
     }
 
     /// Makes `block` the most recently used block, and inserts it if it is missing. Nothing is evicted.
-    fn record_use(&mut self, block: u32) {
+    fn record_use(&mut self, block: u32, sizes: &BlockSizes) {
         self.use_count += 1;
         if let Some(previous_use) = self.last_uses.insert(block, self.use_count) {
             self.blocks_by_use.remove(&previous_use);
+        } else {
+            self.size += sizes.of(block);
         }
         self.blocks_by_use.insert(self.use_count, block);
     }
 
-    fn evict_down_to(&mut self, capacity_blocks: usize) {
-        while self.blocks_by_use.len() > capacity_blocks {
+    fn evict_down_to(&mut self, capacity_blocks: usize, sizes: &BlockSizes) {
+        while self.size > capacity_blocks as f64 {
             let (_, block) = self.blocks_by_use.pop_first().expect("the tier exceeds its capacity");
             self.last_uses.remove(&block);
+            self.size -= sizes.of(block);
         }
     }
 }

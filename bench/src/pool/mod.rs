@@ -26,7 +26,7 @@ use clap::{Args, ValueEnum};
 use hearth_workload::Figure;
 
 use self::comparison::{NodeKind, PoolComparison, summarize_runs};
-use self::plan::{NODE_COUNT, NodeSize, PoolScenario, ScenarioPlan};
+use self::plan::{NODE_COUNT, NodeSize, PoolScenario, RunShape, ScenarioPlan};
 use self::sessions::PoolWorkload;
 use crate::{ReportArgs, Verdict};
 
@@ -39,7 +39,7 @@ pub(crate) struct PoolArgs {
     #[arg(long, value_enum, value_delimiter = ',')]
     part: Vec<Part>,
     /// The scenarios of the parts `simulation` and `nodes` [default: all, with the three kinds of maintenance in one run;
-    /// with --quick, one-writer, slow-moves and even-writers].
+    /// with --quick, one-writer, uneven-writers and even-writers].
     #[arg(long, value_enum, value_delimiter = ',')]
     scenario: Vec<PoolScenario>,
     /// Number of runs of each scenario, each with other generated sessions [default: 5; with --quick, 1].
@@ -61,6 +61,12 @@ pub(crate) struct PoolArgs {
     /// times as long.
     #[arg(long, default_value_t = 8, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..))]
     eviction_age_s: u16,
+    /// How often the cache is filled in a run.
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(3..=100))]
+    turnovers: u16,
+    /// Gives the sessions on real nodes blocks of three sizes, the largest eight times the smallest.
+    #[arg(long, conflicts_with_all = ["trace", "real_reference"])]
+    mixed_sizes: bool,
     /// Compares real nodes with a real single node, instead of a simulated one.
     #[arg(long)]
     real_reference: bool,
@@ -124,14 +130,18 @@ impl PoolArgs {
     ) -> anyhow::Result<Vec<Figure>> {
         let default_run_count = if self.report.quick { 1 } else { RUNS_DEFAULT };
         let run_count = self.runs.unwrap_or(default_run_count);
-        let eviction_age = Duration::from_secs(self.eviction_age_s.into());
+        let shape = RunShape {
+            eviction_age: Duration::from_secs(self.eviction_age_s.into()),
+            turnovers: self.turnovers,
+            has_mixed_sizes: self.mixed_sizes && kind == NodeKind::Real,
+        };
         let sessions_per_node = usize::from(self.sessions_per_node);
 
         let mut runs = Vec::new();
         for seed in 1..=u64::from(run_count) {
             let workload = match &self.trace {
                 Some(file) => PoolWorkload::read(file, Duration::from_secs(self.session_interval_s))?,
-                None => PoolWorkload::generate(NODE_COUNT * sessions_per_node, seed),
+                None => PoolWorkload::generate(NODE_COUNT * sessions_per_node, self.turnovers, seed),
             };
             let size = NodeSize::new(self.disk_extents.into(), sessions_per_node * workload.session_blocks)?;
 
@@ -142,7 +152,7 @@ impl PoolArgs {
                     eprintln!("{}: skipped, because simulated nodes have no write budget", scenario.name());
                     continue;
                 }
-                let plan = ScenarioPlan::new(scenario, &workload, size, eviction_age, seed)?;
+                let plan = ScenarioPlan::new(scenario, &workload, size, shape, seed)?;
                 let started = Instant::now();
                 let measured = comparison.measure(&plan).await?;
                 eprintln!(

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::plan::{SECONDS_PER_DAY, record_bytes};
+use super::sessions::BlockSizes;
 
 /// Memory of each node: the smallest arena.
 pub(super) const MEMORY_BYTES: u64 = EXTENT_BYTES as u64;
@@ -42,6 +43,8 @@ pub(super) struct NodesReport {
     pub(super) memory_only_hits: Vec<u64>,
     /// The largest share that a node has used of its write budget and its burst; `None` without a budget.
     pub(super) used_budget_share: Option<f64>,
+    /// The bytes that all nodes have written to their disks, divided by the payload bytes of the new blocks.
+    pub(super) written_per_put_byte: f64,
     pub(super) elapsed: Duration,
 }
 
@@ -50,13 +53,16 @@ pub(super) struct NodesReport {
 struct EngineClient {
     client: Client,
     home: NodeId,
-    block_bytes: usize,
+    /// The mean size of a block.
+    block_bytes: u64,
+    sizes: BlockSizes,
 }
 
 #[derive(Clone, Copy, Default)]
 struct EngineOutcome {
     outcome: RequestOutcome,
     memory_only_hits: u64,
+    put_bytes: u64,
 }
 
 /// The state that the sender of the requests shares with the task that applies the events.
@@ -72,6 +78,7 @@ struct ReplayState<'a> {
 /// counts. If `write_budget_bytes` is set, each node may write that many bytes per day to its disk.
 pub(super) async fn replay(
     scenario: &Scenario,
+    sizes: &BlockSizes,
     write_budget_bytes: Option<u64>,
 ) -> anyhow::Result<NodesReport> {
     let node_count = scenario.capacity_blocks.len();
@@ -91,7 +98,7 @@ pub(super) async fn replay(
     for index in 0..node_count {
         let client = Client::connect(ClientConfig::new(cluster.seeds(index))).await?;
         let home = NodeId(cluster.node_id(index).await?);
-        engines.push(EngineClient { client, home, block_bytes: scenario.block_bytes as usize });
+        engines.push(EngineClient { client, home, block_bytes: scenario.block_bytes, sizes: sizes.clone() });
     }
 
     let state = ReplayState {
@@ -105,6 +112,7 @@ pub(super) async fn replay(
         counts: SimulationReport::default(),
         memory_only_hits: served.iter().map(|request| request.memory_only_hits).collect(),
         used_budget_share: None,
+        written_per_put_byte: 0.0,
         elapsed: started.elapsed(),
     };
     report.counts.requests = served.iter().map(|request| request.outcome).collect();
@@ -112,11 +120,12 @@ pub(super) async fn replay(
         return Ok(report);
     }
 
+    let put_bytes: u64 = served.iter().map(|request| request.put_bytes).sum();
     for index in 0..node_count {
         let status = cluster.status(index).await?;
         let store = status.store.unwrap_or_default();
         report.counts.moved_blocks += status.pool.unwrap_or_default().moved_bytes / scenario.block_bytes;
-        report.counts.written_blocks += store.nvme_written_bytes / record_bytes(scenario);
+        report.written_per_put_byte += store.nvme_written_bytes as f64 / put_bytes as f64;
         if let Some(budget_bytes) = write_budget_bytes {
             let allowed_bytes =
                 allowed_write_bytes(budget_bytes, store.nvme_capacity_bytes, started.elapsed());
@@ -276,8 +285,9 @@ impl EngineClient {
     /// blocks. Returns the counts of its hits and puts.
     async fn serve(&self, block_numbers: &[u32]) -> anyhow::Result<EngineOutcome> {
         let chain = Chain::from_keys(block_numbers.iter().copied().map(key_of).collect())?;
+        let block_bytes = self.block_bytes_of(block_numbers[0]);
         let lookup = self.client.lookup(&chain, None).await;
-        let serving_nodes = self.read_prefix(&lookup).await?;
+        let serving_nodes = self.read_prefix(&lookup, block_bytes).await?;
         let hit_blocks = serving_nodes.len();
         let (hit_replicas, missed_replicas) = lookup.replicas().split_at(hit_blocks);
 
@@ -297,7 +307,7 @@ impl EngineClient {
 
         let mut new_blocks = Vec::new();
         for (index, key) in chain.keys().iter().enumerate().skip(hit_blocks) {
-            let mut payload = vec![0; self.block_bytes];
+            let mut payload = vec![0; block_bytes];
             content::fill(key, &mut payload[..VERIFIED_BYTES]);
             new_blocks.push(PutBlock::new(index, payload));
         }
@@ -306,6 +316,7 @@ impl EngineClient {
         {
             if let PutResult::Stored { node, existed: false } = result {
                 served.outcome.put_blocks += 1;
+                served.put_bytes += block_bytes as u64;
                 if node != self.home {
                     served.outcome.overflow_blocks += 1;
                 }
@@ -314,9 +325,16 @@ impl EngineClient {
         Ok(served)
     }
 
+    /// Returns the size of a block, which is that of all blocks in its chain. Its record has one more sector.
+    fn block_bytes_of(&self, block_number: u32) -> usize {
+        let mean_record_sectors = (self.block_bytes / SECTOR_BYTES as u64 + 1) as f64;
+        let record_sectors = (mean_record_sectors * self.sizes.of(block_number)).round() as usize;
+        (record_sectors - 1).max(1) * SECTOR_BYTES
+    }
+
     /// Reads and verifies the blocks that `lookup` has found at the start of its chain. Returns the node that served each
     /// block, up to the first miss. Fails if a block has wrong bytes.
-    async fn read_prefix(&self, lookup: &LookupResult) -> anyhow::Result<Vec<NodeId>> {
+    async fn read_prefix(&self, lookup: &LookupResult, block_bytes: usize) -> anyhow::Result<Vec<NodeId>> {
         let held_blocks = lookup.held_prefix();
         if held_blocks == 0 {
             return Ok(Vec::new());
@@ -328,7 +346,7 @@ impl EngineClient {
         self.client
             .get(lookup, buffers, GetOptions::default(), |index, result| {
                 let GetResult::Hit(hit) = result else { return };
-                match self.verify(&keys[index], &hit) {
+                match Self::verify(&keys[index], &hit, block_bytes) {
                     Ok(()) => sources[index] = Some(hit.node),
                     Err(error) => errors.push(error),
                 }
@@ -341,9 +359,9 @@ impl EngineClient {
     }
 
     /// Fails if the block in `hit` has a wrong length, or if its first [`VERIFIED_BYTES`] do not belong to `key`.
-    fn verify(&self, key: &BlockKey, hit: &Hit) -> anyhow::Result<()> {
+    fn verify(key: &BlockKey, hit: &Hit, block_bytes: usize) -> anyhow::Result<()> {
         let bytes = hit.buffer.as_slice();
-        let is_correct = bytes.len() == self.block_bytes
+        let is_correct = bytes.len() == block_bytes
             && content::verify(key, VERIFIED_BYTES, &bytes[..VERIFIED_BYTES]).is_ok();
         // Wrong bytes are no violation once the buffer reports them as invalid, as it does when their node stops.
         ensure!(is_correct || !hit.buffer.is_current(), "INV-BYTES: block {key} has wrong bytes");

@@ -13,24 +13,24 @@ use hearth_pool::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulatedR
 use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
 
 use super::ideal::{IdealCache, count_requests_using};
-use super::sessions::PoolWorkload;
+use super::sessions::{BlockSizes, PoolWorkload};
 
 pub(super) const NODE_COUNT: usize = 4;
 /// The node that is drained or killed. The first three nodes are the voters.
 const LEAVING_NODE: usize = NODE_COUNT - 1;
 /// Number of requests at a time.
 const CONCURRENCY: usize = 8;
-/// The blocks that the ideal cache writes in a run, as a multiple of its capacity. The tenth above three is a margin
-/// for nodes that have more hits, and so write less.
-const WRITTEN_CAPACITIES: f64 = 3.1;
+/// The ideal cache writes this share of its capacity more than the requested turnovers. It is a margin for nodes that have
+/// more hits, and so write less.
+const EXTRA_TURNOVER: f64 = 0.1;
+/// The number of each 60 sessions that uneven writers have: from 1.4 to 0.6 times the mean.
+const UNEVEN_SESSIONS: [usize; NODE_COUNT] = [21, 17, 13, 9];
 /// Rate of a simulated link, which is about that of loopback.
 const LINK_BYTES_PER_SECOND: u64 = 1_250_000_000;
 /// Goal for a cluster without events: maximum points of the hit rate below that of one node.
-const STEADY_LOSS_POINTS_MAX: f64 = 2.0;
+const STEADY_LOSS_POINTS_MAX: f64 = 1.5;
 /// Goal for the measured window after an event: maximum points of the hit rate below that of one node.
 const EVENT_LOSS_POINTS_MAX: f64 = 3.0;
-/// Slow moves have this share of the rate of puts.
-const SLOW_MOVES_SHARE: f64 = 0.1;
 /// The write budgets of all nodes together are this share of the rate of puts.
 pub(super) const BUDGET_SHARE: f64 = 1.0 / 3.0;
 pub(super) const SECONDS_PER_DAY: f64 = 86_400.0;
@@ -40,12 +40,10 @@ const WORKLOAD_TOO_SHORT: &str = "the workload is too short for this cache; lowe
 pub(super) enum PoolScenario {
     /// All sessions are on one of four nodes.
     OneWriter,
-    /// One writer, whose transfer rate is a tenth of its puts.
-    SlowMoves,
-    /// One writer with a transfer rate of one byte per second, so that only overflowing puts reach other nodes.
-    NoMoves,
     /// One writer among nodes with --separate-cache, as a control.
     Separate,
+    /// The nodes have from 1.4 to 0.6 times the mean number of sessions.
+    UnevenWriters,
     /// Each node has a quarter of the sessions, as in the following five scenarios.
     EvenWriters,
     /// The nodes restart one after the other.
@@ -80,10 +78,22 @@ pub(super) struct NodeSize {
     pub(super) block_bytes: u64,
 }
 
+/// The length and the blocks of a run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunShape {
+    /// The time after which an ideal LRU cache with the capacity of the cluster evicts an unused block.
+    pub(super) eviction_age: Duration,
+    /// How often that cache is filled.
+    pub(super) turnovers: u16,
+    /// Whether the sessions have blocks of three sizes.
+    pub(super) has_mixed_sizes: bool,
+}
+
 /// One run of one scenario.
 pub(super) struct ScenarioPlan {
     pub(super) kind: PoolScenario,
     pub(super) scenario: Scenario,
+    pub(super) sizes: BlockSizes,
     /// Bytes per day that each node may write to its disk.
     pub(super) write_budget_bytes: Option<u64>,
     /// The requests between the filling of the cache and the first event.
@@ -102,12 +112,11 @@ pub(super) struct MeasuredWindow {
 }
 
 impl PoolScenario {
-    pub(super) const QUICK: &[Self] = &[Self::OneWriter, Self::SlowMoves, Self::EvenWriters];
+    pub(super) const QUICK: &[Self] = &[Self::OneWriter, Self::UnevenWriters, Self::EvenWriters];
     pub(super) const DEFAULT: &[Self] = &[
         Self::OneWriter,
-        Self::SlowMoves,
-        Self::NoMoves,
         Self::Separate,
+        Self::UnevenWriters,
         Self::EvenWriters,
         Self::Maintenance,
         Self::Kill,
@@ -126,12 +135,18 @@ impl PoolScenario {
 
     /// Whether the hit rate without events has a goal. The other scenarios are controls, or are about their events.
     fn has_steady_goal(self) -> bool {
-        matches!(self, Self::OneWriter | Self::SlowMoves | Self::EvenWriters)
+        matches!(self, Self::OneWriter | Self::UnevenWriters | Self::EvenWriters)
     }
 
-    /// Returns the number of nodes over which the sessions are spread. Scenarios with events use all nodes.
-    fn writer_count(self) -> usize {
-        if self == Self::EvenWriters || !self.changes().is_empty() { NODE_COUNT } else { 1 }
+    /// Returns the node of a session. Scenarios with events spread their sessions evenly.
+    fn home_of(self, session: usize) -> usize {
+        if self == Self::UnevenWriters {
+            let homes = (0..NODE_COUNT).flat_map(|node| std::iter::repeat_n(node, UNEVEN_SESSIONS[node]));
+            let cycle: usize = UNEVEN_SESSIONS.iter().sum();
+            // The prime interleaves the nodes within a cycle.
+            return homes.cycle().nth(session * 37 % cycle).expect("a cycle does not end");
+        }
+        if self == Self::EvenWriters || !self.changes().is_empty() { session % NODE_COUNT } else { 0 }
     }
 
     /// Returns the changes of the cluster in this scenario, in the order in which they happen.
@@ -187,30 +202,29 @@ impl NodeSize {
 impl ScenarioPlan {
     /// Plans one run of the scenario `kind`: its nodes, requests, rates, events and measured windows.
     ///
-    /// The requests are paced so that an ideal LRU cache with the capacity of the cluster evicts a block after it has
-    /// been unused for `eviction_age`. Fails if `workload` has too few requests for the run.
+    /// The requests are paced for the eviction age of the `shape`. Fails if `workload` has too few requests for the run.
     pub(super) fn new(
         kind: PoolScenario,
         workload: &PoolWorkload,
         size: NodeSize,
-        eviction_age: Duration,
+        shape: RunShape,
         seed: u64,
     ) -> anyhow::Result<Self> {
+        let sizes = if shape.has_mixed_sizes { BlockSizes::mixed(workload) } else { BlockSizes::default() };
         let replicas = if kind == PoolScenario::Kill { 2 } else { 1 };
         let total_blocks = NODE_COUNT * size.capacity_blocks;
         let available_blocks = total_blocks / replicas as usize;
         let mut requests = Vec::new();
         for turn in &workload.requests {
-            let home = turn.session % kind.writer_count();
+            let home = kind.home_of(turn.session);
             requests.push(SimulatedRequest { home, blocks: turn.blocks.clone() });
         }
 
-        // The ideal cache is full at the request `filled_at`. At `written_at` it has written `WRITTEN_CAPACITIES` times its
-        // capacity.
-        let ideal = IdealCache::lru(available_blocks).replay(&requests, seed);
+        // The ideal cache is full at the request `filled_at`. At `written_at` it has had all its turnovers.
+        let ideal = IdealCache::lru(available_blocks).replay(&requests, &sizes, seed);
         let filled_at =
             count_requests_using(requests.iter(), available_blocks).context(WORKLOAD_TOO_SHORT)?;
-        let written_blocks = (WRITTEN_CAPACITIES * available_blocks as f64) as u64;
+        let written_blocks = ((f64::from(shape.turnovers) + EXTRA_TURNOVER) * available_blocks as f64) as u64;
         let written_at = count_requests_putting(&ideal, written_blocks).context(WORKLOAD_TOO_SHORT)?;
         // The requests of one eviction age together use as many blocks as the cache holds. They are counted backwards from
         // `written_at`.
@@ -223,8 +237,8 @@ impl ScenarioPlan {
         ensure!(end <= requests.len(), WORKLOAD_TOO_SHORT);
         requests.truncate(end);
 
-        // Transfer rates and write budgets are shares of the rate at which the ideal cache receives new bytes.
-        let request_interval = eviction_age.div_f64(age_requests as f64);
+        // Write budgets are shares of the rate at which the ideal cache receives new bytes.
+        let request_interval = shape.eviction_age.div_f64(age_requests as f64);
         let writing_s = request_interval.as_secs_f64() * written_at as f64;
         let put_bytes_per_second = (written_blocks * size.block_bytes) as f64 / writing_s;
         let capacity_blocks = match kind {
@@ -233,18 +247,14 @@ impl ScenarioPlan {
         };
         let budget_bytes =
             BUDGET_SHARE * put_bytes_per_second * SECONDS_PER_DAY / capacity_blocks.len() as f64;
-        let transfer_bytes_per_second = match kind {
-            PoolScenario::SlowMoves => (SLOW_MOVES_SHARE * put_bytes_per_second) as u64,
-            PoolScenario::NoMoves => 1,
-            _ => 0,
-        };
 
         let scenario = Scenario {
             capacity_blocks,
             block_bytes: size.block_bytes,
             replicas,
             is_pooled: kind != PoolScenario::Separate,
-            transfer_bytes_per_second,
+            has_drives: true,
+            transfer_bytes_per_second: 0,
             link_bytes_per_second: LINK_BYTES_PER_SECOND,
             concurrency: CONCURRENCY,
             request_interval,
@@ -259,7 +269,7 @@ impl ScenarioPlan {
             loss_points_max: kind.has_steady_goal().then_some(STEADY_LOSS_POINTS_MAX),
         };
         let write_budget_bytes = kind.has_write_budget().then_some(budget_bytes as u64);
-        let mut plan = Self { kind, scenario, write_budget_bytes, steady, after_events: Vec::new() };
+        let mut plan = Self { kind, scenario, sizes, write_budget_bytes, steady, after_events: Vec::new() };
         plan.schedule_changes(workload, size, age_requests);
         Ok(plan)
     }
@@ -340,12 +350,12 @@ mod tests {
 
     #[test]
     fn the_capacity_limits_the_hits_of_generated_sessions() {
-        let workload = PoolWorkload::generate(NODE_COUNT * 64, 1);
+        let workload = PoolWorkload::generate(NODE_COUNT * 64, 3, 1);
         let size = NodeSize::new(1, 64 * workload.session_blocks).unwrap();
-        let plan =
-            ScenarioPlan::new(PoolScenario::Maintenance, &workload, size, Duration::from_secs(8), 1).unwrap();
+        let shape = RunShape { eviction_age: Duration::from_secs(8), turnovers: 3, has_mixed_sizes: false };
+        let plan = ScenarioPlan::new(PoolScenario::Maintenance, &workload, size, shape, 1).unwrap();
         let hit_percent = |capacity_blocks| {
-            let outcomes = IdealCache::lru(capacity_blocks).replay(&plan.scenario.requests, 1);
+            let outcomes = IdealCache::lru(capacity_blocks).replay(&plan.scenario.requests, &plan.sizes, 1);
             let full = &outcomes[plan.steady.requests.start..];
             let hits: u64 = full.iter().map(|outcome| outcome.hit_blocks).sum();
             let requested: u64 = full.iter().map(|outcome| outcome.requested_blocks).sum();

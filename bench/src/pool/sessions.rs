@@ -1,6 +1,7 @@
 //! The requests of the pool's benchmark, in their order and without times: generated sessions, or those of a trace.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -12,6 +13,8 @@ use crate::policy::trace::BlockTrace;
 
 /// Tokens of a block of a trace. Long blocks keep the number of transfers low.
 const TRACE_BLOCK_TOKENS: u32 = 1_024;
+/// The sizes of the blocks of three models, as multiples of their mean.
+const MIXED_SIZES: [f64; 3] = [0.25, 0.75, 2.0];
 
 // A generated session is short, so that a run needs few transfers. It has 7.8 blocks on average at its end.
 const FIRST_PROMPT_BLOCKS_MIN: usize = 3;
@@ -29,8 +32,8 @@ const GAP_MAX: f64 = 16.0;
 const GAP_EXPONENT: f64 = 0.7;
 /// Sessions start this long before the first request, so that the workload is steady from its beginning.
 const LEAD_IN: f64 = 4.0 * GAP_MAX;
-/// Generated requests per session that fits into the cache. The longest scenario needs about half of them.
-const REQUESTS_PER_CACHED_SESSION: f64 = 48.0;
+/// Generated requests for each turnover, per session that fits into the cache. A scenario needs up to half of them.
+const TURNOVER_REQUESTS_PER_CACHED_SESSION: f64 = 16.0;
 
 /// Interleaved sessions, whose chains grow.
 pub(super) struct PoolWorkload {
@@ -51,11 +54,12 @@ impl PoolWorkload {
     /// holds `cached_sessions` sessions.
     ///
     /// The times only order the requests. Their unit is the time in which `cached_sessions` requests arrive.
-    pub(super) fn generate(cached_sessions: usize, seed: u64) -> Self {
+    pub(super) fn generate(cached_sessions: usize, turnovers: u16, seed: u64) -> Self {
+        let duration = TURNOVER_REQUESTS_PER_CACHED_SESSION * f64::from(turnovers);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         // With this interval between the starts of sessions, a unit of time has `cached_sessions` requests.
         let start_interval = (TURNS_MIN + TURNS_MAX) as f64 / 2.0 / cached_sessions as f64;
-        let session_count = ((LEAD_IN + REQUESTS_PER_CACHED_SESSION) / start_interval) as usize;
+        let session_count = ((LEAD_IN + duration) / start_interval) as usize;
         let mut new_block = 1;
         let mut timed_turns = Vec::new();
         for session in 0..session_count {
@@ -67,7 +71,7 @@ impl PoolWorkload {
                     blocks.push(new_block);
                     new_block += 1;
                 }
-                if (0.0..REQUESTS_PER_CACHED_SESSION).contains(&at) {
+                if (0.0..duration).contains(&at) {
                     timed_turns.push((at, SessionTurn { session, blocks: blocks.clone() }));
                 }
                 at += random_gap(&mut rng);
@@ -107,4 +111,31 @@ fn random_gap(rng: &mut ChaCha8Rng) -> f64 {
     let share_of_longer_gaps = 1.0 - rng.random::<f64>();
     let gap = GAP_MIN / share_of_longer_gaps.powf(1.0 / GAP_EXPONENT);
     gap.min(GAP_MAX)
+}
+
+/// The size of each block by its number, as a multiple of the mean. It is empty if all blocks are equally large.
+#[derive(Clone, Debug, Default)]
+pub(super) struct BlockSizes(Arc<[f64]>);
+
+impl BlockSizes {
+    /// Gives each session one of [`MIXED_SIZES`], independently of its node.
+    pub(super) fn mixed(workload: &PoolWorkload) -> Self {
+        let block_count =
+            workload.requests.iter().flat_map(|turn| &turn.blocks).max().map_or(0, |last| last + 1);
+        let mut sizes = vec![1.0; block_count as usize];
+        for turn in &workload.requests {
+            for block in &turn.blocks {
+                sizes[*block as usize] = MIXED_SIZES[turn.session % 61 % MIXED_SIZES.len()];
+            }
+        }
+        Self(sizes.into())
+    }
+
+    pub(super) fn of(&self, block: u32) -> f64 {
+        self.0.get(block as usize).copied().unwrap_or(1.0)
+    }
+
+    pub(super) fn are_mixed(&self) -> bool {
+        !self.0.is_empty()
+    }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use hearth_proto::limits::EXTENT_BYTES;
-use hearth_proto::{AckLevel, BlockId, BlockKey, LayoutId, NamespaceId, PrefixHash, Retention};
+use hearth_proto::{AckLevel, BlockId, BlockKey, BlockKind, LayoutId, NamespaceId, PrefixHash, Retention};
 use hearth_store::{GetOutcome, Lease, NvmeConfig, PutMeta, SlotMut, Store, StoreConfig};
 use hearth_workload::content;
 use rand::SeedableRng;
@@ -49,7 +49,7 @@ impl NumberedBlock {
     }
 
     pub(crate) fn meta(&self) -> PutMeta {
-        PutMeta { crc32: self.crc32, retention: Retention::default(), depth: 0 }
+        PutMeta { crc32: self.crc32, retention: Retention::default(), depth: 0, kind: BlockKind::Segment }
     }
 
     /// Returns whether length, checksum, first word and last word of `lease` match this block. This is fast

@@ -112,6 +112,9 @@ pub(crate) struct ModelArgs {
     /// Measured size of a token on all ranks together, instead of a shape.
     #[arg(long, conflicts_with = "value_bytes", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
     pub(crate) bytes_per_token: Option<u64>,
+    /// Size of an end-of-prompt snapshot on all ranks together, for a model with states or sliding windows.
+    #[arg(long, default_value = "0", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    pub(crate) snapshot_bytes: u64,
     /// Size of a number in the KV cache: 2 for bfloat16 and float16, 1 for FP8.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u8).range(1..=4), value_name = "BYTES")]
     pub(crate) value_bytes: u8,

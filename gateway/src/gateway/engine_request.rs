@@ -284,6 +284,7 @@ impl EngineRequest {
             is_first_turn,
             hints: &self.request.hints,
             output_tokens: self.request.max_tokens().and_then(|limit| u32::try_from(limit).ok()),
+            tokens_over_retention_budget: self.hints.retention.excess_tokens,
         }
     }
 

@@ -206,6 +206,7 @@ impl Prefetch {
             is_first_turn: false,
             hints,
             output_tokens: None,
+            tokens_over_retention_budget: 0,
         };
         let filter = EngineFilter::new(&tenant.settings.engines, &hints.engines);
         let Some(response) = served.placement.prefetch(&request, &filter).await else {

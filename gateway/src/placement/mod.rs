@@ -103,6 +103,8 @@ pub struct PlacementRequest<'a> {
     pub hints: &'a RequestHints,
     /// Limit of the answer in tokens.
     pub output_tokens: Option<u32>,
+    /// The tokens by which the system prompt alone exceeds the tenant's retention budget.
+    pub tokens_over_retention_budget: usize,
 }
 
 /// The rank that was chosen for a request. Dropping the value reports the end of the request to the router.
@@ -599,6 +601,8 @@ impl PlacementRequest<'_> {
             urgency: self.hints.urgency().into(),
             session: self.session.to_owned(),
             has_priority: self.hints.precedence.priority != 0,
+            tokens_over_retention_budget: u32::try_from(self.tokens_over_retention_budget)
+                .unwrap_or(u32::MAX),
             ..router::PlacePromptRequest::default()
         }
     }
@@ -729,6 +733,7 @@ mod tests {
             is_first_turn: true,
             hints,
             output_tokens: None,
+            tokens_over_retention_budget: 0,
         }
     }
 

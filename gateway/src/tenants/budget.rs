@@ -69,6 +69,8 @@ pub struct RetainedPrefix {
 pub struct Retention {
     /// The admitted prefixes, from the shortest to the longest.
     pub prefixes: Vec<RetainedPrefix>,
+    /// The tokens by which the system prompt exceeds the whole budget. Zero if retention is switched off.
+    pub excess_tokens: usize,
     /// The digests of the prompt's chunks.
     digests: Vec<u64>,
 }
@@ -109,6 +111,10 @@ impl RetentionBudgets {
         let account = accounts.entry(model.to_owned()).or_default().clone();
         let chunks_max = tokens_max.div_ceil(CHUNK_TOKENS) / accounts.len();
 
+        let system_chunks =
+            prefixes.iter().find(|prefix| !prefix.is_marked).map_or(0, RetainedPrefix::chunk_count);
+        let excess_chunks = if tokens_max == 0 { 0 } else { system_chunks.saturating_sub(chunks_max) };
+
         let mut admitted = Vec::new();
         for prefix in prefixes {
             let prefix_digests = &digests[..prefix.chunk_count()];
@@ -128,7 +134,7 @@ impl RetentionBudgets {
             }
         }
         admitted.sort_by_key(|prefix| prefix.tokens);
-        Retention { prefixes: admitted, digests }
+        Retention { prefixes: admitted, excess_tokens: excess_chunks * CHUNK_TOKENS, digests }
     }
 
     /// Returns the digests of the chunks of a prompt. Each covers the `scope` and all tokens up to the chunk's end.
@@ -277,6 +283,19 @@ mod tests {
         assert!(admit(2, vec![prefix]).prefixes.is_empty());
         budgets.renew(&retention, Some(0));
         assert_eq!(admit(2, vec![prefix]).prefixes, [prefix]);
+    }
+
+    #[test]
+    fn a_system_prompt_larger_than_the_whole_budget_is_reported() {
+        let excess_chunks = |chunks_max: usize| {
+            let tokens = [1; 3 * CHUNK_TOKENS];
+            let duration = Duration::from_secs(600);
+            let prefix = RetainedPrefix { tokens: tokens.len(), duration, is_marked: false };
+            let budgets = RetentionBudgets::default();
+            budgets.admit("a", "m", chunks_max * CHUNK_TOKENS, "", &tokens, vec![prefix]).excess_tokens
+                / CHUNK_TOKENS
+        };
+        assert_eq!([0, 1, 2, 3].map(excess_chunks), [0, 2, 1, 0]);
     }
 
     #[test]

@@ -42,6 +42,8 @@ pub struct PoolConfig {
     pub is_pooled: bool,
     /// Whether the node is the tier of remote storage (ADR 64).
     pub is_cold: bool,
+    /// Whether the last tier is on drives. Such a node directs puts to other nodes, instead of moving blocks to them.
+    pub has_drives: bool,
     /// Time that unreachable nodes have to return before their blocks are copied.
     pub repair_grace: Duration,
     /// Payload bytes that may be in flight to other nodes, usually from [`PoolConfig::window_bytes_for`].
@@ -99,7 +101,7 @@ struct LargestNode {
 
 impl<H: Host> NodeContext<H> {
     pub(crate) fn new(host: H, store: Store, config: PoolConfig) -> Self {
-        let member = PoolMember::new(config.zone.clone());
+        let member = PoolMember::new(config.zone.clone(), config.has_drives);
         let known_put_bytes = store.last_tier().put_bytes;
         Self {
             host,
@@ -169,9 +171,11 @@ impl<H: Host> NodeContext<H> {
         self.member.lock().member.targets().iter().map(|target| target.node_id).collect()
     }
 
-    /// Whether the coordinator has named a node that would take a block of this rank.
+    /// Whether the coordinator has named a node to which this node would move a victim of this rank.
     pub(crate) fn has_target_for(&self, rank: &v1::BlockRank) -> bool {
-        self.with_member(|member, _, _| member.target_for(rank, |_| true).is_some())
+        self.with_member(|member, _, _| {
+            member.target_for(rank, |target| member.moves_victims_to(target)).is_some()
+        })
     }
 
     /// Whether this node has recently evicted blocks because the directory is full. Each further block then evicts

@@ -1,5 +1,6 @@
 //! Moves: a node that lacks space gives the blocks that it would evict next to nodes with space or less valuable blocks.
-//! A node beyond its write budget does the same with the blocks that wait for it.
+//! A node with drives gives them only to a cold node. Beyond its write budget, it gives the blocks that wait for the budget
+//! to any node.
 //!
 //! Eviction takes a chain from its end, and a move from its start. If moves fall behind, the node therefore loses the
 //! ends of chains, and the moved blocks stay useful.
@@ -283,12 +284,15 @@ impl<H: Host> Moves<H> {
         replicas: &[NodeReplica],
         previous_target: Option<NodeId>,
     ) -> Option<Transfer> {
-        let same_target = member.target_for(&block.rank, |target| {
-            previous_target == Some(NodeId(target.node_id)) && self.may_move_to(target, block, replicas)
-        });
-        let target = match same_target {
+        let is_unwritten = self.node.store.is_deferred(&block.id);
+        let is_allowed = |target: &v1::NodeSpace| {
+            (is_unwritten || member.moves_victims_to(target)) && self.may_move_to(target, block, replicas)
+        };
+        let is_previous = |target: &v1::NodeSpace| previous_target == Some(NodeId(target.node_id));
+        let target = match member.target_for(&block.rank, |target| is_previous(target) && is_allowed(target))
+        {
             Some(target) => target,
-            None => member.target_for(&block.rank, |target| self.may_move_to(target, block, replicas))?,
+            None => member.target_for(&block.rank, is_allowed)?,
         };
 
         let ack = if target.is_durable { AckLevel::Durable } else { AckLevel::Host };

@@ -1,5 +1,6 @@
 //! One node of the pool: its parts, and the events and questions that concern several of them.
 
+mod chain_nodes;
 mod hit_rates;
 mod reports;
 mod usage;
@@ -9,7 +10,9 @@ use std::sync::Arc;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, RECORD_FOOTER_BYTES, SECTOR_BYTES};
 use hearth_proto::{BlockDelta, BlockKey, NamespaceId, TraceParent, v1};
 use hearth_store::Store;
+use parking_lot::Mutex;
 
+use self::chain_nodes::ChainNodes;
 pub use self::hit_rates::HitRates;
 pub use self::reports::SpaceReports;
 pub use self::usage::PoolUsage;
@@ -22,6 +25,7 @@ use crate::copies::prefetch::Prefetcher;
 use crate::copies::repair::Repairs;
 use crate::counters::ReplicationCounters;
 use crate::host::Host;
+use crate::policy::PutContext;
 use crate::ranks::RankExchange;
 use crate::transfer::Transfers;
 
@@ -47,6 +51,7 @@ pub struct PoolNode<H> {
     transfers: Arc<Transfers<H>>,
     repairs: Arc<Repairs<H>>,
     moves: Arc<Moves<H>>,
+    chain_nodes: Mutex<ChainNodes>,
 }
 
 impl<H: Host> PoolNode<H> {
@@ -84,6 +89,7 @@ impl<H: Host> PoolNode<H> {
             transfers,
             repairs,
             moves,
+            chain_nodes: Mutex::default(),
         })
     }
 
@@ -171,6 +177,13 @@ impl<H: Host> PoolNode<H> {
     ) {
         self.ranks.record_uses(namespace, keys, blocks, request);
         self.popular.record_demand(namespace, keys, blocks);
+
+        let last_stored = blocks.iter().map_while(|block| block.replicas.first()).last();
+        if let Some(replica) = last_stored
+            && let Some(request) = request
+        {
+            self.chain_nodes.lock().insert((namespace, request.trace_id), replica.node_id);
+        }
     }
 
     /// Returns how many payload bytes of new blocks a client may put here without asking for [`PoolNode::overflow`].
@@ -184,8 +197,9 @@ impl<H: Host> PoolNode<H> {
             .with_member(|member, space, now| member.unannounced_put_bytes(namespace, space, &lowest, now))
     }
 
-    /// Decides which other nodes should take the part of a put that would evict blocks here. The put has `new_blocks`
-    /// blocks of `block_bytes` each. The space for the rest is reserved here.
+    /// Decides which other nodes should take a put of `request`, which has `new_blocks` blocks of `block_bytes` each. A
+    /// node with drives chooses one node for the whole put. A node with only memory divides the part that would evict
+    /// blocks here. The space for the blocks that stay is reserved here.
     ///
     /// Returns each of these nodes with the payload bytes to send there. The result is empty if the put fits, or if no
     /// other node has less valuable blocks.
@@ -194,6 +208,7 @@ impl<H: Host> PoolNode<H> {
         namespace: NamespaceId,
         new_blocks: u64,
         block_bytes: u64,
+        request: Option<TraceParent>,
     ) -> Vec<v1::PutOverflow> {
         // While blocks wait here for the write budget, no put is split: the end of a chain would reach the disk of
         // another node before its start is written. The waiting blocks are moved instead.
@@ -205,8 +220,15 @@ impl<H: Host> PoolNode<H> {
         // The store counts records, which are rounded up to sectors and have a footer.
         let record_bytes = (block_bytes + RECORD_FOOTER_BYTES as u64).next_multiple_of(SECTOR_BYTES as u64);
         let lowest = self.node.rank_to_evict();
+        let request = request.map(|request| request.trace_id);
+        let chain_node_id = request.and_then(|request| self.chain_nodes.lock().get((namespace, request)));
         let mut parts = self.node.with_member(|member, space, now| {
-            let parts = member.overflow(namespace, record_bytes * new_blocks, space, &lowest, now);
+            let put_bytes = record_bytes * new_blocks;
+            let parts = if self.node.config.has_drives {
+                member.place_put(namespace, put_bytes, space, PutContext { request, chain_node_id }, now)
+            } else {
+                member.overflow(namespace, put_bytes, space, &lowest, now)
+            };
             let overflow_blocks: u64 = parts.iter().map(|part| part.bytes.div_ceil(record_bytes)).sum();
             member.reserve(namespace, new_blocks.saturating_sub(overflow_blocks) * block_bytes, now);
             parts

@@ -92,21 +92,27 @@ impl<H: Host> SpaceReports<H> {
         // This comes before the early return, because the call also refreshes the cached rank that other parts of the
         // node read.
         let lowest = self.node.lowest_rank();
+        let eviction_age = self.node.store.eviction_age();
+        let mut report = self.node.with_member(|member, space, now| {
+            member.set_eviction_age(eviction_age);
+            member.describe(space, now)
+        });
         let Some(record) = self.node.accepting_node() else {
             return v1::NodeSpace { node_id, ..Default::default() };
         };
+        if self.node.is_directory_full() {
+            report.free_bytes = 0;
+        }
         let tier = self.node.store.last_tier();
-        self.node.with_member(|member, space, now| v1::NodeSpace {
+        v1::NodeSpace {
             node_id,
             zone: record.zone,
             is_durable: self.node.store.has_nvme(),
-            capacity_bytes: space.capacity_bytes,
-            free_bytes: if self.node.is_directory_full() { 0 } else { member.offered_bytes(space, now) },
             lowest,
             is_cold: self.node.config.is_cold,
-            turnover: member.turnover(),
             is_write_limited: tier.is_over_budget || tier.is_behind,
-        })
+            ..report
+        }
     }
 
     /// Delivers a report to the coordinator, which may be this node, and returns the answer. Returns `None` if there is
@@ -127,6 +133,7 @@ impl<H: Host> SpaceReports<H> {
             if self.node.config.is_pooled && !self.node.config.is_cold { answer.targets } else { Vec::new() };
         self.node.with_member(|member, _, now| member.set_targets(targets, now));
         self.usage.record_evictions();
+        self.usage.record_writes();
         self.apply_shares(&answer.shares);
         self.hit_rates.set_curve(answer.hit_rates);
     }

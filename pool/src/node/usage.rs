@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hearth_proto::limits::SLOW_NODES_MAX;
 use hearth_proto::{NodeId, v1};
+use hearth_store::WriteCause;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -34,19 +35,39 @@ pub struct PoolUsage<H> {
     slow_nodes: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// The number of evictions and the sum of the ages of their blocks, in which old ones count less.
+/// The evictions, the sum of the ages of their blocks, the puts and the writes. Old ones count less.
 struct RecentUsage {
-    evictions: DecayingSum,
-    evicted_idle_ms: DecayingSum,
-    /// The counters of the store that the sums include.
-    counted_evictions: u64,
-    counted_idle_ms: u64,
+    evictions: RecentCount,
+    evicted_idle_ms: RecentCount,
+    put_bytes: RecentCount,
+    /// The bytes written to the drives, in the order of [`WriteCause::ALL`].
+    written_bytes: [RecentCount; WriteCause::ALL.len()],
+}
+
+/// The recent growth of a counter of the store.
+#[derive(Clone, Copy)]
+struct RecentCount {
+    sum: DecayingSum,
+    /// The value of the counter that `sum` includes.
+    counted: u64,
+}
+
+impl RecentCount {
+    const ZERO: Self = Self { sum: DecayingSum::new(HALF_LIFE), counted: 0 };
+
+    /// Adds the growth of the counter up to `total`, and returns that growth.
+    fn update(&mut self, total: u64, now: Duration) -> u64 {
+        let growth = total - self.counted;
+        self.counted = total;
+        self.sum.add(growth, now);
+        growth
+    }
 }
 
 impl Default for RecentUsage {
     fn default() -> Self {
-        let sum = DecayingSum::new(HALF_LIFE);
-        Self { evictions: sum, evicted_idle_ms: sum, counted_evictions: 0, counted_idle_ms: 0 }
+        let zero = RecentCount::ZERO;
+        Self { evictions: zero, evicted_idle_ms: zero, put_bytes: zero, written_bytes: [zero; _] }
     }
 }
 
@@ -97,16 +118,37 @@ impl<H: Host> PoolUsage<H> {
         let recent = self.recent.lock();
         let slow_nodes = self.slow_nodes.lock();
         let still_slow = slow_nodes.iter().filter(|(_, at)| at.elapsed() < SLOW_REPORT_LIFETIME);
+        let mut recent_writes = Vec::new();
+        for (cause, count) in WriteCause::ALL.iter().zip(&recent.written_bytes) {
+            if count.counted > 0 {
+                recent_writes
+                    .push(v1::DriveWrites { cause: cause.name().into(), bytes: count.sum.value(now) });
+            }
+        }
         v1::PoolStatus {
+            recent_put_bytes: recent.put_bytes.sum.value(now),
+            recent_writes,
             capacity_bytes: tier.capacity_bytes,
             used_bytes: tier.used_bytes,
-            recent_evictions: recent.evictions.value(now),
-            recent_evicted_idle_ms: recent.evicted_idle_ms.value(now),
+            recent_evictions: recent.evictions.sum.value(now),
+            recent_evicted_idle_ms: recent.evicted_idle_ms.sum.value(now),
             moved_bytes: self.moves.moved_bytes.value(),
             avoidable_evictions: self.avoidable_evictions.value(),
             popular_copy_bytes,
             slow_node_ids: still_slow.map(|(id, _)| *id).collect(),
             target_node_ids,
+        }
+    }
+
+    /// Adds the store's puts and writes since the previous call to the recent figures.
+    pub(crate) fn record_writes(&self) {
+        let store = &self.node.store;
+        let put_bytes = store.last_tier().client_put_bytes;
+        let now = self.node.started_at.elapsed();
+        let mut recent = self.recent.lock();
+        recent.put_bytes.update(put_bytes, now);
+        for (cause, count) in WriteCause::ALL.into_iter().zip(&mut recent.written_bytes) {
+            count.update(store.written_bytes(cause), now);
         }
     }
 
@@ -117,12 +159,8 @@ impl<H: Host> PoolUsage<H> {
         let now = self.node.started_at.elapsed();
 
         let mut recent = self.recent.lock();
-        let count = tier.evictions - recent.counted_evictions;
-        let idle_ms = tier.evicted_idle_ms - recent.counted_idle_ms;
-        recent.counted_evictions = tier.evictions;
-        recent.counted_idle_ms = tier.evicted_idle_ms;
-        recent.evictions.add(count, now);
-        recent.evicted_idle_ms.add(idle_ms, now);
+        let count = recent.evictions.update(tier.evictions, now);
+        recent.evicted_idle_ms.update(tier.evicted_idle_ms, now);
         drop(recent);
 
         if count > 0

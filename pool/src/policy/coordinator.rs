@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use hearth_proto::v1::{self, NodeSpace};
 
-use crate::policy::member::{REPORT_LIFETIME, has_free_space, target_order};
+use crate::policy::member::{REPORT_LIFETIME, target_order};
+use crate::policy::placement::has_free_space;
 use crate::policy::shares::{NamespaceUsage, divide_quota};
 
 /// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report.

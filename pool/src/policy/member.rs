@@ -11,6 +11,7 @@ use hearth_proto::NamespaceId;
 use hearth_proto::v1::{BlockRank, NodeSpace, PutOverflow};
 
 use crate::policy::decaying_sum::{DecayingSum, remaining_weight};
+use crate::policy::placement::{PutContext, better_nodes, has_free_space};
 use crate::policy::rank::{EvictionOrder, eviction_order, is_clearly_below, is_outranked};
 use crate::policy::reservations::PutReservations;
 
@@ -58,6 +59,10 @@ pub struct TierSpace {
 #[derive(Debug)]
 pub struct PoolMember {
     zone: String,
+    /// Whether the last tier is on drives, which a move would wear a second time.
+    has_drives: bool,
+    /// The age at which this node evicts, as of its last report.
+    eviction_age_ms: u64,
     /// The recent puts, which limit the headroom.
     recent_put_bytes: DecayingSum,
     /// The puts during about one short move.
@@ -81,9 +86,11 @@ pub struct PoolMember {
 
 impl PoolMember {
     /// A node in `zone` that knows no others yet.
-    pub fn new(zone: String) -> Self {
+    pub fn new(zone: String, has_drives: bool) -> Self {
         Self {
             zone,
+            has_drives,
+            eviction_age_ms: 0,
             recent_put_bytes: DecayingSum::new(PUT_HALF_LIFE),
             burst_bytes: DecayingSum::new(BURST_HALF_LIFE),
             turnover: 0.0,
@@ -174,10 +181,26 @@ impl PoolMember {
         space.free_bytes.saturating_sub(2 * self.headroom_bytes(space, now))
     }
 
-    /// Returns how many times the puts of about the last hour would have filled this node. Nodes compare this figure to
-    /// determine which of them is busier.
-    pub fn turnover(&self) -> f64 {
-        self.turnover
+    /// Records for how long the oldest ordinary block of this node has been unused.
+    pub fn set_eviction_age(&mut self, age: Duration) {
+        self.eviction_age_ms = age.as_millis() as u64;
+    }
+
+    /// Returns the part of this node's report that follows from its puts and its `space`.
+    pub fn describe(&self, space: TierSpace, now: Duration) -> NodeSpace {
+        NodeSpace {
+            zone: self.zone.clone(),
+            capacity_bytes: space.capacity_bytes,
+            free_bytes: self.offered_bytes(space, now),
+            turnover: self.turnover,
+            eviction_age_ms: self.eviction_age_ms,
+            ..NodeSpace::default()
+        }
+    }
+
+    /// Whether this node may move the blocks that it would evict to `target`.
+    pub fn moves_victims_to(&self, target: &NodeSpace) -> bool {
+        !self.has_drives || target.is_cold
     }
 
     /// Returns how many payload bytes this node should move to others now, to restore the free space that it keeps for
@@ -189,12 +212,14 @@ impl PoolMember {
         // the burst if a less busy node has free space, because the additional moves then cause no evictions.
         let has_idle_target =
             self.warm_targets().any(|target| has_free_space(target) && self.is_busier_than(target));
-        if has_idle_target {
+        if has_idle_target && !self.has_drives {
             let burst_bytes = self.burst_bytes.value(now) as u64;
             let burst_headroom_bytes = burst_bytes.min(space.capacity_bytes / BURST_HEADROOM_DIVISOR);
             headroom_bytes = headroom_bytes.max(burst_headroom_bytes);
         }
-        if space.free_bytes >= headroom_bytes || self.targets.is_empty() {
+        if space.free_bytes >= headroom_bytes
+            || !self.targets.iter().any(|target| self.moves_victims_to(target))
+        {
             return 0;
         }
 
@@ -230,7 +255,42 @@ impl PoolMember {
         lowest: &BlockRank,
         now: Duration,
     ) -> u64 {
-        self.put_space_bytes(namespace, space, lowest, now) / UNANNOUNCED_PUTS
+        if !self.has_drives {
+            return self.put_space_bytes(namespace, space, lowest, now) / UNANNOUNCED_PUTS;
+        }
+        let local = self.describe(self.unreserved(namespace, space), now);
+        if has_free_space(&local) {
+            return local.free_bytes / UNANNOUNCED_PUTS;
+        }
+        // Any of the targets may have the chain of the client's next put.
+        let may_leave = self.warm_targets().any(|target| {
+            let context = PutContext { request: None, chain_node_id: Some(target.node_id) };
+            !better_nodes(&local, std::iter::once(target), context).is_empty()
+        });
+        if may_leave { 0 } else { u64::MAX }
+    }
+
+    /// Chooses the node for a whole put of `put_bytes` on a node with drives. Returns that node with the bytes, followed
+    /// by other good ones with zero bytes in case it fails, or an empty list if the put stays here.
+    pub fn place_put(
+        &mut self,
+        namespace: NamespaceId,
+        put_bytes: u64,
+        space: TierSpace,
+        context: PutContext,
+        now: Duration,
+    ) -> Vec<PutOverflow> {
+        let targets = self.unassigned_targets(namespace);
+        let mut space_after_put = self.unreserved(namespace, space);
+        space_after_put.free_bytes = space_after_put.free_bytes.saturating_sub(put_bytes);
+        let better = better_nodes(&self.describe(space_after_put, now), targets.iter(), context);
+        let mut parts: Vec<_> =
+            better.iter().map(|node| PutOverflow { node_id: node.node_id, bytes: 0 }).collect();
+        if let Some(best) = parts.first_mut() {
+            best.bytes = put_bytes;
+            self.record_overflow(namespace, best.node_id, put_bytes, now);
+        }
+        parts
     }
 
     /// Returns how many bytes of a put this node takes itself, before the rest overflows to other nodes. `lowest` is
@@ -247,10 +307,15 @@ impl PoolMember {
             // No target has free space or less valuable blocks, so this node takes the whole put and evicts for it.
             return u64::MAX;
         }
+        // A quarter of the headroom stays free for puts without a reservation, and for the padding of records.
+        self.unreserved(namespace, space).free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4)
+    }
+
+    /// Returns the space that a further put of `namespace` can count on, beside the puts that were announced.
+    fn unreserved(&self, namespace: NamespaceId, space: TierSpace) -> TierSpace {
         let reserved_bytes =
             self.reservations.bytes_for(namespace, space.capacity_bytes / BURST_HEADROOM_DIVISOR);
-        // A quarter of the headroom stays free for puts without a reservation, and for the padding of records.
-        space.free_bytes.saturating_sub(reserved_bytes).saturating_sub(self.headroom_bytes(space, now) / 4)
+        TierSpace { free_bytes: space.free_bytes.saturating_sub(reserved_bytes), ..space }
     }
 
     /// Divides the part of a put of `put_bytes` that would cause evictions on this node among other nodes. Returns
@@ -289,26 +354,35 @@ impl PoolMember {
             let bytes = offered_bytes.min(unassigned_bytes);
             parts.push(PutOverflow { node_id: target.node_id, bytes });
             unassigned_bytes -= bytes;
-
-            *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
-            // The bytes count as puts of this node too, although the target stores them. Nodes compare their puts to find
-            // the busier one, and the overflow would end if it made the target appear as busy as this node.
-            self.long_term_put_bytes.add(bytes, now);
+            self.record_overflow(namespace, target.node_id, bytes, now);
         }
         parts
     }
 
+    fn record_overflow(&mut self, namespace: NamespaceId, node_id: u64, bytes: u64, now: Duration) {
+        let assigned_bytes = self.overflow_bytes.entry((namespace, node_id)).or_default();
+        *assigned_bytes = assigned_bytes.saturating_add(bytes);
+        // The bytes count as puts of this node too, although the target stores them. Nodes compare their puts to find
+        // the busier one, and the overflow would end if it made the target appear as busy as this node.
+        self.long_term_put_bytes.add(bytes, now);
+    }
+
     /// Returns the nodes that can take a part of a put, the best first. A node qualifies if it has free space, or if
-    /// its next victim is clearly less valuable than `lowest`, the block that this node would evict. The returned free
-    /// space excludes the bytes that earlier puts of the namespace were assigned.
+    /// its next victim is clearly less valuable than `lowest`, the block that this node would evict.
     fn overflow_targets(&self, namespace: NamespaceId, lowest: &BlockRank) -> Vec<NodeSpace> {
+        let mut targets = self.unassigned_targets(namespace);
+        targets.retain(|target| self.usable_bytes(target, lowest) > 0);
+        targets.sort_by_cached_key(|target| target_order(target, &self.zone));
+        targets
+    }
+
+    /// Returns the targets that may get puts, without the free space that earlier puts of the namespace were assigned.
+    fn unassigned_targets(&self, namespace: NamespaceId) -> Vec<NodeSpace> {
         let mut targets: Vec<NodeSpace> = self.warm_targets().cloned().collect();
         for target in &mut targets {
             let assigned_bytes = self.overflow_bytes.get(&(namespace, target.node_id)).copied().unwrap_or(0);
             target.free_bytes = target.free_bytes.saturating_sub(assigned_bytes);
         }
-        targets.retain(|target| self.usable_bytes(target, lowest) > 0);
-        targets.sort_by_cached_key(|target| target_order(target, &self.zone));
         targets
     }
 
@@ -364,13 +438,6 @@ pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
     }
 }
 
-/// Whether a node has usable free space. A full node still reports a little, which is the gaps between its records.
-pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
-    // Up to 1/64 of the capacity, and at most 1 GiB, is assumed to be such gaps.
-    let gap_bytes = node.capacity_bytes.min(HEADROOM_BYTES_MAX) / 64;
-    node.free_bytes > gap_bytes
-}
-
 /// The key that sorts targets, the best first. The fields are compared in their order, and `false` is better than `true`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TargetOrder {
@@ -380,6 +447,8 @@ pub(crate) struct TargetOrder {
     /// Free space on disks is used before free memory.
     has_only_free_memory: bool,
     is_in_other_zone: bool,
+    /// The eviction age of a full target with drives, which receives puts instead of moves. The highest one is best.
+    eviction_age_ms: Reverse<u64>,
     /// The block that a full target evicts next. The least valuable one is best.
     victim: Option<EvictionOrder>,
     free_bytes: Reverse<u64>,
@@ -395,6 +464,7 @@ pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> TargetOrder {
         is_full,
         has_only_free_memory: !is_full && !target.is_durable,
         is_in_other_zone: target.zone != zone,
+        eviction_age_ms: Reverse(if is_full && target.is_durable { target.eviction_age_ms } else { 0 }),
         victim,
         free_bytes: Reverse(target.free_bytes),
     }
@@ -422,7 +492,7 @@ pub(crate) mod tests {
     }
 
     fn writer(targets: Vec<NodeSpace>) -> PoolMember {
-        let mut member = PoolMember::new(String::new());
+        let mut member = PoolMember::new(String::new(), false);
         member.record_puts(1_000, space(0), NOW);
         member.set_targets(targets, NOW);
         member
@@ -477,9 +547,19 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_node_with_drives_moves_blocks_only_for_a_cold_node() {
+        for (is_cold, expected_bytes) in [(true, 150), (false, 0)] {
+            let mut member = PoolMember::new(String::new(), true);
+            member.record_puts(1_000, space(0), NOW);
+            member.set_targets(vec![NodeSpace { is_cold, ..node(2, 3_000, 0) }], NOW);
+            assert_eq!(member.bytes_to_move(space(0), NOW), expected_bytes);
+        }
+    }
+
+    #[test]
     fn received_blocks_displace_others_to_a_cold_node() {
         for (is_cold, expected_bytes) in [(true, 150), (false, 0)] {
-            let mut member = PoolMember::new(String::new());
+            let mut member = PoolMember::new(String::new(), false);
             member.set_targets(vec![NodeSpace { is_cold, ..node(2, 3_000, 0) }], NOW);
             member.record_arrival(500, NOW);
             assert_eq!(member.bytes_to_move(space(0), NOW), expected_bytes);
@@ -490,7 +570,7 @@ pub(crate) mod tests {
     fn equally_busy_nodes_move_blocks_only_if_their_ages_differ_much() {
         let has_target = |turnover, idle_s| {
             let mut member = writer(Vec::new());
-            let turnover = member.turnover() * turnover;
+            let turnover = member.turnover * turnover;
             member.set_targets(vec![NodeSpace { turnover, ..node(2, 0, idle_s) }], NOW);
             member.target_for(&idle(100), |_| true).is_some()
         };

@@ -10,9 +10,11 @@
 //! └────────────┘       may_release                    └────────────┘
 //! ```
 //!
-//! A put lands on the writer's own node. That node keeps some space free by moving the blocks that it would evict next
-//! to a node with free space or with clearly less valuable blocks. A put that does not fit meanwhile overflows to such a
-//! node. Each node reports to one coordinator and calls a few targets, whatever the size of the cluster.
+//! A put lands on the writer's local node while that has space. A full node with drives directs puts to nodes that evict
+//! later, so that each block is written once, and moves blocks only to a cold node. A node with only memory keeps some space
+//! free by moving the blocks that it would evict next to a node with free space or with clearly less valuable blocks. A put
+//! that does not fit meanwhile overflows to such a node. Each node reports to one coordinator and calls a few targets,
+//! whatever the size of the cluster.
 //!
 //! This module does no I/O, and time is an argument, so simulations run the code of the nodes. The rest of the crate
 //! connects it to the store and the network.
@@ -24,6 +26,7 @@
 mod coordinator;
 mod decaying_sum;
 mod member;
+mod placement;
 mod rank;
 mod release;
 mod reservations;
@@ -35,6 +38,7 @@ pub use coordinator::{PoolCoordinator, TARGETS_MAX};
 pub use decaying_sum::DecayingSum;
 pub(crate) use decaying_sum::remaining_weight;
 pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, would_accept};
+pub use placement::PutContext;
 pub use rank::{is_clearly_below, is_outranked};
 pub use release::{OtherCopy, OwnCopy, ReleaseReason, Successor, may_release};
 pub(crate) use shards::{Shards, THRESHOLD_MAX};

@@ -1,6 +1,6 @@
 //! The figures of the whole cache, for operators.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_proto::v1::PoolStatus;
 use serde::Serialize;
@@ -16,6 +16,12 @@ pub struct PoolSummary {
     pub used_bytes: u64,
     /// Mean time between the last use and the eviction of recently evicted blocks; `None` without evictions.
     pub eviction_age_s: Option<f64>,
+    /// Payload bytes of the new blocks that clients have recently put.
+    pub recent_put_bytes: f64,
+    /// Bytes that the nodes have recently written to their drives, by their cause.
+    pub recent_written_bytes: BTreeMap<String, f64>,
+    /// The recent writes divided by the recent puts; `None` without either.
+    pub written_per_put_byte: Option<f64>,
     /// Bytes that the nodes have moved since they started.
     pub moved_bytes: u64,
     /// Blocks that they have evicted although another node could have stored them.
@@ -41,6 +47,10 @@ impl PoolSummary {
                 summary.avoidable_evictions.saturating_add(status.avoidable_evictions);
             summary.popular_copy_bytes = summary.popular_copy_bytes.saturating_add(status.popular_copy_bytes);
             summary.slow_node_ids.extend(&status.slow_node_ids);
+            summary.recent_put_bytes += status.recent_put_bytes;
+            for writes in &status.recent_writes {
+                *summary.recent_written_bytes.entry(writes.cause.clone()).or_default() += writes.bytes;
+            }
             recent_evictions += status.recent_evictions;
             recent_evicted_idle_ms += status.recent_evicted_idle_ms;
         }
@@ -48,6 +58,10 @@ impl PoolSummary {
         // The recent figures decay. Below half a block, they describe a time that is long past.
         if recent_evictions >= 0.5 {
             summary.eviction_age_s = Some(recent_evicted_idle_ms / 1e3 / recent_evictions);
+        }
+        let written_bytes: f64 = summary.recent_written_bytes.values().sum();
+        if written_bytes >= 1.0 && summary.recent_put_bytes >= 1.0 {
+            summary.written_per_put_byte = Some(written_bytes / summary.recent_put_bytes);
         }
         summary
     }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use hearth_proto::v1::NodeState;
 use hearth_proto::{
-    AckLevel, BlockId, BlockKey, NamespaceId, NodeId, Retention, TraceId, TraceParent, Urgency, v1,
+    AckLevel, BlockId, BlockKey, BlockKind, NamespaceId, NodeId, Retention, TraceId, TraceParent, Urgency, v1,
 };
 use hearth_store::{GetOutcome, PutMeta, PutOrigin};
 use tokio::sync::watch;
@@ -171,7 +171,7 @@ async fn plan_puts(
 
     // Other nodes take their parts from the end of the chain.
     let mut end = puts.len();
-    for part in home.overflow(NamespaceId::DEFAULT, puts.len() as u64, PAYLOAD_BYTES as u64) {
+    for part in home.overflow(NamespaceId::DEFAULT, puts.len() as u64, PAYLOAD_BYTES as u64, Some(trace)) {
         let start = end.saturating_sub(part.bytes as usize / PAYLOAD_BYTES);
         for put in &mut puts[start..end] {
             put.target = NodeId(part.node_id);
@@ -196,7 +196,12 @@ async fn put_block(
     // The payload begins with the key, which readers check (INV-BYTES).
     slot.fill(0);
     slot[..id.key.0.len()].copy_from_slice(&id.key.0);
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(&slot),
+        retention: Retention::default(),
+        depth,
+        kind: BlockKind::Segment,
+    };
     node.incoming.record_client_put(id);
     let origin = PutOrigin::Client(Some(trace));
     let outcome = node.store().put_with(*id, slot, meta, AckLevel::Host, origin, deadline).await.ok()?;

@@ -57,6 +57,8 @@ pub struct Scenario {
     pub replicas: u32,
     /// False if the nodes are separate caches.
     pub is_pooled: bool,
+    /// Whether the nodes follow the policy for drives, or that for memory. Their stores are in memory in both cases.
+    pub has_drives: bool,
     /// The rate of each node's transfers; zero is the default.
     pub transfer_bytes_per_second: u64,
     /// The rate at which each node can send.

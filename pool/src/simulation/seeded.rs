@@ -35,6 +35,8 @@ pub fn simulate_seed(seed: u64) -> Result<SimulationReport, String> {
         block_bytes: BLOCK_BYTES,
         replicas: rng.random_range(1..=2),
         is_pooled: true,
+        // The nodes that move blocks need most of the seeds.
+        has_drives: seed % 3 == 2,
         transfer_bytes_per_second: if rng.random_bool(0.2) { 40 * BLOCK_BYTES } else { 0 },
         link_bytes_per_second: 12 << 30,
         concurrency: 8,

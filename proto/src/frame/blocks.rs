@@ -184,7 +184,7 @@ pub struct PutBlock {
     pub is_overflow: bool,
     /// How long the block is kept.
     pub retention: Retention,
-    /// Position of the block in its chain.
+    /// Position of the block in its chain, with its kind: see [`BlockKind::pack_depth`](crate::BlockKind::pack_depth).
     pub depth: u32,
     /// Milliseconds from receipt after which the caller no longer waits for an answer.
     pub deadline_ms: u32,

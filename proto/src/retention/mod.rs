@@ -154,6 +154,46 @@ impl Default for Priority {
     }
 }
 
+/// What a block is to its prompt, which decides when the block is written to a drive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BlockKind {
+    /// A block that later prompts can share. It is written in the order of its depth.
+    #[default]
+    Segment,
+    /// An end-of-prompt snapshot that bounds what a crash costs its session. It is written before segments.
+    DueSnapshot,
+    /// An end-of-prompt snapshot that a later turn will probably supersede. It is written only if it lasts.
+    TransientSnapshot,
+}
+
+impl BlockKind {
+    /// Bits of a put's field `depth` that have the depth of a snapshot. The highest byte has its kind.
+    const DEPTH_BITS: u32 = 24;
+    const DEPTH_MAX: u32 = (1 << Self::DEPTH_BITS) - 1;
+    const DUE_TAG: u32 = 0x80;
+    const TRANSIENT_TAG: u32 = 0x81;
+
+    /// Returns the field `depth` of a put frame for a block of this kind. A node of 0.1.0 takes a snapshot for the
+    /// deepest block of its chain.
+    pub fn pack_depth(self, depth: u32) -> u32 {
+        let tag = match self {
+            Self::Segment => 0,
+            Self::DueSnapshot => Self::DUE_TAG,
+            Self::TransientSnapshot => Self::TRANSIENT_TAG,
+        };
+        tag << Self::DEPTH_BITS | depth.min(Self::DEPTH_MAX)
+    }
+
+    /// Returns the kind and the depth in the field `depth` of a put frame.
+    pub fn unpack_depth(field: u32) -> (Self, u32) {
+        match field >> Self::DEPTH_BITS {
+            Self::DUE_TAG => (Self::DueSnapshot, field & Self::DEPTH_MAX),
+            Self::TRANSIENT_TAG => (Self::TransientSnapshot, field & Self::DEPTH_MAX),
+            _ => (Self::Segment, field),
+        }
+    }
+}
+
 /// How long a block is kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
@@ -165,4 +205,19 @@ pub struct Retention {
     /// For a priority above the default, each use restarts the duration, which is at most
     /// [`RAISED_PRIORITY_MS_MAX`](crate::limits::RAISED_PRIORITY_MS_MAX).
     pub duration_ms: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_depth_field_has_the_kind_and_a_segment_keeps_its_released_form() {
+        for kind in [BlockKind::Segment, BlockKind::DueSnapshot, BlockKind::TransientSnapshot] {
+            assert_eq!(BlockKind::unpack_depth(kind.pack_depth(500)), (kind, 500));
+            assert_eq!(BlockKind::unpack_depth(kind.pack_depth(u32::MAX)), (kind, BlockKind::DEPTH_MAX));
+        }
+        assert_eq!(BlockKind::Segment.pack_depth(500), 500);
+        assert_eq!(BlockKind::unpack_depth(u32::MAX), (BlockKind::Segment, u32::MAX));
+    }
 }

@@ -321,11 +321,13 @@ class FinishedHints:
             if hinted_keys:
                 self._schedule(self._steps(hint, client, keys, hinted_keys, sparse), delay_seconds=0)
 
-    def demote_superseded(self, client: AdapterClient, keys: list[bytes], sparse: SparseBlocks) -> None:
-        """Demotes the stored blocks among `keys` in the background, once the block that `sparse` awaits is stored."""
+    def demote_superseded(self, client: AdapterClient, keys: list[bytes], later_keys: list[bytes], sparse: SparseBlocks) -> None:
+        """Demotes the stored blocks among `keys`, and all but the first among `later_keys`. This happens in the background,
+        once the block that `sparse` awaits is stored.
+        """
         # Half of the tasks remain for the hints of callers.
-        if keys and 2 * len(self._tasks) < TASKS_MAX:
-            self._schedule(self._superseding_steps(client, keys, sparse), delay_seconds=0)
+        if (keys or later_keys) and 2 * len(self._tasks) < TASKS_MAX:
+            self._schedule(self._superseding_steps(client, keys, later_keys, sparse), delay_seconds=0)
 
     def close(self) -> None:
         """Makes the background thread end, without waiting for it. Hints that have not been executed yet are dropped."""
@@ -439,9 +441,13 @@ class FinishedHints:
             if reasons and not hint.previous:
                 _report(f"the hint {hint.action} had no effect on some blocks: {reasons[0]}")
 
-    def _superseding_steps(self, client: AdapterClient, keys: list[bytes], sparse: SparseBlocks) -> Iterator[float]:
+    def _superseding_steps(
+        self, client: AdapterClient, keys: list[bytes], later_keys: list[bytes], sparse: SparseBlocks
+    ) -> Iterator[float]:
         """Executes `demote_superseded`, and yields as `_steps` does."""
-        stored_keys = _stored_keys(sparse.first_parts, keys)
+        stored_keys = _stored_keys(sparse.first_parts, keys + later_keys)
+        kept_key = next((key for key in stored_keys if key in later_keys), None)
+        stored_keys = [key for key in stored_keys if key != kept_key]
         if not stored_keys:
             return
         is_superseded = yield from self._poll_until_stored(client, sparse.awaited[-1])

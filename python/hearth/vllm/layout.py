@@ -79,6 +79,8 @@ class WorkerRegistration:
     """Number of consecutive tensor parallel ranks with the same data in the layers with attention."""
     window_bytes: int = 0
     """Greatest size of the windows in a checkpoint."""
+    state_bytes: int = 0
+    """Size of the states of all its recurrent layers."""
     segment_caches: list[CacheId] = field(default_factory=list)
     """The parts of its layers that are stored in segments."""
     window_caches: list[CacheId] = field(default_factory=list)

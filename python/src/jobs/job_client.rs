@@ -293,7 +293,8 @@ impl JobClient {
     ) -> Result<Arc<JobHandle>, ClientError> {
         request.check(&memory)?;
         self.start(request, Vec::new(), async move |executor, chain, job, until| {
-            executor.put(&chain.starting_at(options.depth), memory, &job, options, until).await;
+            let chain = chain.starting_at(options.depth).of_kind(options.kind);
+            executor.put(&chain, memory, &job, options, until).await;
         })
     }
 

@@ -7,7 +7,7 @@ use hearth_client::{LookupRun, PrefetchTarget, TraceParent, new_trace};
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX, SEGMENT_PARTS_MAX,
 };
-use hearth_proto::{AckLevel, BlockKey, LayoutId, PrefixHash, Retention};
+use hearth_proto::{AckLevel, BlockKey, BlockKind, LayoutId, PrefixHash, Retention};
 
 use super::memory::BlockMemory;
 use crate::error::ClientError;
@@ -17,6 +17,8 @@ use crate::error::ClientError;
 pub(crate) struct PutJobOptions {
     /// Number of blocks before the first of these in the prompt.
     pub(crate) depth: u32,
+    /// What the blocks are to their prompt.
+    pub(crate) kind: BlockKind,
     /// The acknowledgement that the job waits for.
     pub(crate) ack: AckLevel,
     /// Priority of the blocks in eviction.

@@ -305,6 +305,11 @@ impl Routing {
         self.api.reports.models_with_unknown_hashes()
     }
 
+    /// Describes the latest system prompt that a gateway could not retain within its budget, if there is a recent one.
+    pub fn unretained_prompt(&self) -> Option<String> {
+        self.usage.unretained_prompt()
+    }
+
     /// Describes each registered engine whose KV events do not arrive: its name, its address and the cause.
     pub async fn disconnected_engines(&self) -> Vec<String> {
         self.registry.disconnected_engines().await

@@ -47,6 +47,14 @@ struct UsageTables {
     prefixes: RankedTable<PrefixUsage>,
     sessions: RankedTable<SessionUsage>,
     examples: BTreeMap<MissReason, MissExample>,
+    unretained: Option<UnretainedPrompt>,
+}
+
+/// A system prompt that exceeds the retention budget of a gateway.
+struct UnretainedPrompt {
+    model: String,
+    excess_tokens: u32,
+    at_ms: u64,
 }
 
 /// The content of the tables, and the state of the engines. Times are those of the router's clock.
@@ -124,6 +132,14 @@ impl RecentUsage {
         *self.tables.lock() = UsageTables::default();
     }
 
+    /// Describes the latest system prompt that has exceeded a retention budget, unless it has expired like a row.
+    pub(crate) fn unretained_prompt(&self) -> Option<String> {
+        let tables = self.tables.lock();
+        let UnretainedPrompt { model, excess_tokens, at_ms } = tables.unretained.as_ref()?;
+        let is_recent = self.clock.now_ms() < at_ms + ROW_LIFETIME_MS;
+        is_recent.then(|| format!("one of {model:?} exceeds the budget by {excess_tokens} tokens"))
+    }
+
     /// Adds an answered placement to the tables that the console shows: its cached prefix, its miss, and the tokens of
     /// its session. A dry run is ignored.
     pub(crate) fn record_placement(
@@ -136,6 +152,12 @@ impl RecentUsage {
             return;
         }
         self.record_chain(request.chain.as_ref(), partition, placed.miss.as_ref());
+        let excess_tokens = request.tokens_over_retention_budget;
+        if excess_tokens > 0 {
+            let model = served_name(partition).to_owned();
+            self.tables.lock().unretained =
+                Some(UnretainedPrompt { model, excess_tokens, at_ms: self.clock.now_ms() });
+        }
 
         let Some(plan) = &placed.plan else { return };
         if request.session.is_empty() {

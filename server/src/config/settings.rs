@@ -197,7 +197,7 @@ pub struct Config {
     /// that are used again. --data-dir must be an existing folder on the mounted file system. Implies --storage-only.
     #[arg(long, env = "HEARTH_COLD", value_name = "BOOL", num_args = 0..=1)]
     pub cold: bool,
-    /// Keeps this node a separate cache. It neither moves blocks to other nodes to free space, nor accepts such blocks.
+    /// Keeps this node a separate cache. It neither gives blocks to other nodes for lack of space, nor accepts such blocks.
     /// Replicas and drains are not affected.
     #[arg(long, env = "HEARTH_SEPARATE_CACHE", value_name = "BOOL", num_args = 0..=1)]
     pub separate_cache: bool,

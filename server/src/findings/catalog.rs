@@ -63,9 +63,11 @@ pub(crate) const KINDS: &[FindingKind] = &[
     EXTENTS_FAILED,
     BLOCKS_CORRUPT,
     BLOCKS_DISCARDED,
+    COLD_BLOCKS_LOST,
     DISK_FULL,
     WRITES_DROPPED,
     DRIVE_WEAR,
+    WRITES_AMPLIFIED,
     PUTS_REFUSED,
     PUT_CONFLICTS,
     REPLICAS_MISSING,
@@ -76,6 +78,7 @@ pub(crate) const KINDS: &[FindingKind] = &[
     ENGINE_EVENTS_DISCONNECTED,
     ENGINE_HASHES_UNKNOWN,
     ROUTER_MEMORY_FULL,
+    RETENTION_BUDGET_SMALL,
     NODE_DOWN,
     DUPLICATE_NAME,
     DESCRIPTORS_EXHAUSTED,
@@ -214,6 +217,16 @@ pub(super) const BLOCKS_DISCARDED: FindingKind = FindingKind {
           again",
 };
 
+pub(super) const COLD_BLOCKS_LOST: FindingKind = FindingKind {
+    code: "cold_blocks_lost",
+    check: "disk-errors",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "A cold node has lost blocks of the remote storage",
+    fix: "check the file server, and that the mount has the same files as before. Hidden blocks return with their \
+          slab. Engines compute the lost ones again",
+};
+
 pub(super) const DISK_FULL: FindingKind = FindingKind {
     code: "disk_full",
     check: "disk-space",
@@ -240,6 +253,26 @@ pub(super) const DRIVE_WEAR: FindingKind = FindingKind {
     title: "Drives are written more than 3 times per day",
     fix: "compare that with the endurance of the drives. Set or lower `--write-budget`, or add drives; `hearth size` \
           calculates both",
+};
+
+pub(super) const WRITES_AMPLIFIED: FindingKind = FindingKind {
+    code: "writes_amplified",
+    check: "disk-writes",
+    is_error: false,
+    scope: FindingScope::Caller,
+    title: "The drives write much more than clients put",
+    fix: "for `drains`, replace nodes less often; for `erasures`, raise `--max-age` or purge less often; for \
+          `prefetches`, prefetch to memory instead of NVMe; for `padding`, put larger blocks",
+};
+
+pub(super) const RETENTION_BUDGET_SMALL: FindingKind = FindingKind {
+    code: "retention_budget_small",
+    check: "router",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "A gateway cannot retain one system prompt",
+    fix: "raise the gateway's `--retained-percent` or the tenant's `retained_tokens`, or add capacity. Until then, \
+          such a prompt is evicted like any other",
 };
 
 pub(super) const PUTS_REFUSED: FindingKind = FindingKind {

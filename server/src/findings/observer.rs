@@ -30,6 +30,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const SAMPLES_MAX: usize = (EVENT_WINDOW.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize;
 /// How long a corrupt block stays a finding. It is a rare event, which a person should still see later.
 const CORRUPTION_LIFETIME: Duration = Duration::from_secs(3_600);
+/// How long the loss of a cold node's blocks stays a finding.
+const COLD_LOSS_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The source of a node's findings.
 pub(crate) struct NodeObserver {
@@ -56,12 +58,32 @@ struct RecentSamples {
     /// Totals since the start of the node, oldest first.
     totals: VecDeque<EventCounts>,
     writes: WriteHistory,
-    corrupt_blocks: u64,
-    /// When `corrupt_blocks` has last grown.
-    corrupted_at: Option<Instant>,
+    corrupt_blocks: RareEvents,
+    lost_blocks: RareEvents,
     disconnected_engines: Vec<String>,
     rdma_problems: Vec<String>,
     discards: Vec<String>,
+}
+
+/// A counter of events that a person should still see some time later.
+#[derive(Default)]
+struct RareEvents {
+    count: u64,
+    /// When `count` has last grown.
+    grown_at: Option<Instant>,
+}
+
+impl RareEvents {
+    fn update(&mut self, count: u64) {
+        if count > self.count {
+            *self = Self { count, grown_at: Some(Instant::now()) };
+        }
+    }
+
+    /// Returns the number of all events if the latest one was within `lifetime`, and otherwise zero.
+    fn count_if_recent(&self, lifetime: Duration) -> u64 {
+        if self.grown_at.is_some_and(|at| at.elapsed() < lifetime) { self.count } else { 0 }
+    }
 }
 
 impl NodeObserver {
@@ -149,8 +171,8 @@ impl NodeObserver {
         }
     }
 
-    /// Adds the current counters to the histories of events and of drive writes, notes the time if new corrupt blocks
-    /// were found, and replaces the list of engines whose KV events do not arrive.
+    /// Adds the current counters to the histories of events and of drive writes, notes the time if new corrupt or
+    /// lost blocks were found, and replaces the list of engines whose KV events do not arrive.
     fn record_sample(&self, disconnected_engines: Vec<String>) {
         let stats = self.store.stats();
         let totals = self.totals(&stats);
@@ -160,10 +182,8 @@ impl NodeObserver {
         }
         samples.totals.push_back(totals);
         samples.writes.record(self.write_sample(&stats));
-        if stats.corrupt_blocks > samples.corrupt_blocks {
-            samples.corrupt_blocks = stats.corrupt_blocks;
-            samples.corrupted_at = Some(Instant::now());
-        }
+        samples.corrupt_blocks.update(stats.corrupt_blocks);
+        samples.lost_blocks.update(stats.lost_blocks);
         samples.disconnected_engines = disconnected_engines;
     }
 
@@ -191,8 +211,8 @@ impl NodeObserver {
         let stats = self.store.stats();
         let samples = self.samples.lock();
         let minute_ago = samples.totals.front().copied().unwrap_or_default();
-        let is_corruption_recent = samples.corrupted_at.is_some_and(|at| at.elapsed() < CORRUPTION_LIFETIME);
-        let corrupt_blocks = if is_corruption_recent { stats.corrupt_blocks } else { 0 };
+        let corrupt_blocks = samples.corrupt_blocks.count_if_recent(CORRUPTION_LIFETIME);
+        let lost_blocks = samples.lost_blocks.count_if_recent(COLD_LOSS_LIFETIME);
         let disconnected_engines = samples.disconnected_engines.clone();
         let rdma_problems = samples.rdma_problems.clone();
         let discards = samples.discards.clone();
@@ -211,6 +231,8 @@ impl NodeObserver {
             failed_extents: stats.failed_extents,
             corrupt_blocks,
             discards,
+            hidden_cold_blocks: if self.pool.is_cold() { stats.hidden_blocks } else { 0 },
+            lost_cold_blocks: if self.pool.is_cold() { lost_blocks } else { 0 },
             last_minute: events_between(minute_ago, self.totals(&stats)),
             wear: self.wear(&stats),
             under_replicated_blocks: self.replication.under_replicated_blocks.value(),
@@ -220,6 +242,7 @@ impl NodeObserver {
             certificate_validity: cluster.tls().map(remaining_validity),
             disconnected_engines,
             unknown_hashes: self.routing.models_with_unknown_hashes(),
+            unretained_prompt: self.routing.unretained_prompt(),
         }
     }
 

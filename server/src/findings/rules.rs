@@ -34,6 +34,10 @@ pub(super) struct NodeFacts {
     pub(super) corrupt_blocks: u64,
     /// Each index or slab whose blocks the node has lost at a start.
     pub(super) discards: Vec<String>,
+    /// On a cold node: its blocks on drives that are out of service.
+    pub(super) hidden_cold_blocks: u64,
+    /// On a cold node: the blocks that it has lost since its start, if it has lost one within the last day.
+    pub(super) lost_cold_blocks: u64,
     pub(super) last_minute: EventCounts,
     pub(super) wear: DriveWear,
     pub(super) under_replicated_blocks: u64,
@@ -49,6 +53,8 @@ pub(super) struct NodeFacts {
     pub(super) disconnected_engines: Vec<String>,
     /// Each model whose keys the router cannot compute, with the cause.
     pub(super) unknown_hashes: Vec<String>,
+    /// The latest system prompt that exceeded the retention budget of a gateway, if it is recent.
+    pub(super) unretained_prompt: Option<String>,
 }
 
 /// Numbers of events within some time.
@@ -91,6 +97,7 @@ impl NodeFacts {
             (catalog::EXTENTS_FAILED, count(self.failed_extents, "failed extents")),
             (catalog::BLOCKS_CORRUPT, count(self.corrupt_blocks, "corrupt blocks since the start")),
             (catalog::BLOCKS_DISCARDED, list(self.discards.clone())),
+            (catalog::COLD_BLOCKS_LOST, self.missing_cold_blocks()),
             (catalog::DISK_FULL, count(growth_failures, "failed attempts to grow a slab in the last minute")),
             (catalog::WRITES_DROPPED, self.dropped_writes()),
             (catalog::DRIVE_WEAR, self.excessive_wear()),
@@ -104,6 +111,7 @@ impl NodeFacts {
             (catalog::ENGINE_EVENTS_DISCONNECTED, list(self.disconnected_engines.clone())),
             (catalog::ENGINE_HASHES_UNKNOWN, list(self.unknown_hashes.clone())),
             (catalog::ROUTER_MEMORY_FULL, count(router_evictions, "forgotten blocks in the last minute")),
+            (catalog::RETENTION_BUDGET_SMALL, self.unretained_prompt.clone()),
         ]);
         if let Some(finding) = self.readiness() {
             findings.insert(0, finding);
@@ -145,6 +153,12 @@ impl NodeFacts {
             return None;
         }
         Some(format!("{dropped_writes} dropped writes for {puts} puts in the last minute"))
+    }
+
+    fn missing_cold_blocks(&self) -> Option<String> {
+        let lost = count(self.lost_cold_blocks, "blocks are lost");
+        let hidden = count(self.hidden_cold_blocks, "blocks are hidden");
+        list(lost.into_iter().chain(hidden))
     }
 
     fn excessive_wear(&self) -> Option<String> {

@@ -2,17 +2,27 @@
 
 use std::collections::BTreeMap;
 
+use hearth_pool::policy::PoolSummary;
 use hearth_proto::v1;
+use hearth_store::WriteCause;
 
 use super::rules::describe_node;
 use super::{catalog, list};
+
+/// Share of the puts that the avoidable writes to drives may have.
+const EXTRA_WRITES_SHARE_MAX: f64 = 0.5;
+/// Recent puts below which the ratio of writes is not evaluated, because one drain or purge would decide it.
+const EVALUATED_PUT_BYTES_MIN: f64 = (64 << 20) as f64;
+/// The causes that write a block once for each copy that the operator has asked for, including that of a cold node.
+const EXPECTED_WRITE_CAUSES: [WriteCause; 3] = [WriteCause::Puts, WriteCause::Replicas, WriteCause::Moves];
 
 /// A node with its status, or with the reason why it did not answer.
 pub type StatusAnswer<'a> = (&'a v1::Node, Result<&'a v1::ReadStatusResponse, String>);
 
 /// Returns one finding for each code, errors first. The facts of a finding about single nodes name these nodes.
 ///
-/// Two findings are added that no node can observe itself: nodes that do not answer, and nodes of different versions.
+/// Three findings are added that no node can observe itself: nodes that do not answer, nodes of different versions, and
+/// the ratio of all writes to all puts.
 pub fn summarize(answers: &[StatusAnswer<'_>]) -> Vec<v1::Finding> {
     let mut silent_nodes = Vec::new();
     let mut names_by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -40,8 +50,30 @@ pub fn summarize(answers: &[StatusAnswer<'_>]) -> Vec<v1::Finding> {
     if names_by_version.len() > 1 {
         findings.push(mixed_versions(names_by_version));
     }
+    let pools = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.pool.as_ref());
+    findings.extend(amplified_writes(&PoolSummary::of(pools)));
     findings.sort_by_key(|finding| !finding.is_error);
     findings
+}
+
+/// Returns the finding with the bytes that each cause writes per byte put, if the avoidable causes write too much.
+fn amplified_writes(pool: &PoolSummary) -> Option<v1::Finding> {
+    let ratio = pool.written_per_put_byte?;
+    let mut causes: Vec<(&String, f64)> = pool
+        .recent_written_bytes
+        .iter()
+        .map(|(cause, bytes)| (cause, bytes / pool.recent_put_bytes))
+        .collect();
+    let is_expected = |cause: &str| EXPECTED_WRITE_CAUSES.iter().any(|expected| expected.name() == cause);
+    let extra_share: f64 =
+        causes.iter().filter(|(cause, _)| !is_expected(cause)).map(|(_, share)| share).sum();
+    if pool.recent_put_bytes < EVALUATED_PUT_BYTES_MIN || extra_share <= EXTRA_WRITES_SHARE_MAX {
+        return None;
+    }
+
+    causes.sort_by(|(_, share), (_, other_share)| other_share.total_cmp(share));
+    let shares: Vec<String> = causes.iter().map(|(cause, share)| format!("{share:.2} for {cause}")).collect();
+    Some(catalog::WRITES_AMPLIFIED.with(&format!("{ratio:.2} bytes per byte put: {}", shares.join(", "))))
 }
 
 /// Returns the finding that names the nodes of each version.
@@ -68,6 +100,28 @@ fn merge(reports: &[(&v1::Node, &v1::Finding)]) -> v1::Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_avoidable_writes_are_a_finding_and_it_names_their_cause() {
+        let facts = |put_mib: u32, writes_mib: &[(&str, u32)]| {
+            let writes = |(cause, mib): &(&str, u32)| v1::DriveWrites {
+                cause: (*cause).into(),
+                bytes: f64::from(mib << 20),
+            };
+            let status = v1::PoolStatus {
+                recent_put_bytes: f64::from(put_mib << 20),
+                recent_writes: writes_mib.iter().map(writes).collect(),
+                ..Default::default()
+            };
+            amplified_writes(&PoolSummary::of([&status])).map(|finding| finding.facts)
+        };
+        assert_eq!(facts(100, &[("puts", 100), ("replicas", 100), ("moves", 100), ("padding", 2)]), None);
+        assert_eq!(facts(1, &[("puts", 1), ("drains", 900)]), None);
+        assert_eq!(
+            facts(100, &[("puts", 100), ("erasures", 120)]).as_deref(),
+            Some("2.20 bytes per byte put: 1.20 for erasures, 1.00 for puts")
+        );
+    }
 
     fn node(node_id: u64) -> v1::Node {
         v1::Node {

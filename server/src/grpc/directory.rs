@@ -88,7 +88,7 @@ impl Directory for DirectoryService {
         if request.put_bytes > 0 {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
             let mean_block_bytes = request.put_bytes / keys.len() as u64;
-            overflow = self.pool.overflow(namespace, new_blocks, mean_block_bytes);
+            overflow = self.pool.overflow(namespace, new_blocks, mean_block_bytes, trace);
             LookupOutcome::record_before_put(started_at);
         } else {
             let is_miss_offline = answer.is_miss_offline || answer.is_unanswered();

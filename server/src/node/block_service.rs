@@ -13,7 +13,7 @@ use hearth_fabric::{
 };
 use hearth_pool::{IncomingCopy, RetainOutcome};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
-use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retention, Tier, v1};
+use hearth_proto::{AckLevel, BlockId, BlockKey, BlockKind, Incarnation, NamespaceId, Retention, Tier, v1};
 use hearth_service_common::metrics::latency::LatencyTimer;
 use hearth_service_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
 use hearth_store::{
@@ -127,6 +127,7 @@ impl BlockService for StoreService {
             Ok(GetOutcome::Miss(MissReason::Unreadable)) => BlockStatus::IoError,
             Ok(GetOutcome::Miss(_)) => BlockStatus::Miss,
             Err(GetError::Deadline) => BlockStatus::DeadlineExceeded,
+            Err(GetError::DriveOffline) => BlockStatus::IoError,
             Err(_) => BlockStatus::ShuttingDown,
         };
         GET_MISSES.record(miss_status);
@@ -227,7 +228,7 @@ impl BlockService for StoreService {
         let put = RepeatedPut {
             payload_len: u32::try_from(len).map_err(|_| BlockStatus::TooLarge)?,
             retention: self.retention_of(namespace, &request),
-            depth: request.depth,
+            depth: BlockKind::unpack_depth(request.depth).1,
             ack: request.ack,
             origin: PutOrigin::Client(request.trace),
         };
@@ -324,7 +325,7 @@ impl StoreService {
     ) -> Result<PutOutcome, BlockStatus> {
         self.pool.incoming.record_client_put(&id);
         let retention = self.retention_of(id.namespace, request);
-        let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
+        let meta = put_meta(request, retention);
         let payload_bytes = slot.len();
         let outcome =
             self.put_block(id, slot, meta, request.ack, PutOrigin::Client(request.trace), deadline).await?;
@@ -343,7 +344,7 @@ impl StoreService {
         slot: SlotMut,
         deadline: Instant,
     ) -> Result<PutOutcome, BlockStatus> {
-        let meta = PutMeta { crc32: request.crc32, retention: request.retention, depth: request.depth };
+        let meta = put_meta(request, request.retention);
         let origin = PutOrigin::Copy(copy.purpose, copy.rank);
         let put = self.put_block(copy.id, slot, meta, copy.ack, origin, deadline);
         self.pool.incoming.store(copy, put).await
@@ -402,6 +403,11 @@ impl StoreService {
         }
         request.retention
     }
+}
+
+fn put_meta(request: &PutRequest, retention: Retention) -> PutMeta {
+    let (kind, depth) = BlockKind::unpack_depth(request.depth);
+    PutMeta { crc32: request.crc32, retention, depth, kind }
 }
 
 /// If a put carries a copy from another node, returns the description by which the pool admits and stores it. Returns

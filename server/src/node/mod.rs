@@ -434,6 +434,7 @@ fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Opt
         zone: config.zone.clone().unwrap_or_default(),
         is_pooled: !config.separate_cache,
         is_cold: config.cold,
+        has_drives: store.has_nvme(),
         repair_grace: Duration::from_millis(config.repair_grace_ms),
         window_bytes: PoolConfig::window_bytes_for(config.host_capacity_bytes),
     };

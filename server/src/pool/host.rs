@@ -266,7 +266,7 @@ fn put_item(copy: OutgoingCopy) -> PutItem {
         crc32: Some(lease.crc32()),
         ack,
         retention: block.rank.retention(),
-        depth: block.depth,
+        depth: block.kind.pack_depth(block.depth),
         copy_of: Some(head),
         ..PutItem::new(block.id.key, Bytes::from_owner(lease))
     }

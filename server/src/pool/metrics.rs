@@ -2,6 +2,7 @@
 
 use hearth_pool::policy::PoolSummary;
 use hearth_proto::NodeId;
+use hearth_store::WriteCause;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use super::Pool;
@@ -13,8 +14,14 @@ pub(crate) fn refresh_pool_metrics(pool: &Pool) {
     counter!("hearth_pool_overflow_bytes_total").absolute(pool.usage.overflow_bytes());
     counter!("hearth_pool_avoidable_evictions_total").absolute(status.avoidable_evictions);
     gauge!("hearth_pool_popular_copy_bytes").set(status.popular_copy_bytes as f64);
-    let eviction_age_s = PoolSummary::of([&status]).eviction_age_s.unwrap_or_default();
-    gauge!("hearth_eviction_age_seconds").set(eviction_age_s);
+    let summary = PoolSummary::of([&status]);
+    gauge!("hearth_eviction_age_seconds").set(summary.eviction_age_s.unwrap_or_default());
+    gauge!("hearth_nvme_written_per_put_byte").set(summary.written_per_put_byte.unwrap_or_default());
+    counter!("hearth_client_put_bytes_total").absolute(pool.store().last_tier().client_put_bytes);
+    for cause in WriteCause::ALL {
+        let written_bytes = pool.store().written_bytes(cause);
+        counter!("hearth_nvme_written_bytes_by_cause_total", "cause" => cause.name()).absolute(written_bytes);
+    }
 
     // Nodes that are no longer slow are included, so that their series return to 0.
     for id in pool.usage.ever_slow_node_ids() {
@@ -32,7 +39,7 @@ pub(crate) fn describe_pool_metrics() {
     );
     describe_counter!(
         "hearth_pool_overflow_bytes_total",
-        "Payload bytes of puts that this node directed to other nodes because it lacked space"
+        "Payload bytes of puts that this node directed to other nodes because they had space or evicted later"
     );
     describe_counter!(
         "hearth_pool_avoidable_evictions_total",
@@ -45,6 +52,18 @@ pub(crate) fn describe_pool_metrics() {
     describe_gauge!(
         "hearth_eviction_age_seconds",
         "Mean time since the last use of the blocks that the last tier of this node evicted recently; 0 without evictions"
+    );
+    describe_counter!(
+        "hearth_client_put_bytes_total",
+        "Payload bytes of the new blocks of clients, without copies of other nodes"
+    );
+    describe_counter!(
+        "hearth_nvme_written_bytes_by_cause_total",
+        "Bytes written to the drives for `puts`, `replicas`, `moves`, `drains`, `prefetches`, `erasures` and `padding`"
+    );
+    describe_gauge!(
+        "hearth_nvme_written_per_put_byte",
+        "Bytes written to the drives of this node for each byte that clients put on it, in about five minutes; 0 without puts"
     );
     describe_gauge!(
         "hearth_peer_slow",

@@ -108,6 +108,15 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         }
     }
 
+    /// Returns the least recently used candidate with the default priority that is not demoted.
+    pub(crate) fn oldest_ordinary(
+        &mut self,
+        now: Tick,
+        candidates: &impl EvictionCandidates<H>,
+    ) -> Option<H> {
+        self.settle(QueueKey { level: PriorityLevel::DEFAULT, queue: QueueKind::Normal }, now, candidates)
+    }
+
     /// Returns the oldest candidate of the queue `key` that can be evicted, and requeues the candidates before it.
     ///
     /// A hit records only its time and leaves the queues unchanged. So a candidate that was used since it was queued

@@ -32,6 +32,8 @@ const EXPIRED_IN_ARENA: u8 = 2;
 const EXPIRED_ON_NVME: u8 = 4;
 const PINNED: u8 = 8;
 const STREAMED: u8 = 16;
+const HIDDEN: u8 = 32;
+const SNAPSHOT: u8 = 64;
 
 /// One block. It has a replica in at least one tier, and all its replicas come from the same put.
 ///
@@ -74,6 +76,8 @@ pub(crate) enum NvmeReplica {
     Pending,
     /// The block is durable, and its record begins at this sector.
     Stored(u64),
+    /// The record at this sector is on a drive that is out of service. It is neither reported nor in an eviction queue.
+    Hidden(u64),
 }
 
 /// One of the tiers in which a store keeps blocks, the faster one first.
@@ -252,6 +256,7 @@ impl IndexEntry {
         match u64::from(self.sector_high) << 32 | u64::from(self.sector_low) {
             ABSENT => NvmeReplica::Absent,
             PENDING => NvmeReplica::Pending,
+            sector if self.is_hidden() => NvmeReplica::Hidden(sector),
             sector => NvmeReplica::Stored(sector),
         }
     }
@@ -260,13 +265,44 @@ impl IndexEntry {
         let sector = match replica {
             NvmeReplica::Absent => ABSENT,
             NvmeReplica::Pending => PENDING,
-            NvmeReplica::Stored(sector) => {
+            NvmeReplica::Stored(sector) | NvmeReplica::Hidden(sector) => {
                 assert!(sector < SECTORS_MAX, "sectors of a tier are below SECTORS_MAX");
                 sector
             }
         };
         self.sector_low = sector as u32;
         self.sector_high = (sector >> 32) as u8;
+        self.flags &= !HIDDEN;
+        if let NvmeReplica::Hidden(_) = replica {
+            self.flags |= HIDDEN;
+        }
+    }
+
+    /// The first sector of the block's durable record, also if its drive is out of service.
+    pub(crate) fn record_sector(&self) -> Option<u64> {
+        match self.nvme() {
+            NvmeReplica::Stored(sector) | NvmeReplica::Hidden(sector) => Some(sector),
+            NvmeReplica::Absent | NvmeReplica::Pending => None,
+        }
+    }
+
+    /// True if the block's record is on a drive that is out of service.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.flags & HIDDEN != 0
+    }
+
+    /// True if a get can find the block now.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.is_in_arena() || self.is_on_nvme()
+    }
+
+    /// True if this process has received the block as an end-of-prompt snapshot.
+    pub(crate) fn is_snapshot(&self) -> bool {
+        self.flags & SNAPSHOT != 0
+    }
+
+    pub(crate) fn set_snapshot(&mut self) {
+        self.flags |= SNAPSHOT;
     }
 
     /// True if the block is durable on NVMe.

@@ -1,4 +1,5 @@
-//! The register of the slabs that a store has used, by which an erasure knows those that are no longer configured.
+//! The register of the slabs that a store has used. By it, the store knows which slab belongs at a path that cannot be read,
+//! and an erasure knows the slabs that are no longer configured.
 //!
 //! Each slab has a file in the directory `slabs`, which is named by the slab's number and contains its path. An operator
 //! deletes that file to declare that the blocks of a former slab are destroyed.
@@ -41,6 +42,12 @@ impl SlabRegister {
     /// The numbers of all registered slabs, which a new slab must not get.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u16> {
         self.slabs.iter().map(|slab| slab.number)
+    }
+
+    /// Returns the number of the slab that was last configured at `path`.
+    pub(crate) fn number_at(&self, path: &Path) -> Option<u16> {
+        let path = std::path::absolute(path).ok()?;
+        self.slabs.iter().find(|slab| slab.path == path).map(|slab| slab.number)
     }
 
     /// Registers a configured slab. It replaces an entry with its number, because the slab was moved, and one with its

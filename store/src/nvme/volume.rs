@@ -1,20 +1,22 @@
 //! All slabs of a store as one sequence of extents.
 //!
-//! Each slab is a file or a raw device, and is divided into extents. An extent of the volume is an extent
-//! of one slab. Its place is fixed when it is created, and the index on disk records it. So slabs can be
-//! added, have different sizes, or be missing. Each slab is a stripe: blocks are written to all slabs in
-//! turn.
+//! Each slab is a file or a raw device, and is divided into extents. In the volume, each slab has one range of extent
+//! numbers, which is as long as the slab may become. A slab is therefore contiguous however it has grown, and records may
+//! span any two of its adjacent extents. Each slab is a stripe: blocks are written to all slabs in turn.
+//!
+//! The ranges depend on the configuration, so the index on disk has numbers of its own for the extents. These *index
+//! numbers* never change, so that slabs can be added, resized or missing without rewriting an entry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::planted_bug;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::device::Device;
-use super::format::ExtentLocation;
+use super::format::{ExtentEntry, ExtentLocation};
 use super::growth::{GROWTH_RETRY_MS, GrowthBackoff, GrowthError, lengthen};
 
 /// One slab of a volume: a file or a device.
@@ -26,17 +28,25 @@ pub(crate) struct VolumeSlab {
     pub(crate) data_offset: u64,
     /// Maximum number of extents.
     pub(crate) extents_max: u32,
+    /// False if the drive is out of service. Its extents are then those that the index on disk lists.
+    pub(crate) is_online: bool,
 }
 
 /// The slabs of a store, and the places of its extents on them.
 pub(crate) struct Volume {
     slabs: Vec<SlabState>,
     extent_bytes: u64,
-    /// The place of each extent; `None` if it is missing.
-    locations: RwLock<Vec<Option<SlabExtent>>>,
-    /// Extents that are missing because their slab is shorter than before, by their former place. They come
-    /// back when the slab grows, so that a place never has two numbers, and a failed extent stays failed.
-    cut_off: Mutex<BTreeMap<SlabExtent, u32>>,
+    index_numbers: RwLock<IndexNumbers>,
+}
+
+/// The numbers of the extents in the index on disk.
+struct IndexNumbers {
+    /// By the number in the volume; `None` for an extent that has never existed.
+    of_extents: Vec<Option<u32>>,
+    /// All numbers in the index, including those of slabs that are no longer configured.
+    taken: BTreeSet<u32>,
+    /// All lower numbers are taken.
+    search_from: u32,
 }
 
 /// The place of a sector.
@@ -50,8 +60,8 @@ pub(crate) struct SlabOffset {
 
 /// A slab that has more extents than its maximum.
 pub(crate) struct OversizedSlab {
-    /// All extents of the slab, in ascending order.
-    pub(crate) extents: Vec<u32>,
+    /// All extents of the slab.
+    pub(crate) extents: Range<u32>,
     /// The number of extents above the maximum.
     pub(crate) surplus: usize,
 }
@@ -61,6 +71,8 @@ struct SlabState {
     number: u16,
     data_offset: u64,
     extents_max: u32,
+    /// The numbers in the volume of the extents that the slab has or may get.
+    range: Range<u32>,
     growth: Mutex<SlabGrowth>,
     /// False while the drive is out of service.
     is_online: AtomicBool,
@@ -72,98 +84,81 @@ struct SlabGrowth {
     backoff: GrowthBackoff,
 }
 
-/// The place of an extent: the index of its slab, and its number there.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct SlabExtent {
-    slab: usize,
-    local: u32,
-}
-
-impl SlabExtent {
-    fn stripe(self) -> u16 {
-        u16::try_from(self.slab).expect("the slabs of a store are few")
-    }
-}
-
 impl Volume {
-    /// Creates a volume of `slabs`, and assigns a number to each extent that exists on them. `known_extents` has the
-    /// numbers and places that the index on disk lists.
-    ///
-    /// A listed extent keeps its number. It counts as missing if its slab is absent or has become too short. Extents that
-    /// are not listed get unused numbers.
-    pub(crate) fn new(
-        slabs: Vec<VolumeSlab>,
-        extent_bytes: u64,
-        known_extents: &[(u32, ExtentLocation)],
-    ) -> Self {
-        let slabs: Vec<_> =
-            slabs.into_iter().map(|slab| SlabState::new(&slab, extent_bytes, known_extents)).collect();
-
-        // The set is ordered, so that the extents of a device get consecutive numbers. Only then can records cross from
-        // one to the next.
-        let mut unnumbered = BTreeSet::new();
-        for (slab, state) in slabs.iter().enumerate() {
-            let extent_count = state.growth().extents;
-            unnumbered.extend((0..extent_count).map(|local| SlabExtent { slab, local }));
+    /// Creates a volume of `slabs`. `listed` has the extents that the index on disk knows.
+    pub(crate) fn new(slabs: &[VolumeSlab], extent_bytes: u64, listed: &[ExtentEntry]) -> Self {
+        let mut states = Vec::new();
+        let mut extent_count = 0;
+        for slab in slabs {
+            let state = SlabState::new(slab, extent_count, extent_bytes, listed);
+            extent_count = state.range.end;
+            states.push(state);
         }
 
-        // Listed extents keep their numbers.
-        let number_count = known_extents.iter().map(|(extent, _)| *extent as usize + 1).max().unwrap_or(0);
-        let mut locations = vec![None; number_count];
-        let mut free_numbers: BTreeSet<_> = (0..number_count).collect();
-        let mut cut_off = BTreeMap::new();
-        for (extent, location) in known_extents {
-            free_numbers.remove(&(*extent as usize));
-            let Some(slab) = slabs.iter().position(|slab| slab.number == location.slab) else {
-                continue;
-            };
-            let place = SlabExtent { slab, local: location.local };
-            let is_on_disk = unnumbered.remove(&place);
-            if is_on_disk {
-                locations[*extent as usize] = Some(place);
-            } else if place.local >= slabs[slab].growth().extents {
-                cut_off.insert(place, *extent);
+        let index_numbers = IndexNumbers {
+            of_extents: vec![None; extent_count as usize],
+            taken: listed.iter().map(|entry| entry.extent).collect(),
+            search_from: 0,
+        };
+        let volume = Self { slabs: states, extent_bytes, index_numbers: RwLock::new(index_numbers) };
+        for entry in listed {
+            if let Some(extent) = volume.extent_at(entry.location) {
+                volume.index_numbers.write().of_extents[extent as usize] = Some(entry.extent);
             }
         }
-
-        // The other extents fill the gaps between those numbers, and then get new ones.
-        for place in unnumbered {
-            match free_numbers.pop_first() {
-                Some(extent) => locations[extent] = Some(place),
-                None => locations.push(Some(place)),
-            }
-        }
-
-        Self { slabs, extent_bytes, locations: RwLock::new(locations), cut_off: Mutex::new(cut_off) }
+        volume
     }
 
-    /// Returns for each extent number the index of its slab, which the space map calls its stripe. The value is `None`
-    /// for a missing extent.
-    pub(crate) fn stripes(&self) -> Vec<Option<u16>> {
-        self.locations.read().iter().map(|location| location.map(SlabExtent::stripe)).collect()
+    /// Returns the number in the volume of the extent at a place, whether or not the slab is that long now. Returns
+    /// `None` if the slab is not configured, or cannot grow that far.
+    pub(crate) fn extent_at(&self, location: ExtentLocation) -> Option<u32> {
+        let slab = self.slabs.iter().find(|slab| slab.number == location.slab)?;
+        slab.range.clone().nth(location.local as usize)
     }
 
-    /// The stripe of an extent that is not missing.
-    pub(crate) fn stripe_of(&self, extent: u32) -> u16 {
-        self.locations.read()[extent as usize].expect("the extent is not missing").stripe()
+    /// Returns the numbers of the extents that a slab has or may get.
+    pub(crate) fn range_of(&self, slab: usize) -> Range<u32> {
+        self.slabs[slab].range.clone()
     }
 
-    /// True if `extent` directly follows extent `extent - 1` on one slab, so that a record may span both.
-    pub(crate) fn continues(&self, extent: u32) -> bool {
-        let Some(previous_extent) = extent.checked_sub(1) else { return false };
-        let locations = self.locations.read();
-        let Some(Some(previous)) = locations.get(previous_extent as usize) else { return false };
-        let Some(Some(place)) = locations.get(extent as usize) else { return false };
-        place.slab == previous.slab && place.local == previous.local + 1
+    /// Returns the extents that a slab has.
+    pub(crate) fn extents_of(&self, slab: usize) -> Range<u32> {
+        let first = self.slabs[slab].range.start;
+        first..first + self.slabs[slab].growth().extents
+    }
+
+    /// Returns the index of the slab whose range contains an extent. The space map calls it the stripe.
+    pub(crate) fn slab_of(&self, extent: u32) -> usize {
+        self.slabs.partition_point(|slab| slab.range.end <= extent)
+    }
+
+    /// Whether a slab has this extent now.
+    pub(crate) fn has_extent(&self, extent: u32) -> bool {
+        let slab = self.slab_of(extent);
+        slab < self.slabs.len() && self.extents_of(slab).contains(&extent)
+    }
+
+    /// Whether an extent has a number in the index on disk.
+    pub(crate) fn is_listed(&self, extent: u32) -> bool {
+        self.index_numbers.read().of_extents[extent as usize].is_some()
+    }
+
+    /// Returns the entry of an extent for the index on disk. A new extent gets its index number here.
+    pub(crate) fn index_entry(&self, extent: u32, failed: bool) -> ExtentEntry {
+        let index_number = self.index_numbers.write().assign(extent);
+        ExtentEntry { extent: index_number, failed, location: self.location_of(extent) }
+    }
+
+    /// Translates a sector of the volume to its number in the index on disk.
+    pub(crate) fn index_sector(&self, sector: u64) -> u64 {
+        let extent_sectors = self.extent_bytes / SECTOR_BYTES as u64;
+        let index_number = self.index_numbers.read().of_extents[(sector / extent_sectors) as usize];
+        let index_number = index_number.expect("an extent gets its entry before it is put into service");
+        u64::from(index_number) * extent_sectors + sector % extent_sectors
     }
 
     pub(crate) fn slab_count(&self) -> usize {
         self.slabs.len()
-    }
-
-    /// Whether one of the slabs has this number in its superblock.
-    pub(crate) fn has_slab(&self, number: u16) -> bool {
-        self.slabs.iter().any(|slab| slab.number == number)
     }
 
     /// Records whether the drive of a slab is in service. An offline slab does not grow and does not count towards the
@@ -176,57 +171,35 @@ impl Volume {
         self.slabs[slab].is_online.load(Ordering::Acquire)
     }
 
-    /// Adds the extents that exist on a slab and are unknown to the volume, and returns their numbers. A drive has such
-    /// extents if it was absent when the store opened.
-    pub(crate) fn adopt_extents(&self, slab: usize) -> Vec<u32> {
+    /// Adds the extents that exist on a slab and are unknown to the volume, and returns their numbers. A drive may have
+    /// such extents if it was absent when the store opened.
+    pub(crate) fn adopt_extents(&self, slab: usize) -> Range<u32> {
         let state = &self.slabs[slab];
-        let found_count =
-            count_extents(&*state.device, state.data_offset, self.extent_bytes, state.extents_max);
-        let mut growth = state.growth();
-        let known_count = growth.extents;
-        growth.extents = known_count.max(found_count);
-        drop(growth);
-
-        let mut adopted = Vec::new();
-        for local in known_count..found_count {
-            adopted.push(self.assign_number(SlabExtent { slab, local }));
-        }
-        adopted
+        let found_count = self.count_extents_on(slab, &*state.device).min(state.range.len() as u32);
+        let known = self.extents_of(slab);
+        state.growth().extents = found_count.max(known.len() as u32);
+        known.end..self.extents_of(slab).end
     }
 
-    pub(crate) fn extents_max(&self, slab: usize) -> u32 {
-        self.slabs[slab].extents_max
-    }
-
-    /// The extents of a slab.
-    pub(crate) fn extents_of(&self, slab: usize) -> Vec<u32> {
-        let mut extents = Vec::new();
-        for (extent, location) in self.locations.read().iter().enumerate() {
-            if location.is_some_and(|location| location.slab == slab) {
-                extents.push(extent as u32);
-            }
-        }
-        extents
+    /// Returns the number of extents on a `device` that is to serve as this slab.
+    pub(crate) fn count_extents_on(&self, slab: usize, device: &dyn Device) -> u32 {
+        let state = &self.slabs[slab];
+        count_extents(device, state.data_offset, self.extent_bytes, state.range.len() as u32)
     }
 
     /// Returns the place of an extent as the index on disk records it, with the slab's number from its superblock.
-    /// Returns `None` if the extent is missing.
-    pub(crate) fn location_of(&self, extent: u32) -> Option<ExtentLocation> {
-        let location = self.locations.read().get(extent as usize).copied().flatten()?;
-        Some(ExtentLocation { slab: self.slabs[location.slab].number, local: location.local })
+    pub(crate) fn location_of(&self, extent: u32) -> ExtentLocation {
+        let slab = &self.slabs[self.slab_of(extent)];
+        ExtentLocation { slab: slab.number, local: extent - slab.range.start }
     }
 
-    /// Translates a sector of the volume to its slab and the offset in bytes there. The sector's extent must not be
-    /// missing.
+    /// Translates a sector of the volume to its slab and the offset in bytes there.
     pub(crate) fn locate(&self, sector: u64) -> SlabOffset {
         let volume_offset = sector * SECTOR_BYTES as u64;
-        let extent = (volume_offset / self.extent_bytes) as usize;
-        let offset_in_extent = volume_offset % self.extent_bytes;
-
-        let location = self.locations.read()[extent];
-        let SlabExtent { slab, local } = location.expect("the extent of an allocated sector is not missing");
-        let extent_offset = self.slabs[slab].data_offset + u64::from(local) * self.extent_bytes;
-        SlabOffset { slab, offset: extent_offset + offset_in_extent }
+        let slab = self.slab_of((volume_offset / self.extent_bytes) as u32);
+        let state = &self.slabs[slab];
+        let slab_start = u64::from(state.range.start) * self.extent_bytes;
+        SlabOffset { slab, offset: state.data_offset + volume_offset - slab_start }
     }
 
     pub(crate) fn extent_bytes(&self) -> u64 {
@@ -239,16 +212,10 @@ impl Volume {
 
     /// The slabs that have more extents than their maximum.
     pub(crate) fn oversized_slabs(&self) -> Vec<OversizedSlab> {
-        let mut extents_by_slab = vec![Vec::new(); self.slabs.len()];
-        for (extent, location) in self.locations.read().iter().enumerate() {
-            if let Some(location) = location {
-                extents_by_slab[location.slab].push(extent as u32);
-            }
-        }
-
         let mut oversized = Vec::new();
-        for (slab, extents) in self.slabs.iter().zip(extents_by_slab) {
-            let surplus = extents.len().saturating_sub(slab.extents_max as usize);
+        for (slab, state) in self.slabs.iter().enumerate() {
+            let extents = self.extents_of(slab);
+            let surplus = extents.len().saturating_sub(state.extents_max as usize);
             if surplus > 0 {
                 oversized.push(OversizedSlab { extents, surplus });
             }
@@ -282,29 +249,11 @@ impl Volume {
             return None;
         }
         match self.slabs[slab].grow(self.extent_bytes) {
-            Ok(local) => Some(self.assign_number(SlabExtent { slab, local })),
+            Ok(local) => Some(self.slabs[slab].range.start + local),
             Err(error) => {
                 on_refusal();
                 self.pause_growth(slab, now_us, &error);
                 None
-            }
-        }
-    }
-
-    /// Records the place of an extent that a slab has just gained, and returns the extent's number in the volume. A place
-    /// that the slab had before it was truncated gets its former number back, so that a failed extent stays failed.
-    fn assign_number(&self, place: SlabExtent) -> u32 {
-        let mut locations = self.locations.write();
-        let former_number = self.cut_off.lock().remove(&place);
-        planted_bug!(ExtentNumberedTwice => let former_number = None);
-        match former_number {
-            Some(extent) => {
-                locations[extent as usize] = Some(place);
-                extent
-            }
-            None => {
-                locations.push(Some(place));
-                locations.len() as u32 - 1
             }
         }
     }
@@ -324,22 +273,44 @@ impl Volume {
     }
 }
 
-impl SlabState {
-    /// Derives the number of extents from the length of the slab. `known_extents` are those in the index on disk.
-    fn new(slab: &VolumeSlab, extent_bytes: u64, known_extents: &[(u32, ExtentLocation)]) -> Self {
-        let VolumeSlab { ref device, number, data_offset, extents_max } = *slab;
-        let listed = known_extents.iter().filter(|(_, location)| location.slab == number);
-        let listed_count = listed.map(|(_, location)| location.local + 1).max().unwrap_or(0);
+impl IndexNumbers {
+    /// Returns the index number of an extent, and chooses one if it has none. A place that a slab had before it was
+    /// truncated keeps its number, so that a failed extent stays failed.
+    fn assign(&mut self, extent: u32) -> u32 {
+        if let Some(number) = self.of_extents[extent as usize] {
+            return number;
+        }
+        // Release 0.1.0 keeps a record that spans two extents only if their index numbers are consecutive.
+        let mut number = extent;
+        while !self.taken.insert(number) {
+            number = self.search_from;
+            self.search_from += 1;
+        }
+        self.of_extents[extent as usize] = Some(number);
+        number
+    }
+}
 
-        let extents = count_extents(&**device, data_offset, extent_bytes, extents_max.max(listed_count));
-        let growth = Mutex::new(SlabGrowth { extents, backoff: GrowthBackoff::default() });
+impl SlabState {
+    /// Derives the number of extents from the length of the slab, and gives it the numbers from `first_extent` on.
+    /// `listed` has the extents in the index on disk.
+    fn new(slab: &VolumeSlab, first_extent: u32, extent_bytes: u64, listed: &[ExtentEntry]) -> Self {
+        let VolumeSlab { ref device, number, data_offset, extents_max, is_online } = *slab;
+        let listed_count = listed.iter().filter(|entry| entry.location.slab == number).count() as u32;
+
+        let extents = if is_online {
+            count_extents(&**device, data_offset, extent_bytes, extents_max.max(listed_count))
+        } else {
+            listed_count
+        };
         Self {
             device: Arc::clone(device),
             number,
             data_offset,
             extents_max,
-            growth,
-            is_online: AtomicBool::new(true),
+            range: first_extent..first_extent + extents.max(extents_max),
+            growth: Mutex::new(SlabGrowth { extents, backoff: GrowthBackoff::default() }),
+            is_online: AtomicBool::new(is_online),
         }
     }
 

@@ -23,6 +23,7 @@ use crate::nvme::damaged;
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
 use crate::nvme::slab_register::FormerSlab;
+use crate::tiers::nvme::write::WriteCause;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
@@ -159,8 +160,12 @@ impl Store {
                 step_started_at = Instant::now();
             }
             let is_intact = self.read_copy(&version.id, Instant::now() + VERIFY_TIMEOUT).await?.is_some();
-            if is_intact && let Some(entry) = index.shard(&version.id).entry_of_version(&version) {
+            let mut shard = index.shard(&version.id);
+            let Some(entry) = shard.entry_of_version(&version) else { continue };
+            if is_intact {
                 entry.set_verified();
+            } else if entry.is_hidden() {
+                return Err(GetError::DriveOffline);
             }
         }
         Ok(())
@@ -203,7 +208,7 @@ impl Store {
 
     /// The zeros that the store has written to its drives since it opened, in bytes.
     pub fn zeroed_bytes(&self) -> u64 {
-        self.core().counters.zeroed_bytes.value()
+        self.written_bytes(WriteCause::Erasures)
     }
 }
 
@@ -219,11 +224,9 @@ impl Scrub {
         let Some(nvme) = &core.nvme else { return };
         self.offline_slabs = (0..self.unerased.len()).filter(|slab| !nvme.volume.is_online(*slab)).collect();
         let changed = changed_sectors(&nvme.space, &mut self.listed_round);
-        let stripes = nvme.volume.stripes();
         for (extent, ranges) in changed {
-            // A missing extent has no stripe.
-            if let Some(stripe) = stripes[extent as usize] {
-                self.unerased[usize::from(stripe)].insert(extent, ranges);
+            if nvme.volume.has_extent(extent) {
+                self.unerased[nvme.volume.slab_of(extent)].insert(extent, ranges);
             }
         }
     }
@@ -307,7 +310,7 @@ impl DriveEraser<'_> {
         *unerased = left;
 
         let path = &self.drive.path;
-        erase_damaged_copies(self.core, path).map_err(|error| EraseError::Io(path.clone(), error))?;
+        erase_damaged_copies(self.core, path).map_err(|error| EraseError::Io(path.to_path_buf(), error))?;
         result
     }
 
@@ -349,8 +352,7 @@ impl Core {
     /// Erases `len` bytes of a file, and counts the zeros that this has needed.
     fn write_zeros(&self, file: &SlabFile, offset: u64, len: u64) -> io::Result<()> {
         let written_bytes = file.erase(offset, len)?;
-        self.counters.zeroed_bytes.add(written_bytes);
-        self.counters.nvme_written_bytes.add(written_bytes);
+        self.counters.record_write(WriteCause::Erasures, written_bytes);
         Ok(())
     }
 
@@ -490,7 +492,7 @@ fn erase_file(core: &Core, file: &SlabFile) -> io::Result<()> {
 /// Runs an operation on the file of a drive. Fails if the drive is out of service.
 fn with_file(drive: &Drive, operation: impl FnOnce(&SlabFile) -> io::Result<()>) -> Result<(), EraseError> {
     let slab = drive.slab()?;
-    operation(&slab.file).map_err(|error| EraseError::Io(drive.path.clone(), error))
+    operation(&slab.file).map_err(|error| EraseError::Io(drive.path.to_path_buf(), error))
 }
 
 fn bytes_of(sectors: &Range<u64>) -> u64 {

@@ -16,7 +16,7 @@ use crate::arena::{HostBlock, Lease, SlotMut};
 use crate::error::{GetError, ReserveError};
 use crate::eviction::{QueueKind, QueuePosition};
 use crate::index::{BlockVersion, EvictionReason, InFlightRead, IndexEntry, LocalTier, NvmeReplica, Shard};
-use crate::nvme::device::{ReadCompletion, Request};
+use crate::nvme::device::{ReadCompletion, Request, is_interruption};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::{self, Codec};
 use crate::nvme::volume::SlabOffset;
@@ -487,6 +487,7 @@ fn handle_read_error(
         match error.kind() {
             io::ErrorKind::TimedOut => return Err(GetError::Deadline),
             io::ErrorKind::NotConnected => return Err(GetError::Closed),
+            _ if is_interruption(error) => return Err(GetError::DriveOffline),
             _ => {}
         }
     }

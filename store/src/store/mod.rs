@@ -109,7 +109,8 @@ impl Store {
         Ok(Self::new(Arc::new(core), None))
     }
 
-    /// Waits until each earlier put is durable on NVMe or its write was given up.
+    /// Waits until each earlier put is durable on NVMe or its write was given up. Held snapshots and blocks that wait for
+    /// the write budget stay in memory.
     ///
     /// *Cancel safe*.
     pub async fn flush(&self) {
@@ -137,6 +138,7 @@ impl Store {
         tokio::pin!(close);
 
         if let Some(nvme) = &core.nvme {
+            core.write_held_snapshots();
             nvme.write_queue.lock().prepare_shutdown();
             loop {
                 let wake_at = deadline.min(Instant::now() + PROGRESS_INTERVAL);
@@ -251,7 +253,8 @@ impl Store {
 
     /// Length of a block's payload in bytes; `None` if no tier holds it. Does not count as a use.
     pub fn payload_len(&self, id: &BlockId) -> Option<u32> {
-        self.core().index.shard(id).get(id).map(|entry| entry.payload_len())
+        let shard = self.core().index.shard(id);
+        shard.get(id).filter(|entry| entry.is_readable()).map(|entry| entry.payload_len())
     }
 
     /// Returns an exclusive, writable slot for a payload. Evicts blocks if no slot is free, and waits for
@@ -386,7 +389,7 @@ impl Store {
     /// [`PinError`]: no tier holds the block, or too many bytes are pinned in its tier or by its namespace.
     pub fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
         // A block that is only in the arena would not outlive the process.
-        put::write_to_nvme(self.core(), id, Priority::MAX);
+        self.core().write_urgently(id);
         self.core().pin(id, duration, quota_bytes)
     }
 
@@ -511,6 +514,7 @@ impl Inner {
     /// Refuses further calls, stops the threads, and waits until they have written the earlier puts. If another call is
     /// stopping the threads already, this call returns at once.
     async fn close(&self) {
+        self.core.write_held_snapshots();
         self.core.closed.store(true, Ordering::SeqCst);
         self.core.arena.notify_waiters();
         let threads = self.threads.lock().take();
@@ -526,6 +530,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
+        self.core.write_held_snapshots();
         self.core.closed.store(true, Ordering::SeqCst);
         if let Some(threads) = self.threads.lock().take() {
             threads.stop();

@@ -7,14 +7,15 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{BlockId, Generation, NamespaceId, Priority, TraceParent, v1};
+use hearth_proto::{BlockId, BlockKind, Generation, NamespaceId, TraceParent, v1};
 
-use super::{Store, put};
+use super::Store;
 use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueueKind, Tick};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica, SHARDS};
 use crate::sync::Clock;
 use crate::tiers::Core;
 use crate::tiers::nvme::WriteBudget;
+use crate::tiers::nvme::write::WriteCause;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::victims::{HostCandidates, NvmeCandidates};
 
@@ -37,6 +38,8 @@ pub struct LastTier {
     pub free_bytes: u64,
     /// Payload bytes of the new blocks, without moved blocks and copies of popular ones.
     pub put_bytes: u64,
+    /// The part of `put_bytes` that clients have put.
+    pub client_put_bytes: u64,
     /// Blocks that were evicted for space.
     pub evictions: u64,
     /// Sum of the times since the last use of those blocks.
@@ -58,6 +61,8 @@ pub struct RankedBlock {
     pub payload_len: u32,
     /// Position in its chain.
     pub depth: u32,
+    /// The kind with which another node is to store a copy.
+    pub kind: BlockKind,
     /// Its rank, which decides the order of eviction.
     pub rank: v1::BlockRank,
     /// Whether it is pinned on this node.
@@ -70,8 +75,10 @@ pub struct RankedBlock {
 
 impl RankedBlock {
     pub(super) fn of(entry: &IndexEntry, now_us: u64) -> Self {
+        let is_transient = entry.is_snapshot() && entry.nvme() == NvmeReplica::Absent;
         Self {
             id: entry.id(),
+            kind: if is_transient { BlockKind::TransientSnapshot } else { BlockKind::Segment },
             payload_len: entry.payload_len(),
             depth: entry.depth().into(),
             rank: entry.rank(now_us),
@@ -95,7 +102,7 @@ impl RankedBlock {
     pub fn is_unchanged_in(&self, later: &Self) -> bool {
         // The comparison ignores `rank`, because its idle time grows by itself. The private fields cover the other parts
         // of the rank.
-        *later == Self { rank: later.rank, ..*self }
+        *later == Self { rank: later.rank, kind: later.kind, ..*self }
     }
 
     /// True if the retention of the block has changed between this snapshot and the snapshot `later`.
@@ -156,7 +163,8 @@ impl Store {
             capacity_bytes,
             used_bytes,
             free_bytes: usable_bytes.saturating_sub(used_bytes + waiting_bytes),
-            put_bytes: counters.client_put_bytes.value(),
+            put_bytes: counters.own_put_bytes.value(),
+            client_put_bytes: counters.client_put_bytes.value(),
             evictions: counters.evictions_for_space.value(),
             evicted_idle_ms: counters.evicted_idle_ms.value(),
             is_over_budget,
@@ -168,13 +176,15 @@ impl Store {
     /// A block with its current rank; `None` if no tier holds it. Does not count as a use.
     pub fn ranked(&self, id: &BlockId) -> Option<RankedBlock> {
         let now_us = self.core().clock.now_us();
-        self.core().index.shard(id).get(id).map(|entry| RankedBlock::of(entry, now_us))
+        let shard = self.core().index.shard(id);
+        shard.get(id).filter(|entry| entry.is_readable()).map(|entry| RankedBlock::of(entry, now_us))
     }
 
     /// Returns the ids of all blocks in one shard of the index, so that a caller can walk through the store in small
     /// steps. `shard` must be below [`Store::SHARDS`].
     pub fn blocks_in_shard(&self, shard: usize) -> Vec<BlockId> {
-        self.core().index.shard_at(shard).entries().map(IndexEntry::id).collect()
+        let shard = self.core().index.shard_at(shard);
+        shard.entries().filter(|entry| entry.is_readable()).map(IndexEntry::id).collect()
     }
 
     /// The block that the last tier would evict next; `None` if it can evict none.
@@ -185,6 +195,23 @@ impl Store {
             ControlFlow::Break(())
         });
         victim
+    }
+
+    /// Returns for how long the oldest block of the last tier has been unused, among the blocks with the default priority
+    /// that are not demoted. Unlike the age of the next victim, this changes slowly. Zero if there is no such block.
+    pub fn eviction_age(&self) -> Duration {
+        let core = &**self.core();
+        let now_us = core.clock.now_us();
+        let oldest_use = match &core.nvme {
+            Some(nvme) => nvme.evictor.lock().oldest_use(now_us, &NvmeCandidates { core, nvme, now_us }),
+            None => core.host_evictor.lock().oldest_use(now_us, &HostCandidates { core, now_us }),
+        };
+        Duration::from_micros(oldest_use.map_or(0, |used_at| now_us.saturating_sub(used_at.begin_us())))
+    }
+
+    /// The bytes that one cause has written to the drives since the store opened.
+    pub fn written_bytes(&self, cause: WriteCause) -> u64 {
+        self.core().counters.written_bytes(cause)
     }
 
     /// Returns the blocks that the last tier would evict next, in that order, until their payloads add up to `bytes`.
@@ -326,7 +353,7 @@ impl Store {
 
     /// Starts to write a block to NVMe that is only in the arena. Does nothing in other cases.
     pub fn write_to_nvme(&self, id: &BlockId) {
-        put::write_to_nvme(self.core(), id, Priority::MAX);
+        self.core().write_urgently(id);
     }
 
     /// Limits the writes to NVMe to `bytes_per_day`. Call it once, before the first put. A burst may use the budget of an
@@ -340,10 +367,16 @@ impl Store {
         }
     }
 
-    /// Starts the writes of blocks that wait for the write budget, as far as the budget allows by now. A put whose block
-    /// has to wait does this too.
+    /// Starts the writes of the snapshots that have lasted, and of blocks that wait for the write budget, as far as the
+    /// budget allows by now. Call it regularly. A put whose block has to wait does this too.
     pub fn write_deferred(&self) {
-        put::write_deferred(self.core());
+        self.core().write_deferred();
+    }
+
+    /// Whether a block waits in memory for the write budget.
+    pub fn is_deferred(&self, id: &BlockId) -> bool {
+        let Some(nvme) = &self.core().nvme else { return false };
+        nvme.budget.lock().as_ref().is_some_and(|budget| budget.is_deferred(id))
     }
 
     /// Returns the blocks that wait for the write budget, in the order of their writes, until their payloads add up to

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, Generation, Priority, Retention, TraceParent, v1};
+use hearth_proto::{
+    AckLevel, BlockId, BlockKind, CopyPurpose, Generation, Priority, Retention, TraceParent, v1,
+};
 use tokio::sync::oneshot;
 
 use super::get::verify_recovered;
@@ -13,7 +15,8 @@ use crate::eviction::{BlockRetention, QueueKind, QueuePosition, is_worth_writing
 use crate::index::{BlockVersion, DurabilityResult, IndexEntry, LocalTier, NewBlock, NvmeReplica, Shard};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::Codec;
-use crate::tiers::nvme::write::{WriteJob, submit_write};
+use crate::tiers::nvme::write::WriteCause;
+use crate::tiers::nvme::write::{WriteJob, WriteOrder, queue_write, start_waiting_writes};
 use crate::tiers::{Core, NvmeTier};
 
 /// Metadata of a put.
@@ -25,6 +28,8 @@ pub struct PutMeta {
     pub retention: Retention,
     /// Position in its chain; children are deeper.
     pub depth: u32,
+    /// What the block is to its prompt.
+    pub kind: BlockKind,
 }
 
 /// Why a block is put. It determines the tiers of a new block and its place in their eviction order.
@@ -70,7 +75,7 @@ struct ExistingBlock {
     /// Present if the caller waits for the block to be durable.
     durability: Option<DurabilityReceiver>,
     /// Present if the block has to be written to NVMe first.
-    block_to_write: Option<Arc<HostBlock>>,
+    block_to_write: Option<(Arc<HostBlock>, WriteOrder)>,
     /// True if the put changes the retention of the block.
     retention_changes: bool,
 }
@@ -90,8 +95,9 @@ enum PublishResult {
 /// When a new block is written to NVMe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteTime {
-    Now,
-    /// When the write budget allows it, if the block is still in the arena then.
+    /// When the drives have capacity for it.
+    Now(WriteOrder),
+    /// When the write budget allows it, or when a held snapshot is due, if the block is still in the arena then.
     Later,
     Never,
 }
@@ -103,6 +109,7 @@ struct PutRequest {
     /// `None` if any bytes of that length count as the same block.
     crc32: Option<u32>,
     retention: BlockRetention,
+    kind: BlockKind,
     ack: AckLevel,
     origin: PutOrigin,
     now_us: u64,
@@ -141,13 +148,14 @@ impl PutRequest {
         matches!(self.origin, PutOrigin::Copy(copy_purpose, _) if copy_purpose == purpose)
     }
 
-    /// Decides whether and when a new block is written to NVMe. A block that has to wait for the write budget is added to
-    /// the budget's queue here. Durable puts and the copies of a drain ignore the budget. Copies of popular blocks and
-    /// blocks of a low priority stay only in memory.
-    fn schedule_write(&self, core: &Core) -> WriteTime {
+    /// Decides whether and when the new block of `entry` is written to NVMe. A transient snapshot is held here, and a
+    /// block that has to wait for the write budget is added to the budget's queue. Durable puts and the copies of a drain
+    /// ignore the budget. Copies of popular blocks and blocks of a low priority stay only in memory.
+    fn schedule_write(&self, core: &Core, entry: &IndexEntry) -> WriteTime {
         let Some(nvme) = &core.nvme else { return WriteTime::Never };
+        let order = WriteOrder::of(entry);
         if self.ack == AckLevel::Durable {
-            return WriteTime::Now;
+            return WriteTime::Now(order.awaited());
         }
         if self.is_copy_for(CopyPurpose::Popular) {
             return WriteTime::Never;
@@ -156,22 +164,38 @@ impl PutRequest {
             core.counters.nvme_rejected_blocks.add(1);
             return WriteTime::Never;
         }
-        if self.is_copy_for(CopyPurpose::Drain) {
-            return WriteTime::Now;
-        }
-
-        if let Some(budget) = &mut *nvme.budget.lock()
-            && !budget.allows_write(self.now_us)
-        {
-            budget.defer(self.id, self.retention.priority, self.retention.packed_depth());
+        if self.kind == BlockKind::TransientSnapshot {
+            core.hold_snapshot(entry);
             return WriteTime::Later;
         }
-        WriteTime::Now
+        if self.is_copy_for(CopyPurpose::Drain) {
+            return WriteTime::Now(order);
+        }
+
+        if let Some(budget) = &mut *nvme.budget.lock() {
+            let is_allowed = match self.kind {
+                BlockKind::Segment => budget.allows_write(self.now_us),
+                _ => budget.allows_snapshot(self.now_us),
+            };
+            if !is_allowed {
+                budget.defer(self.id, order);
+                return WriteTime::Later;
+            }
+        }
+        WriteTime::Now(order)
     }
 
-    fn submit_write(&self, core: &Core, nvme: &NvmeTier, block: Arc<HostBlock>) {
-        let job = WriteJob::new(nvme, self.id, block);
-        submit_write(core, nvme, job, self.retention.priority, self.ack);
+    /// Queues the write of the block, and starts it if the drives have capacity.
+    fn submit_write(&self, core: &Core, nvme: &NvmeTier, block: Arc<HostBlock>, order: WriteOrder) {
+        let cause = match self.origin {
+            PutOrigin::Client(_) => WriteCause::Puts,
+            PutOrigin::Copy(CopyPurpose::Replica, _) => WriteCause::Replicas,
+            PutOrigin::Copy(CopyPurpose::Move, _) => WriteCause::Moves,
+            PutOrigin::Copy(CopyPurpose::Drain, _) => WriteCause::Drains,
+            PutOrigin::Copy(CopyPurpose::Prefetch | CopyPurpose::Popular, _) => WriteCause::Prefetches,
+        };
+        queue_write(core, nvme, WriteJob::new(nvme, self.id, block, cause), order);
+        start_waiting_writes(core, nvme);
     }
 }
 
@@ -187,6 +211,7 @@ pub(super) async fn put(
     deadline: Instant,
 ) -> Result<PutOutcome, PutError> {
     check_put(core, &slot, &meta, ack)?;
+    core.drop_hidden_replica(&id);
     verify_recovered(core, &id, deadline).await?;
     if core.is_closed() {
         return Err(PutError::Closed);
@@ -195,7 +220,16 @@ pub(super) async fn put(
     let now_us = core.clock.now_us();
     let retention = BlockRetention::new(meta.retention, meta.depth, now_us);
     let payload_len = u32::try_from(slot.len()).expect("payloads are bounded by BLOCK_BYTES_MAX");
-    let request = PutRequest { id, payload_len, crc32: Some(meta.crc32), retention, ack, origin, now_us };
+    let request = PutRequest {
+        id,
+        payload_len,
+        crc32: Some(meta.crc32),
+        retention,
+        kind: meta.kind,
+        ack,
+        origin,
+        now_us,
+    };
 
     let existing = core.index.shard(&id).begin_repeated_put(core, &request)?;
     if let Some(existing) = existing {
@@ -230,6 +264,7 @@ pub(super) async fn put_stored(
     if core.is_closed() {
         return Err(PutError::Closed);
     }
+    core.drop_hidden_replica(&id);
     if ack == AckLevel::Durable {
         if core.nvme.is_none() {
             return Err(PutError::NoNvme);
@@ -240,7 +275,8 @@ pub(super) async fn put_stored(
 
     let now_us = core.clock.now_us();
     let retention = BlockRetention::new(retention, depth, now_us);
-    let request = PutRequest { id, payload_len, crc32: None, retention, ack, origin, now_us };
+    let request =
+        PutRequest { id, payload_len, crc32: None, retention, kind: BlockKind::Segment, ack, origin, now_us };
 
     let existing = core.index.shard(&id).begin_repeated_put(core, &request)?;
     let Some(existing) = existing else { return Ok(None) };
@@ -295,7 +331,6 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         return Ok(PublishResult::Existing(existing));
     }
 
-    let write_time = request.schedule_write(core);
     let queue_position = request.queue_position(core);
     if request.ack == AckLevel::Durable && matches!(request.origin, PutOrigin::Copy(..)) {
         // A durable copy is in the arena only until it is on NVMe.
@@ -308,7 +343,7 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         generation: block.generation(),
         payload_len: block.payload_len(),
         crc32: request.crc32.expect("the put of a new block has bytes"),
-        nvme: if write_time == WriteTime::Now { NvmeReplica::Pending } else { NvmeReplica::Absent },
+        nvme: NvmeReplica::Absent,
         retention: request.retention,
         created_us: match &request.origin {
             PutOrigin::Client(_) => request.now_us,
@@ -319,11 +354,22 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         verified: true,
     });
     shard.set_host(handle, Arc::clone(block));
+    let entry = shard.entry_mut(handle);
+    if request.kind != BlockKind::Segment {
+        entry.set_snapshot();
+    }
+    let write_time = request.schedule_write(core, entry);
+    if let WriteTime::Now(_) = write_time {
+        entry.set_nvme(NvmeReplica::Pending);
+    }
     core.report_addition(&request.id, LocalTier::Host, request.payload_len);
 
     core.counters.puts.add(1);
     core.counters.put_bytes.add(u64::from(request.payload_len));
     if !request.is_copy_for(CopyPurpose::Move) && !request.is_copy_for(CopyPurpose::Popular) {
+        core.counters.own_put_bytes.add(u64::from(request.payload_len));
+    }
+    if let PutOrigin::Client(_) = request.origin {
         core.counters.client_put_bytes.add(u64::from(request.payload_len));
     }
 
@@ -338,52 +384,16 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
 /// eviction when the write ends. Any other block becomes a candidate at once.
 fn start_new_block(core: &Arc<Core>, request: &PutRequest, block: Arc<HostBlock>, write_time: WriteTime) {
     match write_time {
-        WriteTime::Now => {
+        WriteTime::Now(order) => {
             let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier schedules writes");
-            request.submit_write(core, nvme, block);
+            request.submit_write(core, nvme, block, order);
         }
         WriteTime::Later => {
             core.enqueue_host(&request.id, &block);
-            write_deferred(core);
+            core.write_deferred();
         }
         WriteTime::Never => core.enqueue_host(&request.id, &block),
     }
-}
-
-/// Starts the writes of waiting blocks, as far as the write budget allows.
-pub(super) fn write_deferred(core: &Arc<Core>) {
-    let Some(nvme) = &core.nvme else { return };
-    loop {
-        let now_us = core.clock.now_us();
-        let next = match &mut *nvme.budget.lock() {
-            Some(budget) => budget.take_next(now_us),
-            None => None,
-        };
-        let Some(id) = next else { return };
-        write_to_nvme(core, &id, Priority::DEFAULT);
-    }
-}
-
-/// Starts to write a block to NVMe that is only in the arena, for example because it is pinned. Does nothing for other
-/// blocks. The write does not wait for the write budget, and the block keeps its rank. `write_priority` orders the write
-/// among those that wait for the device.
-pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId, write_priority: Priority) {
-    let Some(nvme) = &core.nvme else { return };
-    if core.is_closed() {
-        return;
-    }
-
-    let mut shard = core.index.shard(id);
-    let Some(handle) = shard.find(id) else { return };
-    if shard.entry(handle).nvme() != NvmeReplica::Absent {
-        return;
-    }
-    let Some(block) = shard.host(handle).map(Arc::clone) else { return };
-    shard.entry_mut(handle).set_nvme(NvmeReplica::Pending);
-    drop(shard);
-
-    let job = WriteJob::new(nvme, *id, block);
-    submit_write(core, nvme, job, write_priority, AckLevel::Host);
 }
 
 /// Performs the steps of a repeated put that cannot run under the lock of the shard: changes the rank of the stored block,
@@ -403,10 +413,10 @@ async fn finish_repeated_put(
         core.mark_unshared(&request.id);
     }
 
-    if let Some(block) = existing.block_to_write
+    if let Some((block, order)) = existing.block_to_write
         && let Some(nvme) = &core.nvme
     {
-        request.submit_write(core, nvme, block);
+        request.submit_write(core, nvme, block, order);
     }
     wait_until_durable(core, existing.durability, deadline).await?;
     Ok(PutOutcome { generation: existing.version.generation, existed: true })
@@ -439,9 +449,11 @@ impl Shard {
     ) -> Result<Option<ExistingBlock>, PutError> {
         let Some(handle) = self.find(&request.id) else { return Ok(None) };
         let entry = self.entry(handle);
+        // The drive has left service since the put has looked for a hidden replica, or has returned with an unverified one.
         let is_durable_put = request.ack == AckLevel::Durable;
-        if is_durable_put || request.crc32.is_some() {
-            assert!(entry.is_verified(), "such a put verifies the replica of a previous run first");
+        let needs_verification = is_durable_put || request.crc32.is_some();
+        if entry.is_hidden() || (needs_verification && !entry.is_verified()) {
+            return Err(PutError::Overloaded);
         }
         let offered_crc32 = request.crc32.unwrap_or(entry.crc32());
         if entry.payload_len() != request.payload_len || entry.crc32() != offered_crc32 {
@@ -461,12 +473,13 @@ impl Shard {
             retention_changes: request.changes_retention_of(entry),
         };
         if is_durable_put && !entry.is_on_nvme() {
+            let order = WriteOrder::of(entry).awaited();
             if entry.nvme() == NvmeReplica::Absent {
                 entry.set_nvme(NvmeReplica::Pending);
-                existing.block_to_write = self.host(handle).map(Arc::clone);
-            }
-            if let Some(nvme) = &core.nvme {
-                nvme.write_queue.lock().expedite(existing.version.generation);
+                core.forget_held_snapshot(&request.id);
+                existing.block_to_write = self.host(handle).map(|block| (Arc::clone(block), order));
+            } else if let Some(nvme) = &core.nvme {
+                nvme.write_queue.lock().reorder(existing.version.generation, order);
             }
             existing.durability = Some(self.add_durability_waiter(&request.id));
         }

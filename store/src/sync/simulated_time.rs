@@ -66,6 +66,12 @@ impl SimulatedTime {
         self.state.lock().waiting.first_key_value().map(|(key, _)| key.at_us)
     }
 
+    /// Advances the time by `duration`.
+    #[cfg(test)]
+    pub(crate) fn advance(&self, duration: std::time::Duration) {
+        self.advance_to(self.now_us() + duration.as_micros() as u64);
+    }
+
     /// Advances the time and wakes the waits that have ended.
     pub(crate) fn advance_to(&self, now_us: u64) {
         let due = {

@@ -1,5 +1,7 @@
 //! Makes the NVMe tier smaller after its configured size was reduced.
 
+use std::ops::Range;
+
 use super::victims::NvmeCandidates;
 use super::{Core, NvmeTier};
 use crate::error::CapacityError;
@@ -18,13 +20,13 @@ impl Core {
         for OversizedSlab { extents, surplus } in nvme.volume.oversized_slabs() {
             // Extents that are out of service hold no blocks, so they count as withdrawn.
             let out_of_service_count =
-                extents.iter().filter(|extent| !nvme.space.lock().is_in_service(**extent)).count();
+                extents.clone().filter(|extent| !nvme.space.lock().is_in_service(*extent)).count();
             let surplus = surplus.saturating_sub(out_of_service_count);
             if surplus == 0 {
                 continue;
             }
 
-            let withdrawable = self.rank_extents(nvme, &extents);
+            let withdrawable = self.rank_extents(nvme, extents);
             missing_extents += surplus.saturating_sub(withdrawable.len());
             for extent in withdrawable.into_iter().take(surplus) {
                 evicted_count += self.withdraw_extent(nvme, extent);
@@ -47,10 +49,10 @@ impl Core {
     /// Returns those of `extents` that can be withdrawn, the cheapest first. An extent can be withdrawn if it is in
     /// service and has no pinned block. Empty extents come first, and the others are ordered by the value of their most
     /// valuable block.
-    fn rank_extents(&self, nvme: &NvmeTier, extents: &[u32]) -> Vec<u32> {
+    fn rank_extents(&self, nvme: &NvmeTier, extents: Range<u32>) -> Vec<u32> {
         let candidates = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
         let mut ranked = Vec::new();
-        for &extent in extents {
+        for extent in extents {
             if !nvme.space.lock().is_in_service(extent) {
                 continue;
             }

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use hearth_proto::NamespaceId;
 use parking_lot::Mutex;
 
-use crate::arena::space::SpaceMap;
+use crate::arena::space::{SpaceMap, record_sectors};
 use crate::eviction::{
     BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, PriorityLevel, QueueKind,
     QueuePosition, QueuedBlock, Tick,
@@ -40,6 +40,9 @@ pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
 
     /// The block as it is queued.
     fn queued(&self, block: EntryHandle) -> QueuedBlock;
+
+    /// The first sector of the block's record in this tier.
+    fn sector(&self, block: EntryHandle) -> Option<u64>;
 
     /// Evicts a block that is queued in `evictor`. Returns false if the block is in use by now.
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool;
@@ -273,6 +276,16 @@ impl Evictor {
         namespace.queues.next(Tick::from_us(now_us), blocks)
     }
 
+    /// Returns the earliest last use of the blocks with the default priority that are not demoted.
+    pub(crate) fn oldest_use(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<Tick> {
+        let now = Tick::from_us(now_us);
+        let oldest = self
+            .namespaces
+            .values_mut()
+            .filter_map(|namespace| namespace.queues.oldest_ordinary(now, blocks));
+        oldest.map(|block| blocks.state(block).used_at).min()
+    }
+
     /// Ends the retentions whose time is over, and those beyond the budget for raised priorities.
     fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
         let mut raised_bytes = Vec::new();
@@ -294,7 +307,7 @@ impl Evictor {
     /// not allocated, so another thread may take it before the caller does.
     ///
     /// The blocks with the lowest values go first, whatever their size. When much of the tier is free and the record still
-    /// does not fit, adjacent blocks are evicted instead ([`SpaceMap::cheapest_window`]).
+    /// does not fit, not even in the place of the next victim, adjacent blocks are evicted instead ([`SpaceMap::cheapest_window`]).
     pub(crate) fn free_space(
         &mut self,
         space: &Mutex<SpaceMap>,
@@ -312,15 +325,17 @@ impl Evictor {
             let is_scattered = space_map.is_scattered(sectors);
             drop(space_map);
 
-            if is_scattered && !has_tried_window {
+            let Some(victim) = self.next(now_us, blocks) else { break };
+            let is_victim_short = record_sectors(blocks.queued(victim).charged_bytes as usize) < sectors;
+            if is_scattered && is_victim_short && !has_tried_window {
                 has_tried_window = true;
-                let is_cleared = self.clear_window(space, sectors, blocks);
+                let is_cleared = self.clear_window(space, sectors, blocks.sector(victim), blocks);
                 if is_cleared {
                     return true;
                 }
+                // The attempt may have evicted the victim.
+                continue;
             }
-
-            let Some(victim) = self.next(now_us, blocks) else { break };
             // The block may be in use by now. Then the next one is tried.
             blocks.evict(self, victim, EvictionGoal::Space);
         }
@@ -331,7 +346,7 @@ impl Evictor {
         if has_tried_window {
             return false;
         }
-        self.clear_window(space, sectors, blocks)
+        self.clear_window(space, sectors, None, blocks)
     }
 
     /// Evicts up to [`EVICTIONS_MAX`] blocks in their order while `is_needed` returns true.
@@ -353,8 +368,14 @@ impl Evictor {
 
     /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`. Returns false if there is no
     /// such group, or if one of its blocks has come into use. The blocks that were evicted before that one stay evicted.
-    fn clear_window(&mut self, space: &Mutex<SpaceMap>, sectors: u32, blocks: &impl EvictableBlocks) -> bool {
-        let window = space.lock().cheapest_window(sectors, |owner| {
+    fn clear_window(
+        &mut self,
+        space: &Mutex<SpaceMap>,
+        sectors: u32,
+        victim_sector: Option<u64>,
+        blocks: &impl EvictableBlocks,
+    ) -> bool {
+        let window = space.lock().cheapest_window(sectors, victim_sector, |owner| {
             // A record without an owner is being written or read, and has to stay.
             let block = EntryHandle::from_bits(owner?);
             blocks.value(block, LockMode::Try)

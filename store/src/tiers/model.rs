@@ -212,6 +212,10 @@ impl EvictableBlocks for ModelTier<'_> {
         entry.queued(LocalTier::Nvme, entry.queue_position())
     }
 
+    fn sector(&self, block: EntryHandle) -> Option<u64> {
+        self.entry(block).record_sector()
+    }
+
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, _goal: EvictionGoal) -> bool {
         let taken = self.entries.borrow_mut()[block.to_bits() as usize].take();
         let entry = taken.expect("a candidate is in the tier");

@@ -49,7 +49,7 @@ impl PinnedBytes {
             NvmeReplica::Absent => Self { host: block_bytes, nvme: 0 },
             // A pending block counts in both tiers, because it stays in the arena until it is written.
             NvmeReplica::Pending => Self { host: block_bytes, nvme: block_bytes },
-            NvmeReplica::Stored(_) => Self { host: 0, nvme: block_bytes },
+            NvmeReplica::Stored(_) | NvmeReplica::Hidden(_) => Self { host: 0, nvme: block_bytes },
         }
     }
 }

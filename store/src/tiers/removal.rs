@@ -67,6 +67,7 @@ impl Core {
         shard.complete_waiters(id, &Err(PutError::Removed));
         self.pins.lock().remove(id);
         self.cancel_deferred_write(id);
+        self.forget_held_snapshot(id);
         let last_tier = if nvme_replica.is_some() { Tier::Nvme } else { Tier::Host };
         shard.remove_and_record(handle, last_tier, reason, self.clock.unix_ms());
         drop(shard);
@@ -128,8 +129,8 @@ impl Core {
         let location = nvme.volume.location_of(extent);
         tracing::error!(
             extent,
-            slab = location.map(|location| location.slab),
-            local = location.map(|location| location.local),
+            slab = location.slab,
+            local = location.local,
             "an extent of a slab is taken out of service after an I/O error: {REUSE_HINT}"
         );
         self.empty_extent(nvme, extent);
@@ -144,6 +145,7 @@ impl Core {
             let version = shard.entry(handle).version();
             let sector = self.unpublish_nvme(nvme, &mut evictor, shard, handle, EvictionReason::ExtentFailed);
             self.release_nvme_slot(nvme, &version, sector);
+            self.counters.lost_blocks.add(1);
         }
     }
 }

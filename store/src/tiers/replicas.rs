@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hearth_proto::v1::BlockRank;
-use hearth_proto::{BlockId, NamespaceId, Priority, RemoteDurability, Retention, Tier};
+use hearth_proto::{BlockId, NamespaceId, RemoteDurability, Retention, Tier};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::nvme::write::WriterMessage;
@@ -31,10 +31,10 @@ pub(super) struct DetachedHostReplica {
     queued: QueuedBlock,
 }
 
-/// An NVMe replica that was removed from its index entry and is still in its eviction queue.
+/// An NVMe replica that was removed from its index entry, and is still in its eviction queue unless it was hidden.
 pub(super) struct DetachedNvmeReplica {
     pub(super) sector: u64,
-    queued: QueuedBlock,
+    queued: Option<QueuedBlock>,
 }
 
 impl Core {
@@ -95,7 +95,7 @@ impl Core {
     pub(crate) fn may_leave_arena(&self, shard: &Shard, entry: &IndexEntry, now_us: u64) -> bool {
         match entry.nvme() {
             NvmeReplica::Stored(_) => true,
-            NvmeReplica::Absent => !entry.is_pinned(),
+            NvmeReplica::Absent | NvmeReplica::Hidden(_) => !entry.is_pinned(),
             NvmeReplica::Pending => {
                 if entry.is_pinned() || shard.is_awaited(&entry.id()) {
                     return false;
@@ -108,8 +108,8 @@ impl Core {
     }
 
     /// Evicts a block from the arena and returns it. A write of the block that has not begun is cancelled. Returns `None`
-    /// if the block has to stay. Leases do not prevent this eviction; the slot becomes free with the last reference to
-    /// the block.
+    /// if the block has to stay, as a held snapshot does until it is written. Leases do not prevent this eviction; the
+    /// slot becomes free with the last reference to the block.
     pub(crate) fn evict_host(
         &self,
         evictor: &mut Evictor,
@@ -125,8 +125,18 @@ impl Core {
         let version = entry.version();
         let reason = EvictionReason::of_eviction(entry, LocalTier::Host, goal, self.nvme.is_some(), now_us);
 
+        let was_held = entry.is_snapshot() && self.forget_held_snapshot(&version.id);
+        if was_held && self.write_evicted_snapshot(&mut shard, handle, now_us) {
+            // Like any block that is being written, it returns to the eviction queues at its old position afterwards.
+            let block = Arc::clone(shard.host(handle)?);
+            let queued = shard.entry(handle).queued(LocalTier::Host, block.queue_position());
+            drop(shard);
+            self.dequeue_host(evictor, handle, &DetachedHostReplica { block, queued });
+            return None;
+        }
+        let entry = shard.entry(handle);
         let was_deferred = self.cancel_deferred_write(&version.id);
-        if was_deferred {
+        if was_deferred || was_held {
             self.counters.unwritten_blocks.add(1);
         }
 
@@ -263,7 +273,7 @@ impl Core {
     }
 
     /// Sets the retention of a block if it still has this `version`, and moves the block to the eviction queues of its
-    /// new priority. Also queues the change for the index on disk, and reorders a write that waits for the write budget.
+    /// new priority. Also queues the change for the index on disk, and reorders a write that waits.
     pub(crate) fn change_retention(&self, version: &BlockVersion, new_retention: &BlockRetention) {
         let nvme_replica = self.update_and_requeue(&version.id, |entry| {
             if entry.generation() != version.generation {
@@ -272,13 +282,13 @@ impl Core {
             entry.set_retention(new_retention);
             true
         });
-        if let Some(NvmeReplica::Stored(_)) = nvme_replica
+        if let Some(NvmeReplica::Stored(_) | NvmeReplica::Hidden(_)) = nvme_replica
             && let Some(nvme) = &self.nvme
         {
             // The index on disk records the retention for the next start.
             let _ = nvme.mailbox.send(WriterMessage::RetentionChanged(*version));
         }
-        self.reorder_deferred_write(&version.id, new_retention.priority);
+        self.reorder_write(&version.id);
     }
 
     /// Replaces the quotas of all namespaces, and evicts the blocks that exceed them in the last tier. An arena above an
@@ -337,17 +347,9 @@ impl Core {
             shard.unsaved_ranks.insert(handle);
         }
         drop(shard);
-        self.reorder_deferred_write(id, Priority::MIN);
+        self.forget_held_snapshot(id);
+        self.reorder_write(id);
         changed.is_some()
-    }
-
-    /// Changes the priority by which a block waits for the write budget. Does nothing if the block does not wait for it.
-    fn reorder_deferred_write(&self, id: &BlockId, priority: Priority) {
-        if let Some(nvme) = &self.nvme
-            && let Some(budget) = &mut *nvme.budget.lock()
-        {
-            budget.change_priority(id, priority);
-        }
     }
 
     /// Adopts the last use or the demotion that `rank` reports for a copy on another node, if that event is later than
@@ -401,16 +403,6 @@ impl Core {
         let mut shard = self.index.shard(id);
         if let Some(handle) = shard.find(id) {
             shard.unshared_ranks.insert(handle);
-        }
-    }
-
-    /// Removes a block from the queue of blocks that wait for the write budget. Returns false if it was not in that
-    /// queue.
-    pub(crate) fn cancel_deferred_write(&self, id: &BlockId) -> bool {
-        let Some(nvme) = &self.nvme else { return false };
-        match &mut *nvme.budget.lock() {
-            Some(budget) => budget.cancel(id),
-            None => false,
         }
     }
 
@@ -581,10 +573,15 @@ impl Core {
         handle: EntryHandle,
     ) -> Option<DetachedNvmeReplica> {
         let entry = shard.entry_mut(handle);
-        let NvmeReplica::Stored(sector) = entry.nvme() else { return None };
-        let queued = entry.queued(LocalTier::Nvme, entry.queue_position());
+        let sector = entry.record_sector()?;
+        let mut queued = None;
+        if entry.is_hidden() {
+            self.counters.hidden_blocks.subtract(1);
+        } else {
+            queued = Some(entry.queued(LocalTier::Nvme, entry.queue_position()));
+            self.report_removal(&entry.id(), LocalTier::Nvme, entry.payload_len());
+        }
         entry.set_nvme(NvmeReplica::Absent);
-        self.report_removal(&entry.id(), LocalTier::Nvme, entry.payload_len());
         Some(DetachedNvmeReplica { sector, queued })
     }
 
@@ -596,7 +593,9 @@ impl Core {
         handle: EntryHandle,
         replica: &DetachedNvmeReplica,
     ) {
-        evictor.remove(handle, &replica.queued);
+        if let Some(queued) = &replica.queued {
+            evictor.remove(handle, queued);
+        }
         nvme.space.lock().set_owner(replica.sector, None);
     }
 

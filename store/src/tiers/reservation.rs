@@ -150,7 +150,7 @@ impl Core {
     fn reserve_window(&self, sectors: u32) -> Option<Vec<EntryHandle>> {
         let mut space = self.arena.space().lock();
         if space.reserved_range().is_none() {
-            let window = space.cheapest_window(sectors, |owner| self.drain_cost(owner))?;
+            let window = space.cheapest_window(sectors, None, |owner| self.drain_cost(owner))?;
             space.reserve(window.start, sectors);
         }
 

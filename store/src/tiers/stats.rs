@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::nvme::write::WriteCause;
 use super::{Core, NvmeTier};
 
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
@@ -72,6 +73,12 @@ pub struct StoreStats {
     pub unwritten_blocks: u64,
     /// Blocks that lost a raised priority early, because their namespace had too many of them.
     pub retentions_over_budget: u64,
+    /// Blocks on drives that are out of service. They return with their drives.
+    pub hidden_blocks: u64,
+    /// Blocks that have lost their records with a failed extent, or because a drive has returned without them.
+    pub lost_blocks: u64,
+    /// Payload bytes of the end-of-prompt snapshots that stay in memory until they have lasted.
+    pub held_snapshot_bytes: u64,
 }
 
 #[derive(Default)]
@@ -108,7 +115,8 @@ pub(crate) struct StoreCounters {
     pub(crate) corrupt_blocks: Counter,
     pub(crate) stale_blocks: Counter,
     pub(crate) io_errors: Counter,
-    pub(crate) nvme_written_bytes: Counter,
+    /// The bytes written to the drives, by their [`WriteCause`].
+    written_bytes: [Counter; WriteCause::ALL.len()],
     pub(crate) nvme_written_payload_bytes: Counter,
     pub(crate) nvme_payload_bytes: Counter,
     pub(crate) nvme_rejected_blocks: Counter,
@@ -118,17 +126,29 @@ pub(crate) struct StoreCounters {
     pub(crate) unwritten_blocks: Counter,
     pub(crate) retentions_over_budget: Counter,
     /// Payload bytes of new blocks, without moved blocks and copies of popular ones.
+    pub(crate) own_put_bytes: Counter,
+    /// Payload bytes of the new blocks of clients.
     pub(crate) client_put_bytes: Counter,
+    pub(crate) hidden_blocks: Counter,
+    pub(crate) lost_blocks: Counter,
     /// Evictions from the last tier for space.
     pub(crate) evictions_for_space: Counter,
     /// The sum of the times for which the blocks of `evictions_for_space` had been unused.
     pub(crate) evicted_idle_ms: Counter,
-    /// Zeros that were written to the drives.
-    pub(crate) zeroed_bytes: Counter,
     /// The time of the latest eviction for space.
     pub(crate) full_at_us: Counter,
     /// The bytes that the last tier held at `full_at_us`.
     pub(crate) full_bytes: Counter,
+}
+
+impl StoreCounters {
+    pub(crate) fn record_write(&self, cause: WriteCause, bytes: u64) {
+        self.written_bytes[cause as usize].add(bytes);
+    }
+
+    pub(crate) fn written_bytes(&self, cause: WriteCause) -> u64 {
+        self.written_bytes[cause as usize].value()
+    }
 }
 
 impl Core {
@@ -170,7 +190,7 @@ impl Core {
             stale_blocks: counters.stale_blocks.value(),
             io_errors: counters.io_errors.value(),
             pending_writes,
-            nvme_written_bytes: counters.nvme_written_bytes.value(),
+            nvme_written_bytes: counters.written_bytes.iter().map(Counter::value).sum(),
             nvme_written_payload_bytes: counters.nvme_written_payload_bytes.value(),
             nvme_payload_bytes: counters.nvme_payload_bytes.value(),
             pinned_bytes: self.pins.lock().bytes(),
@@ -183,6 +203,9 @@ impl Core {
             deferred_blocks: self.nvme.as_ref().map_or(0, NvmeTier::deferred_blocks),
             unwritten_blocks: counters.unwritten_blocks.value(),
             retentions_over_budget: counters.retentions_over_budget.value(),
+            hidden_blocks: counters.hidden_blocks.value(),
+            lost_blocks: counters.lost_blocks.value(),
+            held_snapshot_bytes: self.nvme.as_ref().map_or(0, |nvme| nvme.held_snapshots.lock().bytes()),
         }
     }
 }

@@ -91,6 +91,10 @@ impl EvictableBlocks for HostCandidates<'_> {
         shard.entry(block).queued(LocalTier::Host, host.queue_position())
     }
 
+    fn sector(&self, block: EntryHandle) -> Option<u64> {
+        self.core.index.shard_of(block).host(block).map(|host| host.slot().sector())
+    }
+
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool {
         let core = self.core;
         let shard = core.index.shard_of(block);
@@ -167,6 +171,10 @@ impl EvictableBlocks for NvmeCandidates<'_> {
         let shard = self.core.index.shard_of(block);
         let entry = shard.entry(block);
         entry.queued(LocalTier::Nvme, entry.queue_position())
+    }
+
+    fn sector(&self, block: EntryHandle) -> Option<u64> {
+        self.core.index.shard_of(block).entry(block).record_sector()
     }
 
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool {

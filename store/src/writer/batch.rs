@@ -7,7 +7,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use super::notify_waiter;
-use crate::index::{BlockVersion, NvmeReplica};
+use crate::index::BlockVersion;
 use crate::nvme::disk_index::DiskIndexChanges;
 use crate::nvme::format::{BlockEntry, ExtentEntry};
 use crate::tiers::Core;
@@ -168,7 +168,7 @@ impl Batch {
 /// True if the index in memory names a durable replica of the block.
 fn has_durable_replica(core: &Core, id: &BlockId) -> bool {
     let shard = core.index.shard(id);
-    shard.get(id).is_some_and(|entry| matches!(entry.nvme(), NvmeReplica::Stored(_)))
+    shard.get(id).is_some_and(|entry| entry.record_sector().is_some())
 }
 
 /// Builds the current entry of a block for the index on disk. Returns `None` if the block no longer has this `version` or
@@ -176,6 +176,5 @@ fn has_durable_replica(core: &Core, id: &BlockId) -> bool {
 fn durable_entry(core: &Core, version: &BlockVersion) -> Option<BlockEntry> {
     let mut shard = core.index.shard(&version.id);
     let entry = shard.entry_of_version(version)?;
-    let NvmeReplica::Stored(sector) = entry.nvme() else { return None };
-    Some(block_entry(core, entry, sector))
+    Some(block_entry(core, entry, entry.record_sector()?))
 }

@@ -9,6 +9,7 @@ mod batch;
 mod commit;
 mod commit_thread;
 mod compress;
+mod drives;
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,6 +24,7 @@ use tokio::sync::oneshot;
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::index::{BlockVersion, SHARDS};
+use crate::nvme::device::is_interruption;
 use crate::nvme::format::codec::Lz4Encoder;
 use crate::tiers::nvme::write::{RecordWrite, WriteJob, WriterMessage, start_waiting_writes};
 use crate::tiers::{Core, NvmeTier};
@@ -165,6 +167,8 @@ impl Writer {
 
         match message {
             WriterMessage::Write(job) => self.backlog.push_back(job),
+            // Each round starts the waiting writes.
+            WriterMessage::WriteQueued => {}
             WriterMessage::Written(record, Ok(())) => self.next_batch.records.push(record),
             WriterMessage::Written(record, Err(error)) => self.handle_failed_write(nvme, record, &error),
             WriterMessage::Committed(result) => self.finish_commit(nvme, result),
@@ -180,15 +184,15 @@ impl Writer {
                 }
             }
             WriterMessage::DriveFailed { slab, done } => {
-                self.remove_drive(nvme, slab);
+                self.hide_drive(nvme, slab);
                 notify_waiter(done);
             }
-            WriterMessage::DriveReturned { slab, is_new } => self.restore_drive(nvme, slab, is_new),
+            WriterMessage::DriveReturned { slab, intact_extents, is_new } => {
+                self.restore_drive(nvme, slab, intact_extents, is_new);
+            }
             WriterMessage::ExtentFailed(extent) => {
                 planted_bug!(FailedExtentForgotten => return);
-                if let Some(failed_extent) = nvme.extent_entry(extent, true) {
-                    self.next_batch.set_extent(failed_extent);
-                }
+                self.next_batch.set_extent(nvme.volume.index_entry(extent, true));
             }
             WriterMessage::EraseEncoder => self.encoder.erase(),
             WriterMessage::GenerationsLow => {
@@ -228,47 +232,6 @@ impl Writer {
             }
             self.next_shard = (self.next_shard + 1) % SHARDS;
             self.shards_to_save -= 1;
-        }
-    }
-
-    /// Takes the extents of a failed drive out of service, and removes their replicas.
-    fn remove_drive(&mut self, nvme: &NvmeTier, slab: usize) {
-        nvme.volume.set_online(slab, false);
-        for extent in nvme.volume.extents_of(slab) {
-            nvme.space.lock().mark_absent(extent);
-            self.core.empty_extent(nvme, extent);
-        }
-    }
-
-    /// Returns the extents of a drive to service. Extents that had failed return only if the drive `is_new`.
-    fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
-        if !is_new {
-            self.adopt_extents(nvme, slab);
-        }
-        for extent in nvme.volume.extents_of(slab) {
-            let mut space = nvme.space.lock();
-            space.mark_changed(extent..extent + 1);
-            if is_new && space.is_failed(extent) {
-                space.reuse_failed(extent);
-                if let Some(usable_extent) = nvme.extent_entry(extent, false) {
-                    self.next_batch.set_extent(usable_extent);
-                }
-            }
-            if space.is_absent(extent) {
-                space.put_in_service(extent);
-            }
-        }
-        nvme.volume.set_online(slab, true);
-    }
-
-    /// Adds the unknown extents of a drive that has returned to the tier, empty, so that scrubs reach their old blocks.
-    fn adopt_extents(&mut self, nvme: &NvmeTier, slab: usize) {
-        for extent in nvme.volume.adopt_extents(slab) {
-            let Some(entry) = nvme.add_extent(extent) else { continue };
-            if !entry.failed && entry.location.local >= nvme.volume.extents_max(slab) {
-                nvme.space.lock().withdraw(extent);
-            }
-            self.next_batch.set_extent(entry);
         }
     }
 
@@ -357,8 +320,8 @@ impl Writer {
                 let slab = nvme.volume.locate(record.sector).slab;
                 nvme.volume.pause_growth(slab, self.core.clock.now_us(), error);
             }
-            // The error of a stopped device does not show that the extent is damaged.
-            None if is_device_stopped(error) => {}
+            // The error of a stopped or interrupted device does not show that the extent is damaged.
+            None if is_device_stopped(error) || is_interruption(error) => {}
             _ => {
                 self.core.fail_extents_of(nvme, record.sector);
             }

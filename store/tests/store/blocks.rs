@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{AckLevel, BlockDelta, Retention, Tier};
+use hearth_proto::{AckLevel, BlockDelta, BlockKind, Retention, Tier};
 use hearth_store::{
     Compression, DeltaStatus, GetError, MissReason, PinError, PutError, PutMeta, ReserveError, Store, Tiers,
 };
@@ -136,7 +136,7 @@ async fn a_wrong_checksum_is_refused() {
             slot.fill(2);
         }
         let crc32 = if is_written_after { right } else { !right };
-        let meta = PutMeta { crc32, retention: Retention::default(), depth: 0 };
+        let meta = PutMeta { crc32, retention: Retention::default(), depth: 0, kind: BlockKind::Segment };
         let error = store.put(id(1), slot, meta, AckLevel::Host, soon()).await.unwrap_err();
         assert!(matches!(error, PutError::ChecksumMismatch { .. }));
     }
@@ -152,7 +152,12 @@ async fn invalid_requests_have_typed_errors() {
     assert_eq!(store.reserve(0, soon()).await.unwrap_err(), ReserveError::Empty);
     let (other, _) = open(None, 1, 0);
     let slot = other.reserve(10, soon()).await.unwrap();
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(&slot),
+        retention: Retention::default(),
+        depth: 0,
+        kind: BlockKind::Segment,
+    };
     assert_eq!(store.put(id(1), slot, meta, AckLevel::Host, soon()).await, Err(PutError::ForeignSlot));
     let durable = put_with(&store, 1, 10, Retention::default(), AckLevel::Durable).await;
     assert_eq!(durable, Err(PutError::NoNvme));
@@ -168,7 +173,12 @@ async fn a_put_with_other_bytes_is_refused() {
         async move {
             let mut slot = store.reserve(len, soon()).await.unwrap();
             slot.fill(7);
-            let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+            let meta = PutMeta {
+                crc32: crc32fast::hash(&slot),
+                retention: Retention::default(),
+                depth: 0,
+                kind: BlockKind::Segment,
+            };
             store.put(id(1), slot, meta, AckLevel::Host, soon()).await
         }
     };
@@ -183,7 +193,12 @@ async fn a_put_with_other_bytes_is_refused() {
     let (store, _) = open(Some(dir.path()), 2, 4);
     let mut slot = store.reserve(5, soon()).await.unwrap();
     slot.fill(7);
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(&slot),
+        retention: Retention::default(),
+        depth: 0,
+        kind: BlockKind::Segment,
+    };
     let outcome = store.put(id(1), slot, meta, AckLevel::Host, soon()).await;
     assert!(matches!(outcome, Err(PutError::Conflict { .. })));
     assert_bytes(&hit(&store, 1).await, 1);
@@ -220,7 +235,12 @@ fn open_with_compression(dir: &Path, compression: Compression) -> Store {
 async fn put_bytes(store: &Store, n: u64, bytes: &[u8]) {
     let mut slot = store.reserve(bytes.len(), soon()).await.unwrap();
     slot.copy_from_slice(bytes);
-    let meta = PutMeta { crc32: crc32fast::hash(bytes), retention: Retention::default(), depth: 0 };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(bytes),
+        retention: Retention::default(),
+        depth: 0,
+        kind: BlockKind::Segment,
+    };
     store.put(id(n), slot, meta, AckLevel::Durable, soon()).await.unwrap();
 }
 
@@ -468,7 +488,7 @@ async fn record_sizes_compete_for_space() {
         assert_bytes(&hit(&store, 5_000 + n).await, 5_000 + n);
     }
     let small = (0..BLOCKS_PER_EXTENT * 4).filter(|n| store.contains(&id(*n)).nvme).count() as u64;
-    // The large ones take as much space as 100 small ones, and an eighth of the tier may be free.
+    // The large ones take as much space as 100 small ones, and a twelfth of the tier may be free.
     assert!(
         (BLOCKS_PER_EXTENT * 3 / 2..BLOCKS_PER_EXTENT * 4).contains(&small),
         "{small} small blocks are left"
@@ -607,7 +627,12 @@ async fn a_closed_store_refuses_calls_and_can_be_reopened() {
     store.close().await;
     assert_eq!(store.reserve(10, soon()).await.unwrap_err(), ReserveError::Closed);
     assert_eq!(store.get(&id(1), soon()).await.unwrap_err(), GetError::Closed);
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(&slot),
+        retention: Retention::default(),
+        depth: 0,
+        kind: BlockKind::Segment,
+    };
     assert_eq!(store.put(id(2), slot, meta, AckLevel::Host, soon()).await, Err(PutError::Closed));
     store.flush().await;
     let (again, report) = open(Some(dir.path()), 2, 4);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{AckLevel, BlockId, BlockKey, NamespaceId, Priority, Retention};
+use hearth_proto::{AckLevel, BlockId, BlockKey, BlockKind, NamespaceId, Priority, Retention};
 use hearth_store::{
     GetOutcome, Lease, MissReason, NvmeConfig, PutError, PutMeta, PutOutcome, RecoveryReport, Store,
     StoreConfig,
@@ -54,7 +54,7 @@ pub(crate) async fn put_with(
     let bytes = payload(n, len);
     let mut slot = store.reserve(len, soon()).await.expect("a slot is free");
     slot.copy_from_slice(&bytes);
-    let meta = PutMeta { crc32: crc32fast::hash(&bytes), retention, depth: 0 };
+    let meta = PutMeta { crc32: crc32fast::hash(&bytes), retention, depth: 0, kind: BlockKind::Segment };
     store.put(id(n), slot, meta, ack, soon()).await
 }
 

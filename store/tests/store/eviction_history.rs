@@ -103,7 +103,7 @@ async fn the_record_names_the_last_tier() {
 async fn removals_and_adjacent_evictions_are_recorded() {
     let (store, _) = open(None, 1, 0);
     fill(&store, 0..BLOCKS_PER_EXTENT).await;
-    // Frees more than an eighth of the arena, but nowhere enough for a longer block.
+    // Frees more than a twelfth of the arena, but nowhere enough for a longer block.
     for n in (0..20).step_by(2) {
         assert!(store.remove(&id(n)).await);
         assert_eq!(reason(&store, n), (Tier::Host, EvictionReason::Removed));

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{AckLevel, BlockId, NamespaceId, Retention};
+use hearth_proto::{AckLevel, BlockId, BlockKind, NamespaceId, Retention};
 use hearth_store::{CapacityError, PinError, PutMeta, Store};
 use tempfile::tempdir;
 
@@ -26,7 +26,7 @@ async fn put_sized(store: &Store, namespace: u32, n: u64, len: usize, retention:
     let payload = payload(n, len);
     let mut slot = store.reserve(payload.len(), soon()).await.unwrap();
     slot.copy_from_slice(&payload);
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth: 0 };
+    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth: 0, kind: BlockKind::Segment };
     store.put(id_in(namespace, n), slot, meta, AckLevel::Durable, soon()).await.unwrap();
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_proto::{AckLevel, BlockId, CopyPurpose, Priority, Retention, Tier, v1};
+use hearth_proto::{AckLevel, BlockId, BlockKind, CopyPurpose, Priority, Retention, Tier, v1};
 use hearth_store::{PutMeta, PutOrigin, RepeatedPut, Store, Tiers};
 use tempfile::tempdir;
 
@@ -61,7 +61,7 @@ async fn a_long_read_displaces_nothing_until_its_blocks_are_read_again() {
         let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
         slot.copy_from_slice(&payload(n, BLOCK_BYTES));
         let (crc32, retention) = (crc32fast::hash(&slot), Retention::default());
-        let meta = hearth_store::PutMeta { crc32, retention, depth: n as u32 };
+        let meta = hearth_store::PutMeta { crc32, retention, depth: n as u32, kind: BlockKind::Segment };
         store.put(id(n), slot, meta, AckLevel::Durable, soon()).await.unwrap();
     }
     store.close().await;
@@ -175,7 +175,12 @@ async fn a_moved_block_keeps_its_rank_and_a_popular_copy_stays_in_memory() {
     ] {
         let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
         slot.copy_from_slice(&payload(n, BLOCK_BYTES));
-        let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+        let meta = PutMeta {
+            crc32: crc32fast::hash(&slot),
+            retention: Retention::default(),
+            depth: 0,
+            kind: BlockKind::Segment,
+        };
         store.put_with(id(n), slot, meta, ack, origin, soon()).await.unwrap();
     }
     store.flush().await;
@@ -284,7 +289,12 @@ async fn the_blocks_of_a_drain_do_not_wait_for_the_budget() {
     store.set_write_budget(0);
     let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
     slot.copy_from_slice(&payload(1, BLOCK_BYTES));
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(&slot),
+        retention: Retention::default(),
+        depth: 0,
+        kind: BlockKind::Segment,
+    };
     let origin = PutOrigin::Copy(CopyPurpose::Drain, v1::BlockRank { priority: 35, ..Default::default() });
     store.put_with(id(1), slot, meta, AckLevel::Host, origin, soon()).await.unwrap();
     store.flush().await;

@@ -241,10 +241,11 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_folder_is_not_recovered() {
-    let mut cluster = start_nodes(1).await;
+    let mut cluster = start_nodes(3).await;
+    cluster.wait_voters(3).await.expect("all nodes vote");
     cluster.nodes[0].stop(TIMEOUT).await.expect("a clean stop");
     let (done, text) = recover(&cluster, 0, &["--yes"]);
-    assert!(!done && text.contains("1 of its 1 voters can run"), "{text}");
+    assert!(!done && text.contains("has not lost its majority"), "{text}");
     let empty = cluster.folder().join("empty");
     let output = hearth_command("127.0.0.1:1").arg("recover").arg("--data-dir").arg(&empty).output();
     let text = String::from_utf8_lossy(&output.expect("hearth runs").stderr).into_owned();

@@ -266,3 +266,18 @@ async fn invalid_hints_are_refused_and_ignored_priorities_are_a_finding() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_system_prompt_over_the_retention_budget_is_a_finding() {
+    let site = Site::start().await;
+    let tokens = prompt(1, 1);
+    site.hint(&tokens, json!({})).await;
+    let chain = json!({ "model": "m", "token_ids": tokens });
+    let request = json!({ "chain": chain, "tokens_over_retention_budget": 4_096 });
+    assert_eq!(post(site.cluster.nodes[0].http_port, "/v1/place", &request).await.0, 200);
+    wait_until("the excess is named", async || {
+        let status = hearth_ok(&site.cluster.nodes[0].control_address(), &["status", "-o", "json"]).json();
+        status["findings"].to_string().contains("exceeds the budget by 4096 tokens")
+    })
+    .await;
+}

@@ -10,7 +10,8 @@ use hearth_client::{
 };
 use hearth_harness::blocks::{blocks, chain, get_all, put_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, client_config};
-use hearth_proto::{AckLevel, Tier, v1};
+use hearth_proto::limits::SECTOR_BYTES;
+use hearth_proto::{AckLevel, BlockKind, Tier, v1};
 
 use super::small_nodes::{BLOCKS, MIB, assert_readable, count_durable, put_chains, small_node};
 use crate::support::{hearth_ok, wait_until, wait_visible};
@@ -100,12 +101,15 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         put_chains(&client, 20..80, ack).await;
         wait_until("all 320 blocks are stored", async || count_stored(&client, 0..80).await == 320).await;
 
-        let home = cluster.node_id(0).await.expect("the node has an id");
-        wait_until("the oldest chain has moved", async || {
-            let lookup = client.locate(&chain(0, BLOCKS), None).await;
-            lookup.replicas().iter().flatten().all(|replica| replica.node.0 != home)
-        })
-        .await;
+        let has_drives = ack == AckLevel::Durable;
+        if !has_drives {
+            let home = cluster.node_id(0).await.expect("the node has an id");
+            wait_until("the oldest chain has moved", async || {
+                let lookup = client.locate(&chain(0, BLOCKS), None).await;
+                lookup.replicas().iter().flatten().all(|replica| replica.node.0 != home)
+            })
+            .await;
+        }
         let buffers = (0..BLOCKS).map(|index| (index, BlockBuf::with_capacity(MIB))).collect();
         let is_hit = |_, result| {
             assert!(matches!(result, GetResult::Hit(_)), "a lookup from before the move: {result:?}");
@@ -119,12 +123,13 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         let cache =
             &hearth_ok(&cluster.nodes[1].control_address(), &["status", "-o", "json"]).json()["cache"];
         assert_eq!(cache["capacity_bytes"], 512 * MIB, "{cache}");
-        assert!(cache["moved_bytes"].as_u64() <= Some(320 * MIB as u64), "{cache}");
+        let moved_bytes_max = if has_drives { 0 } else { 320 * MIB as u64 };
+        assert!(cache["moved_bytes"].as_u64() <= Some(moved_bytes_max), "{cache}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn even_writers_write_each_block_about_once() {
+async fn full_nodes_write_each_block_once_and_the_status_shows_it() {
     const NODES: u64 = 4;
     const ROUNDS: u64 = 80;
     let cluster = start(&[(128, 128); NODES as usize]).await;
@@ -145,11 +150,37 @@ async fn even_writers_write_each_block_about_once() {
         futures::future::join_all(turns).await;
     }
 
-    let put_bytes = NODES * ROUNDS * (BLOCKS * MIB) as u64;
-    let status = hearth_ok(&cluster.nodes[0].control_address(), &["status", "-o", "json"]).json();
-    let moved_bytes = status["cache"]["moved_bytes"].as_u64().expect("a number");
-    eprintln!("{:.3} bytes were written for each byte put", 1.0 + moved_bytes as f64 / put_bytes as f64);
-    assert!(moved_bytes <= put_bytes / 20, "{moved_bytes} of {put_bytes} bytes have moved");
+    let mut written_bytes = 0;
+    for index in 0..cluster.nodes.len() {
+        written_bytes += status(&cluster, index).await.0.nvme_written_bytes;
+    }
+    assert_eq!(written_bytes, NODES * ROUNDS * (BLOCKS * (MIB + SECTOR_BYTES)) as u64);
+    let address = cluster.nodes[0].control_address();
+    wait_until("the nodes have counted their last writes", async || {
+        hearth_ok(&address, &["status"]).out.contains("drive writes  1.00 bytes per byte put")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_graceful_shutdown_writes_the_snapshots_that_are_not_superseded() {
+    let mut cluster = start(&[(128, 128)]).await;
+    let client = cluster.client(0).await.expect("the node answers");
+    let kinds = [BlockKind::DueSnapshot, BlockKind::TransientSnapshot, BlockKind::TransientSnapshot];
+    let snapshots: Vec<Chain> = (0..).zip(kinds).map(|(seed, kind)| chain(seed, 1).of_kind(kind)).collect();
+    for snapshot in &snapshots {
+        client.put(snapshot, &blocks(snapshot, MIB), PutOptions::default()).await.expect("valid");
+    }
+    client.demote(&snapshots[1], 0, None).await;
+    wait_until("the due snapshot is written", async || count_on_disks(&cluster).await == 1).await;
+    assert_eq!(status(&cluster, 0).await.0.pending_writes, 0);
+
+    cluster.nodes[0].stop(TIMEOUT).await.expect("a clean stop");
+    cluster.launch_all().await.expect("the node returns");
+    let client = cluster.client(0).await.expect("the node answers");
+    for (snapshot, stored_count) in snapshots.iter().zip([1, 0, 1]) {
+        assert_eq!(client.locate(snapshot, None).await.held_prefix(), stored_count);
+    }
 }
 
 /// Puts eight prompts at once through the first node, on which each of them fits alone. Returns the prompts, and the
@@ -179,15 +210,17 @@ async fn put_simultaneously(cluster: &TestCluster) -> (Vec<Chain>, usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn simultaneous_puts_evict_nothing_while_the_pool_has_space() {
     const NODE_BLOCKS: usize = 127;
-    let cluster = start(&[(128, 0); 4]).await;
-    let (prompts, own_blocks) = put_simultaneously(&cluster).await;
-    assert!(
-        own_blocks <= NODE_BLOCKS,
-        "the local node holds {NODE_BLOCKS} blocks, and received {own_blocks}"
-    );
-    let client = cluster.client(0).await.expect("the node answers");
-    for prompt in &prompts {
-        wait_visible(&client, prompt).await;
+    for capacities in [(128, 0), (256, 128)] {
+        let cluster = start(&[capacities; 4]).await;
+        let (prompts, own_blocks) = put_simultaneously(&cluster).await;
+        assert!(
+            own_blocks <= NODE_BLOCKS,
+            "the local node holds {NODE_BLOCKS} blocks, and received {own_blocks}"
+        );
+        let client = cluster.client(0).await.expect("the node answers");
+        for prompt in &prompts {
+            wait_visible(&client, prompt).await;
+        }
     }
 }
 

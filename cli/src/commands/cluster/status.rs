@@ -311,6 +311,9 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[Node
         None => "no recent evictions".into(),
     };
     print_field("eviction age", &eviction_age);
+    if let Some(ratio) = cache.written_per_put_byte {
+        print_field("drive writes", &format!("{ratio:.2} bytes per byte put"));
+    }
     print_field("drive wear", &format_wear(rows));
     print_field("write budget", &format_write_budget(rows));
 

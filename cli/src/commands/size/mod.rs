@@ -28,6 +28,10 @@ const SEGMENT_BYTES_MAX: f64 = 32.0 * 1_024.0 * 1_024.0;
 const PAGE_TOKENS: u32 = 16;
 /// Part of a tier that holds live blocks. Mixes of block sizes filled 93% to 99% (ADR 31).
 const FILL_RATIO: f64 = 0.93;
+/// Snapshots that a session keeps until it has been idle: the ends of its last two turns (ADR 69).
+const HELD_SNAPSHOTS: f64 = 2.0;
+/// Part of a node's memory for blocks that the held snapshots may take.
+const HELD_SNAPSHOTS_SHARE: f64 = 0.5;
 /// Memory for each block in the store of its node (ADR 37).
 const INDEX_BLOCK_BYTES: f64 = 121.0;
 /// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench scale`).
@@ -53,6 +57,7 @@ struct Sizing {
     bytes_per_token: u64,
     /// A block of one tensor-parallel rank.
     block_bytes: u64,
+    /// The blocks and the snapshots that a session writes to the drives.
     session_bytes: u64,
     stored_sessions: u64,
     /// Blocks and their bytes in the whole cluster, without replicas.
@@ -98,6 +103,7 @@ struct Workload {
     stored_sessions: f64,
     /// Blocks of one session, on all shards.
     session_blocks: f64,
+    snapshot_bytes: f64,
     block_bytes: f64,
     /// Space that the store takes for a block: with its footer, in whole sectors.
     record_bytes: f64,
@@ -172,7 +178,8 @@ impl Sizing {
     fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
         let workload = Workload::new(token, args)?;
         let Workload { active_sessions, memory_share, nodes, replicas, .. } = workload;
-        let session_bytes = workload.session_blocks * workload.block_bytes;
+        let context_bytes = workload.session_blocks * workload.block_bytes;
+        let session_bytes = context_bytes + workload.session_snapshot_bytes();
         let stored_blocks = workload.stored_blocks();
         let node = NodeCapacity::new(&workload);
 
@@ -188,8 +195,8 @@ impl Sizing {
         let write_rate = new_rate * replicas;
         let reload_share = f64::from(args.reload_percent) / 100.0;
         // The context grows during a session, so the mean turn loads half of it.
-        let load_rate =
-            active_sessions * reload_share * session_bytes / 2.0 / f64::from(args.turn_seconds) / nodes;
+        let load_bytes = context_bytes / 2.0 + workload.snapshot_bytes;
+        let load_rate = active_sessions * reload_share * load_bytes / f64::from(args.turn_seconds) / nodes;
         // The engines run on the hosts of the nodes, so one node's share of the loads needs no network.
         let remote_load_rate = load_rate * (1.0 - 1.0 / nodes);
         let replication_rate = new_rate * (replicas - 1.0);
@@ -201,14 +208,14 @@ impl Sizing {
             session_bytes: session_bytes as u64,
             stored_sessions: workload.stored_sessions.ceil() as u64,
             stored_blocks: stored_blocks as u64,
-            stored_bytes: (stored_blocks * workload.block_bytes) as u64,
+            stored_bytes: (workload.stored_sessions * session_bytes) as u64,
             host_capacity_bytes: node.arena_bytes,
             memory_bytes: node.memory_bytes(ROUTER_BYTES_MIN, 0.0, args.cpus),
             nvme_capacity_bytes: node.nvme_bytes,
             disk_bytes: node.disk_bytes(0.0),
             disk_write_bytes_per_second: write_rate as u64,
             disk_read_bytes_per_second: (load_rate * (1.0 - memory_share)) as u64,
-            wear: WearEstimate::new(write_rate, node.nvme_bytes, args.nodes),
+            wear: WearEstimate::new(write_rate, node.nvme_bytes),
             network_bytes_per_second: (remote_load_rate + replication_rate) as u64,
             directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
             directory_bytes: directory_bytes as u64,
@@ -285,16 +292,33 @@ impl Workload {
             active_sessions,
             stored_sessions: active_sessions * (1.0 + ended_per_active),
             session_blocks: f64::from(args.context_tokens().div_ceil(block_tokens)) * shards,
+            snapshot_bytes: args.model.snapshot_bytes as f64,
             block_bytes,
             record_bytes: (block_bytes as usize + RECORD_FOOTER_BYTES).next_multiple_of(SECTOR_BYTES) as f64,
             memory_share: f64::from(args.memory_percent) / 100.0,
             nodes: f64::from(args.nodes),
             replicas: f64::from(args.replicas),
         };
-        if workload.stored_blocks() * workload.replicas * workload.record_bytes > STORED_BYTES_MAX {
+        if workload.drive_bytes() > STORED_BYTES_MAX {
             return Err(BadRequest("the workload needs more than an exbibyte; check the units".into()));
         }
         Ok(workload)
+    }
+
+    /// Returns the bytes of the snapshots that one session writes to the drives: one whenever its new blocks outweigh a
+    /// snapshot, and the last ones.
+    fn session_snapshot_bytes(&self) -> f64 {
+        if self.snapshot_bytes == 0.0 {
+            return 0.0;
+        }
+        let due_count = (self.session_blocks * self.block_bytes / self.snapshot_bytes).floor();
+        (due_count + HELD_SNAPSHOTS) * self.snapshot_bytes
+    }
+
+    /// Returns the space that the records and the snapshots take on the drives of all nodes, with their replicas.
+    fn drive_bytes(&self) -> f64 {
+        let session_bytes = self.session_blocks * self.record_bytes + self.session_snapshot_bytes();
+        self.stored_sessions * session_bytes * self.replicas
     }
 
     /// Returns the blocks in the whole cluster, without replicas.
@@ -310,9 +334,14 @@ impl NodeCapacity {
         let node_blocks = workload.stored_blocks() * workload.replicas / nodes;
         let cluster_memory_blocks =
             workload.active_sessions * workload.memory_share * workload.session_blocks;
+        // With less memory, snapshots are written before it is known whether they last.
+        let held_bytes =
+            workload.active_sessions * HELD_SNAPSHOTS * workload.snapshot_bytes * workload.replicas;
+        let cluster_memory_bytes =
+            (cluster_memory_blocks * record_bytes + held_bytes).max(held_bytes / HELD_SNAPSHOTS_SHARE);
         Self {
-            arena_bytes: whole_gib(cluster_memory_blocks * record_bytes / nodes / FILL_RATIO),
-            nvme_bytes: whole_gib(node_blocks * record_bytes / FILL_RATIO),
+            arena_bytes: whole_gib(cluster_memory_bytes / nodes / FILL_RATIO),
+            nvme_bytes: whole_gib(workload.drive_bytes() / nodes / FILL_RATIO),
             expected_block_kib: (workload.block_bytes as u64).div_ceil(1 << 10),
             metadata_bytes: node_blocks * INDEX_BLOCK_BYTES + nodes * CONTROL_NODE_BYTES,
         }
@@ -430,6 +459,19 @@ mod tests {
         assert_eq!(sizing.network_bytes_per_second >> 20, 576 + 51);
         // That is 8,640 GiB per day with the replicas, on 195 GiB.
         assert!(sizing.wear.summary().starts_with("44.3 drive writes per day"), "{sizing:?}");
+    }
+
+    #[test]
+    fn snapshots_add_to_the_memory_the_disk_and_the_writes() {
+        // A session has 1 GiB of blocks, which outweigh two snapshots. Its last two snapshots are written too.
+        let workload =
+            "--bytes-per-token 64KiB --context-tokens 16384 --sessions 93 --nodes 1 --memory-percent 0";
+        let plain = calculate(workload).unwrap();
+        let hybrid = calculate(&format!("{workload} --snapshot-bytes 512MiB")).unwrap();
+        assert_eq!(hybrid.session_bytes, 3 << 30);
+        assert_eq!(hybrid.disk_write_bytes_per_second / 1_000, 3 * plain.disk_write_bytes_per_second / 1_000);
+        assert_eq!((hybrid.nvme_capacity_bytes - plain.nvme_capacity_bytes) >> 30, 600);
+        assert_eq!(hybrid.host_capacity_bytes >> 30, 200);
     }
 
     #[test]

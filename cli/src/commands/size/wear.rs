@@ -10,16 +10,12 @@ const SECONDS_PER_DAY: f64 = 86_400.0;
 /// The proposed budget, in drive writes per day. A node may exceed its budget by a burst of an eighth of its capacity,
 /// and both together must stay below [`DRIVE_WRITES_PER_DAY_MAX`].
 const BUDGET_DRIVE_WRITES: f64 = 2.8;
-/// A block that moves is written on its first node, and again on its second.
-const MOVED_BLOCK_WRITES: f64 = 2.0;
 
 /// The wear of one node. One drive write is its `--nvme-capacity`, as in `hearth status`.
 #[derive(Debug, Serialize)]
 pub(super) struct WearEstimate {
-    /// The wear if all hosts write equally, replicas included.
+    /// Includes the replicas.
     pub(super) drive_writes_per_day: f64,
-    /// The highest mean of all nodes if few hosts write, so that most blocks move.
-    pub(super) drive_writes_per_day_with_moves: f64,
     /// `None` if the drives endure the writes.
     pub(super) write_budget: Option<BudgetProposal>,
 }
@@ -35,32 +31,22 @@ pub(super) struct BudgetProposal {
 }
 
 impl WearEstimate {
-    /// Estimates the wear of a node that writes `write_bytes_per_second` to disks of `capacity_bytes`, in a cluster of
-    /// `nodes` nodes. Proposes a write budget if the wear exceeds what drives endure.
-    pub(super) fn new(write_bytes_per_second: f64, capacity_bytes: u64, nodes: u32) -> Self {
+    /// Estimates the wear of a node that writes `write_bytes_per_second` to disks of `capacity_bytes`. Proposes a write
+    /// budget if the wear exceeds what drives endure.
+    pub(super) fn new(write_bytes_per_second: f64, capacity_bytes: u64) -> Self {
         let daily_bytes = write_bytes_per_second * SECONDS_PER_DAY;
         let drive_writes_per_day = daily_bytes / capacity_bytes as f64;
-        let writes_per_block = if nodes > 1 { MOVED_BLOCK_WRITES } else { 1.0 };
         let write_budget = if drive_writes_per_day > DRIVE_WRITES_PER_DAY_MAX {
             Some(BudgetProposal::new(daily_bytes, capacity_bytes))
         } else {
             None
         };
-        Self {
-            drive_writes_per_day,
-            drive_writes_per_day_with_moves: drive_writes_per_day * writes_per_block,
-            write_budget,
-        }
+        Self { drive_writes_per_day, write_budget }
     }
 
     /// Describes the wear in drive writes per day, for the table that `hearth size` prints.
     pub(super) fn summary(&self) -> String {
-        let even = format!("{:.1} drive writes per day", self.drive_writes_per_day);
-        let with_moves = self.drive_writes_per_day_with_moves;
-        if with_moves > self.drive_writes_per_day {
-            return format!("{even} with replicas; up to {with_moves:.1} with moves, if few hosts write");
-        }
-        even
+        format!("{:.1} drive writes per day", self.drive_writes_per_day)
     }
 
     /// Returns the warning with its two fixes, or `None` if the drives endure the writes.
@@ -99,8 +85,8 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     /// Returns the estimate for nodes that write 1 GiB per second, or 86,400 GiB per day.
-    fn estimate(capacity_gib: u64, nodes: u32) -> WearEstimate {
-        WearEstimate::new(GIB as f64, capacity_gib * GIB, nodes)
+    fn estimate(capacity_gib: u64) -> WearEstimate {
+        WearEstimate::new(GIB as f64, capacity_gib * GIB)
     }
 
     #[test]
@@ -108,20 +94,14 @@ mod tests {
         let expected = "Warning: 12.0 drive writes per day wear out drives that endure 1 to 3. Either\n\
                         - add --write-budget 20162GiB: 77% of the new blocks then stay in memory only, without replicas, or\n\
                         - give each node 28.1 TiB of disk, which needs no budget.";
-        assert_eq!(estimate(7_201, 4).warning().unwrap(), expected);
+        assert_eq!(estimate(7_201).warning().unwrap(), expected);
     }
 
     #[test]
     fn the_proposed_capacity_is_the_smallest_without_a_warning() {
-        let budget = estimate(7_200, 4).write_budget.unwrap();
+        let budget = estimate(7_200).write_budget.unwrap();
         let capacity_gib = budget.sufficient_capacity_bytes / GIB;
-        assert_eq!(estimate(capacity_gib, 4).warning(), None);
-        assert!(estimate(capacity_gib - 1, 4).warning().is_some());
-    }
-
-    #[test]
-    fn moves_double_the_writes_unless_there_is_one_node() {
-        assert!(estimate(7_200, 4).summary().contains("up to 24.0 with moves"));
-        assert_eq!(estimate(7_200, 1).summary(), "12.0 drive writes per day");
+        assert_eq!(estimate(capacity_gib).warning(), None);
+        assert!(estimate(capacity_gib - 1).warning().is_some());
     }
 }

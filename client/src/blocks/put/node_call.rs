@@ -206,7 +206,7 @@ impl NodeCall<'_> {
             crc32: block.crc32,
             ack: self.put.ack,
             retention: block.retention,
-            depth: self.put.chain.depth(block.index),
+            depth: self.put.chain.kind().pack_depth(self.put.chain.depth(block.index)),
             is_stored: pending.is_listed,
             is_overflow: self.put.overflow_nodes.contains(&self.peer.node),
             ..PutItem::new(self.put.chain.keys()[block.index], block.payload.clone())

@@ -61,7 +61,12 @@ impl SimulatedHost {
         let mut slot =
             target.store().reserve(lease.len(), deadline.into_std()).await.map_err(|_| BlockStatus::Full)?;
         slot.copy_from_slice(lease);
-        let meta = PutMeta { crc32: lease.crc32(), retention: block.rank.retention(), depth: block.depth };
+        let meta = PutMeta {
+            crc32: lease.crc32(),
+            retention: block.rank.retention(),
+            depth: block.depth,
+            kind: block.kind,
+        };
         let origin = PutOrigin::Copy(*purpose, block.rank);
         let put = target.store().put_with(block.id, slot, meta, *ack, origin, deadline.into_std());
         let outcome = target.incoming.store(&incoming, put).await.map_err(|_| BlockStatus::BadRequest)?;

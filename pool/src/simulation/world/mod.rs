@@ -269,6 +269,7 @@ impl World {
 
         let config = PoolConfig {
             is_cold: false,
+            has_drives: self.scenario.has_drives,
             zone: String::new(),
             is_pooled: self.scenario.is_pooled,
             repair_grace: REPAIR_GRACE,

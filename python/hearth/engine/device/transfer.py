@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from ..hints import Retention, Urgency
 from ..identity.origin import BlockOrigin
@@ -47,6 +47,10 @@ class WorkerPart:
         return range(first_position, count, self.writers)
 
 
+BlockKind = Literal["segment", "due snapshot", "transient snapshot"]
+"""Decides when a node writes a block to its drives: in the order of its depth, before the segments, or only if it lasts."""
+
+
 @dataclass(frozen=True)
 class SegmentTransfer:
     """Consecutive segments of a request, or a piece of one of its checkpoints, to transfer between a cache and Hearth."""
@@ -64,6 +68,8 @@ class SegmentTransfer:
     cache: CacheId = SEGMENT_CACHE
     """The scheduler names only the group. A worker repeats the transfer for each of its pieces."""
     is_checkpoint: bool = False
+    kind: BlockKind = "segment"
+    """A checkpoint that other conversations may share is written like a segment."""
     origin: BlockOrigin = field(default_factory=BlockOrigin)
     """The origin of the blocks, for workers in other processes than the engine's identity."""
     is_awaited: bool = False

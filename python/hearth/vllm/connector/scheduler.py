@@ -57,7 +57,14 @@ from .geometry import round_down
 from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.admission import LoadAdmission
-from .scheduling.checkpoints import GENERATION_PROMPT_TOKENS, CheckpointPlaces, CheckpointQueue, count_interval_tokens, is_branch
+from .scheduling.checkpoints import (
+    GENERATION_PROMPT_TOKENS,
+    CheckpointPlaces,
+    CheckpointQueue,
+    count_due_tokens,
+    count_interval_tokens,
+    is_branch,
+)
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
@@ -1003,7 +1010,9 @@ class Scheduler:
         block_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers))
         window_bytes = round(sum(worker.window_bytes / worker.replicas for worker in workers))
         interval_tokens = count_interval_tokens(window_bytes, block_bytes, self._geometry)
-        self._places = CheckpointPlaces(self._geometry, self._groups, self._dropped_tokens, interval_tokens)
+        state_bytes = round(sum(worker.state_bytes / worker.replicas for worker in workers))
+        due_tokens = count_due_tokens(state_bytes + window_bytes, block_bytes, self._geometry) if self._groups.states else 0
+        self._places = CheckpointPlaces(self._geometry, self._groups, self._dropped_tokens, interval_tokens, due_tokens)
         self._shared_loads = SharedLoads(self._places)
         self._token_bytes = round(block_bytes / self._block_tokens)
         # The gateway converts Hearth's capacity to tokens with this metric.
@@ -1139,8 +1148,10 @@ class Scheduler:
     def _demote_superseded_ends(self, tracked: TrackedRequest) -> None:
         """Starts to mark the ends of earlier turns for early eviction, after a request has saved a later checkpoint."""
         start = min(tracked.first_token, tracked.saved_checkpoint - 1)
-        keys = self._transfers.checkpoint_keys(tracked, self._places.superseded_ends(start, tracked.hints))
-        self._finished_hints.demote_superseded(self._checkpoints, keys, self._sparse_checkpoints(tracked))
+        ends = self._places.superseded_ends(start, tracked.saved_checkpoint, tracked.hints)
+        keys = self._transfers.checkpoint_keys(tracked, ends.earlier)
+        later_keys = self._transfers.checkpoint_keys(tracked, ends.since_due)
+        self._finished_hints.demote_superseded(self._checkpoints, keys, later_keys, self._sparse_checkpoints(tracked))
 
     def _sparse_checkpoints(self, tracked: TrackedRequest, first: int = 0) -> SparseBlocks:
         """Describes a request's checkpoints after the token `first` to its hints, which wait for the last saved one."""
@@ -1313,7 +1324,8 @@ class Scheduler:
         # The key is remembered so that the checkpoint can be demoted after a change of the weights.
         self._identity.used_blocks.add(checkpoint[0].keys)
         tracked.saved_checkpoint = max(tracked.saved_checkpoint, end)
-        return checkpoint
+        kind = self._places.kind_of(tracked.first_token, end, tracked.hints)
+        return [replace(transfer, kind=kind) for transfer in checkpoint]
 
     def _report_released_pages(self) -> None:
         """Logs once that a save was dropped, because vLLM had already released its pages."""

@@ -110,6 +110,8 @@ class SegmentFormat:
             # In a checkpoint, the parts with the last blocks follow those with windows and states.
             index += self.window_and_state_parts
         client = self.client_for(client, transfer.origin, is_checkpoint=transfer.is_checkpoint, part=index)
+        if transfer.kind != "segment":
+            client = client.with_snapshots(is_transient=transfer.kind == "transient snapshot")
         return client.with_trace(transfer.traceparent)
 
     def key_series(self, origin: BlockOrigin) -> list[KeySeries]:

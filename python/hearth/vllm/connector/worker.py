@@ -99,6 +99,7 @@ class Worker:
                 registration.window_bytes += pages.block_bytes * groups.checkpoint_pages_max(cache.group)
             else:
                 registration.state_caches.append(cache)
+                registration.state_bytes += pages.block_bytes
         if registration.segment_caches:
             registration.segment_blocks = self._count_segment_blocks(groups)
 

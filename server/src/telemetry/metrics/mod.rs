@@ -204,6 +204,8 @@ impl NodeMetrics {
         counter!("hearth_nvme_stale_reads_total").absolute(stats.stale_blocks);
         counter!("hearth_nvme_dropped_writes_total").absolute(stats.nvme_dropped_writes);
         gauge!("hearth_nvme_deferred_blocks").set(stats.deferred_blocks as f64);
+        gauge!("hearth_nvme_hidden_blocks").set(stats.hidden_blocks as f64);
+        gauge!("hearth_held_snapshot_bytes").set(stats.held_snapshot_bytes as f64);
         counter!("hearth_nvme_unwritten_blocks_total").absolute(stats.unwritten_blocks);
         counter!("hearth_retentions_over_budget_total").absolute(stats.retentions_over_budget);
         gauge!("hearth_nvme_failed_drives").set(self.store.drive_faults().len() as f64);
@@ -273,6 +275,14 @@ fn describe_store() {
         "Blocks not written to NVMe because it had no free space, refused them or was too slow"
     );
     describe_gauge!("hearth_nvme_deferred_blocks", "Blocks that wait in memory for the write budget");
+    describe_gauge!(
+        "hearth_nvme_hidden_blocks",
+        "Blocks on drives that are out of service, which return with their drives"
+    );
+    describe_gauge!(
+        "hearth_held_snapshot_bytes",
+        "Payload bytes of the end-of-prompt snapshots that stay only in memory until they have lasted"
+    );
     describe_counter!(
         "hearth_retentions_over_budget_total",
         "Blocks that lost a raised priority early, because their namespace had too many of them"

@@ -5,7 +5,7 @@
 //! evicted alone, and nothing is ever moved.
 //!
 //! If no free run is long enough, the caller evicts blocks in its own order until one is. With that order alone,
-//! a long record among many short ones could empty the tier. So when an eighth of the tier is free and still no run
+//! a long record among many short ones could empty the tier. So when a twelfth of the tier is free and still no run
 //! fits ([`SpaceMap::is_scattered`]), the caller evicts the blocks of one window instead
 //! ([`SpaceMap::cheapest_window`]).
 //!
@@ -36,7 +36,7 @@ use stripes::StripeCursor;
 
 /// Up to 1/N of the tier may be free before a window is cleared, where N is this value. A smaller fraction evicts more
 /// valuable blocks, and a larger fraction retains fewer blocks.
-const FREE_DIVISOR: u64 = 8;
+const FREE_DIVISOR: u64 = 12;
 /// Maximum length of a record: the table stores lengths in 16 bits.
 pub(crate) const RECORD_SECTORS_MAX: u32 = 65_535;
 
@@ -113,11 +113,6 @@ impl SpaceMap {
         }
         self.extents.push(Extent { stripe, continues, state: ExtentState::Absent, changed_round: 0 });
         self.extents.len() as u32 - 1
-    }
-
-    /// Sets the stripe (the device) of an extent that was missing and exists again.
-    pub(crate) fn set_stripe(&mut self, extent: u32, stripe: u16) {
-        self.extents[extent as usize].stripe = stripe;
     }
 
     /// The number of extents.
@@ -274,7 +269,7 @@ impl SpaceMap {
         self.add_free(range);
     }
 
-    /// True if at least an eighth of the tier is free, and the free sectors add up to at least `sectors`. The caller asks
+    /// True if at least a twelfth of the tier is free, and the free sectors add up to at least `sectors`. The caller asks
     /// this when no free run fits a record. True then means that the free space is fragmented, so the caller should evict
     /// adjacent blocks instead of more blocks in their usual order.
     pub(crate) fn is_scattered(&self, sectors: u32) -> bool {

@@ -133,9 +133,9 @@ fn windows_consist_of_the_least_valuable_records() {
         map.release(start);
     }
     let value = |owner: Option<u32>| owner.map(|owner| (owner < 32, owner));
-    assert_eq!(map.cheapest_window(20, value), Some(Window { start: 32, owners: vec![32, 48] }));
+    assert_eq!(map.cheapest_window(20, None, value), Some(Window { start: 32, owners: vec![32, 48] }));
     assert_eq!(
-        map.cheapest_window(20, unless(&[0, 32, 48])),
+        map.cheapest_window(20, None, unless(&[0, 32, 48])),
         Some(Window { start: 8, owners: vec![16, 24] })
     );
 }
@@ -148,7 +148,7 @@ fn a_window_has_no_record_that_is_not_needed() {
         map.set_owner(start, Some(start as u32));
     }
     map.release(2);
-    assert_eq!(map.cheapest_window(20, |owner| owner), Some(Window { start: 2, owners: vec![4] }));
+    assert_eq!(map.cheapest_window(20, None, |owner| owner), Some(Window { start: 2, owners: vec![4] }));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn windows_include_records_that_begin_far_before() {
     let starts = [20_000, 12_768].map(|sectors| map.allocate(sectors).unwrap());
     map.set_owner(starts[0], Some(7));
     map.release(starts[1]);
-    assert_eq!(map.cheapest_window(20_001, |owner| owner), Some(Window { start: 0, owners: vec![7] }));
+    assert_eq!(map.cheapest_window(20_001, None, |owner| owner), Some(Window { start: 0, owners: vec![7] }));
 }
 
 #[test]
@@ -167,17 +167,30 @@ fn a_window_with_a_leased_record_is_refused() {
     let mut map = map(1, 1);
     let records = fill(&mut map, 8);
     map.release(24);
-    assert_eq!(map.cheapest_window(24, unless(&[16, 32])), None);
+    assert_eq!(map.cheapest_window(24, None, unless(&[16, 32])), None);
     map.set_owner(32, None);
-    assert_eq!(map.cheapest_window(24, unless(&[16])), None, "a record that is being written has no owner");
+    assert_eq!(
+        map.cheapest_window(24, None, unless(&[16])),
+        None,
+        "a record that is being written has no owner"
+    );
     assert_eq!(map.used_sectors, 8 * (records.len() as u64 - 1));
+}
+
+#[test]
+fn the_next_victim_is_an_alternative_to_gaps_between_new_blocks() {
+    let mut map = map(1, 1);
+    fill(&mut map, 8);
+    map.release(48);
+    let owners = |victim_sector| map.cheapest_window(16, victim_sector, |owner| owner).unwrap().owners;
+    assert_eq!((owners(None), owners(Some(0))), (vec![40], vec![0, 8]));
 }
 
 #[test]
 fn a_full_tier_has_windows() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
-    assert_eq!(map.cheapest_window(12, |owner| owner), Some(Window { start: 0, owners: vec![0, 8] }));
+    assert_eq!(map.cheapest_window(12, None, |owner| owner), Some(Window { start: 0, owners: vec![0, 8] }));
 }
 
 #[test]
@@ -331,7 +344,7 @@ impl Model {
             Step::Release(_) => {}
             Step::Clear(sectors, leased) => {
                 let leased: Vec<_> = self.records.keys().copied().skip(leased % 7).step_by(7).collect();
-                let Some(window) = self.map.cheapest_window(sectors, unless(&leased)) else { return };
+                let Some(window) = self.map.cheapest_window(sectors, None, unless(&leased)) else { return };
                 assert!(
                     window.owners.iter().all(|owner| !leased.contains(&u64::from(*owner))),
                     "leased records stay"

@@ -36,19 +36,22 @@ struct ValuedRecord<V> {
 impl SpaceMap {
     /// Finds adjacent records whose eviction frees `sectors` in one piece, together with the free runs between them. Such
     /// a range is a window, and costs as much as its most valuable record. Only the windows around the longest free runs
-    /// are compared. Returns the cheapest of those, or `None` if there is none.
+    /// and around the record at `victim_sector` are compared. Returns the cheapest of those, or `None` if there is none.
     ///
     /// `value_of` receives the owner of a record, if the record has one. It returns the value of the record in the order
     /// of eviction, or `None` if the record must stay, for example because it is leased.
     pub(crate) fn cheapest_window<V: Ord + Copy>(
         &self,
         sectors: u32,
+        victim_sector: Option<u64>,
         value_of: impl Fn(Option<u32>) -> Option<V>,
     ) -> Option<Window> {
+        // All free runs may lie between new blocks.
+        let at_victim = victim_sector.map(|sector| sector..sector);
         let Candidate { range, records } = if self.free.sectors() == 0 {
-            self.cheapest_around(self.empty_runs_in_full_tier(), sectors, value_of)?
+            self.cheapest_around(self.empty_runs_in_full_tier().chain(at_victim), sectors, value_of)?
         } else {
-            self.cheapest_around(self.longest_free_runs(), sectors, value_of)?
+            self.cheapest_around(self.longest_free_runs().chain(at_victim), sectors, value_of)?
         };
         let owners = records.iter().filter_map(|valued| valued.record.owner).collect();
         Some(Window { start: range.start, owners })

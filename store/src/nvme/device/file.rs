@@ -72,21 +72,24 @@ impl SlabFile {
         self.file.metadata().map(|metadata| identity_of(&metadata))
     }
 
-    /// Returns why the contents of the slab are lost, for example because the drive was pulled or the file at `path`
-    /// was replaced. Returns `None` if nothing indicates a loss.
-    pub(crate) fn loss(&self, path: &Path) -> Option<String> {
+    /// Returns why the slab is interrupted, for example because the drive was pulled, its file server has stopped, or
+    /// the file at `path` was replaced. Returns `None` if nothing indicates that.
+    pub(crate) fn interruption(&self, path: &Path) -> Option<String> {
         match self.detect_change(path) {
             Ok(change) => change,
             Err(error) => match error.raw_os_error() {
-                Some(libc::ENOENT | libc::EIO | libc::ENXIO | libc::ESTALE) => Some(error.to_string()),
-                // Other errors do not show that the contents are lost.
-                _ => None,
+                // These errors concern the process or the path, and the open file still works.
+                Some(libc::EACCES | libc::ENOMEM | libc::EINTR) => None,
+                _ => Some(error.to_string()),
             },
         }
     }
 
     /// Describes the change if the slab has shrunk, or if `path` leads to another file or device now.
     fn detect_change(&self, path: &Path) -> io::Result<Option<String>> {
+        // The kernel may answer the other calls from its cache of attributes, but it sends this one to a file server.
+        rustix::fs::fstatfs(&self.file)?;
+
         // A device that was pulled or has lost its controller has length 0, and fails writes with the error of a full disk.
         let expected_bytes = self.len_bytes();
         let len_bytes = (&self.file).seek(SeekFrom::End(0))?;

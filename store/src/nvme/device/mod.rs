@@ -102,5 +102,16 @@ pub(crate) fn stopped() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the device is stopped")
 }
 
+/// The error of a transfer that has failed because the whole drive or its file system is interrupted. It does not show
+/// that the sectors are damaged.
+pub(crate) fn interruption() -> io::Error {
+    io::Error::new(io::ErrorKind::BrokenPipe, "the drive is interrupted")
+}
+
+/// Whether an error is from [`interruption`].
+pub(crate) fn is_interruption(error: &io::Error) -> bool {
+    error.raw_os_error().is_none() && error.kind() == io::ErrorKind::BrokenPipe
+}
+
 #[cfg(test)]
 mod tests;

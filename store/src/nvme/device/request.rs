@@ -44,8 +44,8 @@ pub(crate) struct ReadCompletion {
     observer: Option<ReadObserver>,
 }
 
-/// Called with the error of a read, if it has one, before its waiter is notified.
-type ReadObserver = Box<dyn FnOnce(Option<&io::Error>) + Send>;
+/// Called with the result of a read. It returns the result that the waiter receives.
+type ReadObserver = Box<dyn FnOnce(io::Result<SlotMut>) -> io::Result<SlotMut> + Send>;
 
 /// The waiter's end of a read: a future of the filled slot, or of an error. Dropping it abandons the read,
 /// which is then not started, or completes without a result.
@@ -65,9 +65,9 @@ impl ReadCompletion {
 
     /// Passes the filled slot or the error of a read to its waiter. If the waiter has abandoned the read, the slot is
     /// dropped and so returns to the arena.
-    pub(crate) fn end(self, slot: io::Result<SlotMut>) {
+    pub(crate) fn end(self, mut slot: io::Result<SlotMut>) {
         if let Some(observer) = self.observer {
-            observer(slot.as_ref().err());
+            slot = observer(slot);
         }
         // Fails if the waiter has abandoned the read.
         drop(self.sender.send(slot));

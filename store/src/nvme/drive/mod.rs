@@ -6,7 +6,7 @@
 pub(crate) mod health;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 use self::health::DriveActivity;
-use super::device::{CompletionCallback, Device, FileSystemSpace, Request, SlabFile, stopped};
+use super::device::{CompletionCallback, Device, FileSystemSpace, Request, SlabFile, interruption};
 
 /// The fixed cost of a transfer, as the bytes that a drive moves in that time.
 const TRANSFER_COST_BYTES: u64 = 256 << 10;
@@ -39,9 +39,9 @@ pub(crate) struct OpenSlab {
     pub(crate) device: Arc<dyn Device>,
 }
 
-/// The device of one slab. While it is out of service, it refuses all requests like a stopped device.
+/// The device of one slab. While it is out of service, it refuses all requests as interrupted.
 pub(crate) struct Drive {
-    pub(crate) path: PathBuf,
+    pub(crate) path: Arc<Path>,
     /// The error is the cause of the fault.
     slab: Mutex<Result<OpenSlab, String>>,
     transfers: Arc<Mutex<DriveTransfers>>,
@@ -68,17 +68,24 @@ struct TrackedRequest {
     transfers: Arc<Mutex<DriveTransfers>>,
     number: u64,
     bytes: u64,
+    file: Arc<SlabFile>,
+    path: Arc<Path>,
 }
 
 impl Drive {
     /// Creates a drive. It starts out of service if `slab` is the cause of a fault.
     pub(crate) fn new(path: PathBuf, slab: Result<OpenSlab, String>) -> Self {
-        Self { path, slab: Mutex::new(slab), transfers: Arc::default(), tolerated_fault: Mutex::default() }
+        Self {
+            path: path.into(),
+            slab: Mutex::new(slab),
+            transfers: Arc::default(),
+            tolerated_fault: Mutex::default(),
+        }
     }
 
     /// Returns the open slab and its driver, or the fault that keeps the drive out of service.
     pub(crate) fn slab(&self) -> Result<OpenSlab, DriveFault> {
-        self.slab.lock().clone().map_err(|cause| DriveFault { path: self.path.clone(), cause })
+        self.slab.lock().clone().map_err(|cause| DriveFault { path: self.path.to_path_buf(), cause })
     }
 
     /// Returns the fault that keeps the drive out of service. For a drive in service, returns the fault that is tolerated
@@ -90,7 +97,7 @@ impl Drive {
         }
         // The monitor cannot report a file system that blocks its own calls too.
         let cause = if self.is_hung() { "it completes no transfers".into() } else { tolerated_cause? };
-        Some(DriveFault { path: self.path.clone(), cause })
+        Some(DriveFault { path: self.path.to_path_buf(), cause })
     }
 
     pub(crate) fn is_in_service(&self) -> bool {
@@ -123,14 +130,14 @@ impl Drive {
         // other drives. The driver keeps their memory until the kernel has released it.
         let abandoned = std::mem::take(&mut self.transfers.lock().in_flight);
         for done in abandoned.into_values().flatten() {
-            done(Err(stopped()));
+            done(Err(interruption()));
         }
         previous.device.stop();
     }
 
     /// Records the start of a request. `done` is the callback of a write, and `None` for a read. The drive
     /// keeps the callback, so that [`Drive::replace`] can fail the request early.
-    fn begin(&self, bytes: u64, done: Option<CompletionCallback>) -> TrackedRequest {
+    fn begin(&self, file: Arc<SlabFile>, bytes: u64, done: Option<CompletionCallback>) -> TrackedRequest {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
         if transfers.in_flight.is_empty() {
@@ -139,13 +146,20 @@ impl Drive {
         transfers.last_number += 1;
         let number = transfers.last_number;
         transfers.in_flight.insert(number, done);
-        TrackedRequest { transfers: Arc::clone(&self.transfers), number, bytes }
+        TrackedRequest {
+            transfers: Arc::clone(&self.transfers),
+            number,
+            bytes,
+            file,
+            path: Arc::clone(&self.path),
+        }
     }
 
     /// Records the start of a write. Returns a callback that records its end and then calls `done`.
-    fn track(&self, bytes: u64, done: CompletionCallback) -> CompletionCallback {
-        let tracked = self.begin(bytes, Some(done));
+    fn track(&self, file: Arc<SlabFile>, bytes: u64, done: CompletionCallback) -> CompletionCallback {
+        let tracked = self.begin(file, bytes, Some(done));
         Box::new(move |result| {
+            let result = result.map_err(|error| tracked.classify(error));
             if let Some(done) = tracked.end(result.as_ref().err()) {
                 done(result);
             }
@@ -154,6 +168,14 @@ impl Drive {
 }
 
 impl TrackedRequest {
+    /// Replaces the error of a transfer by [`interruption`] if the whole slab is interrupted. The outage of a file server
+    /// would otherwise fail every extent that is used before the monitor notices it.
+    fn classify(&self, error: io::Error) -> io::Error {
+        let is_from_system = error.raw_os_error().is_some() && is_fault_of_drive(&error);
+        let is_interrupted = is_from_system && self.file.interruption(&self.path).is_some();
+        if is_interrupted { interruption() } else { error }
+    }
+
     /// Records the end of the request in the drive's measurements, and returns the callback that the caller must run.
     /// Returns `None` for a read, because the drive keeps only the callbacks of writes. Also returns `None`
     /// for a request that [`Drive::replace`] has already failed.
@@ -202,23 +224,22 @@ impl Device for Drive {
     }
 
     fn submit(&self, request: Request) {
-        let request = match request {
+        let Ok(OpenSlab { file, device }) = self.slab() else { return request.refuse(interruption()) };
+        device.submit(match request {
             Request::Read { offset, slot, urgency, deadline, done } => {
-                let bytes = slot.slot().record_len() as u64;
-                let tracked = self.begin(bytes, None);
-                let done = done.observed(Box::new(move |error| drop(tracked.end(error))));
+                let tracked = self.begin(file, slot.slot().record_len() as u64, None);
+                let done = done.observed(Box::new(move |result| {
+                    let result = result.map_err(|error| tracked.classify(error));
+                    tracked.end(result.as_ref().err());
+                    result
+                }));
                 Request::Read { offset, slot, urgency, deadline, done }
             }
             Request::Write { offset, block, done } => {
                 let bytes = block.slot().record_len() as u64;
-                Request::Write { offset, block, done: self.track(bytes, done) }
+                Request::Write { offset, block, done: self.track(file, bytes, done) }
             }
-        };
-
-        match self.slab() {
-            Ok(slab) => slab.device.submit(request),
-            Err(_) => request.refuse(stopped()),
-        }
+        });
     }
 
     fn record_damage(&self) {

@@ -7,7 +7,7 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
-use hearth_proto::{AckLevel, Priority, Retention, Urgency};
+use hearth_proto::{AckLevel, BlockKind, Priority, Retention, Urgency};
 use payload::{BlockName, NAMES, PAYLOAD_BYTES_MIN, Payload, PayloadVersion, fill};
 use tasks::CallFuture;
 
@@ -186,7 +186,12 @@ pub(crate) fn perform(store: &Store, call: &Call, deadline: Instant) -> CallFutu
 
             let priority = Priority::new(requested.priority).unwrap_or(Priority::DEFAULT);
             let retention = Retention { priority, duration_ms: requested.duration_ms };
-            let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth: requested.depth };
+            let meta = PutMeta {
+                crc32: crc32fast::hash(&slot),
+                retention,
+                depth: requested.depth,
+                kind: BlockKind::Segment,
+            };
             let ack = if durable { AckLevel::Durable } else { AckLevel::Host };
             CallResult::Put(store.put(name.id(), slot, meta, ack, deadline).await)
         }),

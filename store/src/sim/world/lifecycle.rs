@@ -120,6 +120,7 @@ impl World {
             let device = SimulatedDevice::new(Arc::clone(disk), Arc::clone(&self.time));
             devices.push(Arc::clone(&device));
             slabs.push(VolumeSlab {
+                is_online: true,
                 device,
                 number: number as u16,
                 data_offset: DATA_OFFSET as u64,
@@ -293,8 +294,8 @@ impl World {
         for (slab, device) in self.medium.devices.iter().enumerate() {
             for offset in device.failed_writes() {
                 let local = ((offset - DATA_OFFSET) / self.shape.extent_bytes) as u32;
-                let location = Some(ExtentLocation { slab: slab as u16, local });
-                let extent = (0..space.count()).find(|extent| nvme.volume.location_of(*extent) == location);
+                let location = ExtentLocation { slab: slab as u16, local };
+                let extent = nvme.volume.extent_at(location);
                 let is_out_of_service = extent.is_some_and(|extent| space.is_failed(extent));
                 if !is_out_of_service {
                     return violated("INV-EIO", format!("{location:?} failed a write and is in service"));
@@ -303,7 +304,9 @@ impl World {
         }
 
         for extent in (0..space.count()).filter(|extent| space.is_failed(*extent)) {
-            let is_recorded = disk_index.extents.get(&extent).is_some_and(|entry| entry.failed);
+            let location = nvme.volume.location_of(extent);
+            let is_recorded =
+                disk_index.extents.values().any(|entry| entry.location == location && entry.failed);
             // A refused commit may have contained the record of the failure.
             if !is_recorded && disk_index.refusals == 0 {
                 return violated("INV-EIO", format!("extent {extent} is back in service after a restart"));

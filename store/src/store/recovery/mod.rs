@@ -17,6 +17,7 @@ use std::time::Duration;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{Generation, planted_bug};
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 
 use super::StoreConfig;
 use crate::arena::Arena;
@@ -89,7 +90,7 @@ pub(crate) fn assemble(
 ) -> Result<AssembledStore, OpenError> {
     let StoreParts { slabs, mut disk_index, clock, seed } = parts;
     let mut core = new_core(config, arena, clock, seed);
-    let (nvme, report) = recover(&core, config, slabs, &mut *disk_index)?;
+    let (nvme, report) = recover(&core, config, &slabs, &mut *disk_index)?;
     core.nvme = Some(nvme);
     Ok(AssembledStore { core: Arc::new(core), disk_index, report })
 }
@@ -123,7 +124,7 @@ pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, se
 fn recover(
     core: &Core,
     config: &StoreConfig,
-    slabs: Vec<VolumeSlab>,
+    slabs: &[VolumeSlab],
     disk_index: &mut dyn DiskIndex,
 ) -> Result<(NvmeTier, RecoveryReport), OpenError> {
     let extent_sectors = (config.extent_bytes / SECTOR_BYTES) as u32;
@@ -133,13 +134,13 @@ fn recover(
     let extents_max = (SECTORS_MAX / u64::from(extent_sectors)).min(u32::MAX.into());
     metadata.extents.retain(|entry| u64::from(entry.extent) < extents_max);
 
-    let locations: Vec<_> = metadata.extents.iter().map(|entry| (entry.extent, entry.location)).collect();
-    let volume = Volume::new(slabs, config.extent_bytes as u64, &locations);
-    let addressable_bytes = extents_max * config.extent_bytes as u64;
-    if volume.capacity_bytes() > addressable_bytes {
+    let configured_extents: u64 = slabs.iter().map(|slab| u64::from(slab.extents_max)).sum();
+    if configured_extents > extents_max {
+        let addressable_bytes = extents_max * config.extent_bytes as u64;
         let detail = format!("the slabs may have at most {addressable_bytes} bytes in total: reduce it");
         return Err(OpenError::Config { detail });
     }
+    let volume = Volume::new(slabs, config.extent_bytes as u64, &metadata.extents);
 
     let saved_time = SavedTime::resume(metadata.clock, &core.clock);
     let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata, saved_time);
@@ -148,7 +149,7 @@ fn recover(
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
         loader.reuse_failed_extents(&metadata.extents);
     }
-    loader.put_extents_in_service(&volume, &metadata.extents);
+    loader.put_extents_in_service();
     let IndexLoader { space, mut changes, mut report, .. } = loader;
 
     report.failed_extents = space.failed_count() as u64;
@@ -167,6 +168,7 @@ fn recover(
     let compression = config.nvme.as_ref().map_or(Compression::Off, |nvme| nvme.compression);
     let nvme = NvmeTier::new(volume, space, generations, core.arena.len_bytes(), compression, saved_time);
     enqueue_recovered(core, &nvme);
+    core.counters.lost_blocks.add(report.dropped);
     Ok((nvme, report))
 }
 
@@ -184,8 +186,10 @@ fn reserve_generations(first_generation: u64, changes: &mut DiskIndexChanges) ->
 struct IndexLoader<'a> {
     core: &'a Core,
     space: SpaceMap,
-    /// The stripe of each extent; `None` if it is missing.
-    stripes: Vec<Option<u16>>,
+    volume: &'a Volume,
+    extent_sectors: u64,
+    /// The number in the volume of each extent of the configured slabs, by its number in the index on disk.
+    extents: FxHashMap<u32, u32>,
     /// The first generation of this run. The blocks of earlier runs have lower ones.
     first_generation: u64,
     saved_time: SavedTime,
@@ -199,29 +203,35 @@ impl<'a> IndexLoader<'a> {
     /// on disk lists as failed are marked so.
     fn new(
         core: &'a Core,
-        volume: &Volume,
+        volume: &'a Volume,
         extent_sectors: u32,
         metadata: &DiskIndexMetadata,
         saved_time: SavedTime,
     ) -> Self {
-        let stripes = volume.stripes();
-        let slabs = u16::try_from(volume.slab_count()).expect("the slabs of a store are few");
-        let mut space = SpaceMap::new(extent_sectors, slabs);
-        for (extent, stripe) in (0..).zip(&stripes) {
-            space.add_extent(stripe.unwrap_or(0), volume.continues(extent));
+        let slab_count = u16::try_from(volume.slab_count()).expect("the slabs of a store are few");
+        let mut space = SpaceMap::new(extent_sectors, slab_count);
+        for slab in 0..slab_count {
+            for local in 0..volume.range_of(slab.into()).len() {
+                space.add_extent(slab, local > 0);
+            }
+            // Earlier runs may have left bytes anywhere.
+            space.mark_changed(volume.extents_of(slab.into()));
         }
-        // Earlier runs may have left bytes anywhere.
-        space.mark_changed(0..space.count());
+        let mut extents = FxHashMap::default();
         for entry in &metadata.extents {
-            // The failures of a drive that was replaced or is absent do not count.
-            if entry.failed && volume.has_slab(entry.location.slab) {
-                space.mark_failed(entry.extent);
+            // The extents of a drive that was replaced do not count, and neither do their failures.
+            let Some(extent) = volume.extent_at(entry.location) else { continue };
+            extents.insert(entry.extent, extent);
+            if entry.failed {
+                space.mark_failed(extent);
             }
         }
         Self {
             core,
             space,
-            stripes,
+            volume,
+            extent_sectors: extent_sectors.into(),
+            extents,
             first_generation: metadata.generation,
             saved_time,
             changes: DiskIndexChanges::default(),
@@ -236,25 +246,21 @@ impl<'a> IndexLoader<'a> {
         QueuePosition { queue: last_use.queue, queued_at }
     }
 
-    /// True if a record of `sectors` at `sector` has a valid length, and lies entirely in extents that exist on the
-    /// slabs.
-    fn has_sectors(&self, sector: u64, sectors: u32) -> bool {
-        if !self.space.contains(sector, sectors) {
-            return false;
-        }
-        let mut extents = self.space.extents_at(sector, sectors);
-        extents.all(|extent| self.stripes.get(extent as usize).is_some_and(Option::is_some))
-    }
+    /// Returns the first sector in the volume of an entry's record of `sectors`, if the entry is plausible. Its payload
+    /// must be within the store's limit, and its generation must come from an earlier run. Its record must lie in
+    /// existing extents, and be no longer than an uncompressed record.
+    fn locate_valid(&self, entry: &BlockEntry, sectors: u32) -> Option<u64> {
+        let index_number = u32::try_from(entry.sector / self.extent_sectors).ok()?;
+        let extent = *self.extents.get(&index_number)?;
+        let sector = self.space.sectors_of(extent).start + entry.sector % self.extent_sectors;
 
-    /// True if an entry of the index on disk is plausible. Its payload must be within the store's limit, and its
-    /// generation must come from an earlier run. Its record of `sectors` must lie in existing extents, and be no longer
-    /// than an uncompressed record.
-    fn is_valid(&self, entry: &BlockEntry, sectors: u32) -> bool {
         let payload_len = entry.payload_len as usize;
-        payload_len <= self.core.payload_bytes_max
+        let is_valid = payload_len <= self.core.payload_bytes_max
             && entry.generation.0 < self.first_generation
-            && self.has_sectors(entry.sector, sectors)
             && sectors <= record_sectors(payload_len)
+            && self.space.contains(sector, sectors)
+            && self.space.extents_at(sector, sectors).all(|extent| self.volume.has_extent(extent));
+        is_valid.then_some(sector)
     }
 
     /// Adds a block from the index on disk to the index in memory, as unverified, and adds its record to the space map.
@@ -263,9 +269,7 @@ impl<'a> IndexLoader<'a> {
         let Some(payload_len) = NonZeroU32::new(entry.payload_len) else { return self.drop_entry(entry) };
         let sectors = entry.sectors;
         planted_bug!(RecordLengthIgnored => let sectors = record_sectors(entry.payload_len as usize));
-        if !self.is_valid(entry, sectors) {
-            return self.drop_entry(entry);
-        }
+        let Some(sector) = self.locate_valid(entry, sectors) else { return self.drop_entry(entry) };
 
         let queue_position = self.queue_position(entry);
         let handle = self.core.index.shard(&entry.id).insert(&NewBlock {
@@ -273,7 +277,7 @@ impl<'a> IndexLoader<'a> {
             generation: entry.generation,
             payload_len,
             crc32: entry.payload_crc,
-            nvme: NvmeReplica::Stored(entry.sector),
+            nvme: NvmeReplica::Stored(sector),
             retention: BlockRetention {
                 priority: entry.priority,
                 expires_at_us: entry.expires_at_ms.map(|at_ms| self.core.clock.time_of_unix_ms(at_ms)),
@@ -290,7 +294,7 @@ impl<'a> IndexLoader<'a> {
         self.report.blocks += 1;
         self.report.bytes += u64::from(entry.payload_len);
 
-        let is_loaded = self.space.load(entry.sector, sectors, handle.to_bits());
+        let is_loaded = self.space.load(sector, sectors, handle.to_bits());
         if !is_loaded {
             self.drop_block(handle);
         }
@@ -307,27 +311,27 @@ impl<'a> IndexLoader<'a> {
         }
     }
 
-    /// Puts the extents into service after all records are loaded, so that their remaining sectors become free. `listed`
-    /// has the extents that the index on disk knows; entries for the others are queued for the next commit.
-    fn put_extents_in_service(&mut self, volume: &Volume, listed: &[ExtentEntry]) {
-        let listed: BTreeSet<_> = listed.iter().map(|entry| entry.extent).collect();
+    /// Puts the extents of the working drives into service after all records are loaded, so that their remaining sectors
+    /// become free. Entries for the extents that the index on disk does not know are queued for the next commit.
+    fn put_extents_in_service(&mut self) {
+        let volume = self.volume;
         // If the tier has become smaller, empty extents stay out of service. `Core::apply_capacity` withdraws others.
         let mut unused = BTreeSet::new();
         for OversizedSlab { extents, surplus } in volume.oversized_slabs() {
-            let last_first = extents.into_iter().rev();
+            let last_first = extents.rev();
             let empty_extents = last_first.filter(|extent| self.space.records_in(*extent).next().is_none());
             unused.extend(empty_extents.take(surplus));
         }
 
-        for extent in 0..self.space.count() {
-            let Some(location) = volume.location_of(extent) else { continue };
+        let online_slabs = (0..volume.slab_count()).filter(|slab| volume.is_online(*slab));
+        for extent in online_slabs.flat_map(|slab| volume.extents_of(slab)) {
             if unused.contains(&extent) {
                 self.space.withdraw(extent);
             } else if !self.space.is_failed(extent) {
                 self.space.put_in_service(extent);
             }
-            if !listed.contains(&extent) {
-                self.changes.put_extent(ExtentEntry { extent, failed: false, location });
+            if !volume.is_listed(extent) {
+                self.changes.put_extent(volume.index_entry(extent, false));
             }
         }
     }
@@ -336,7 +340,9 @@ impl<'a> IndexLoader<'a> {
     /// index on disk. Their blocks were dropped during loading (INV-EIO), so their old records are never read.
     fn reuse_failed_extents(&mut self, extents: &[ExtentEntry]) {
         for entry in extents.iter().filter(|entry| entry.failed) {
-            self.space.reuse_failed(entry.extent);
+            if let Some(extent) = self.extents.get(&entry.extent) {
+                self.space.reuse_failed(*extent);
+            }
             self.changes.put_extent(ExtentEntry { failed: false, ..*entry });
             self.report.reused_extents += 1;
         }
@@ -392,12 +398,18 @@ fn log_failed_extents(report: &RecoveryReport, extents: &[ExtentEntry]) {
     }
 }
 
-/// Makes every recovered block a candidate for eviction.
+/// Makes every recovered block a candidate for eviction, or hides it if its drive is out of service.
 fn enqueue_recovered(core: &Core, nvme: &NvmeTier) {
     let mut evictor = nvme.evictor.lock();
     let owners: Vec<_> = nvme.space.lock().owners().map(EntryHandle::from_bits).collect();
     for handle in owners {
         let mut shard = core.index.shard_of(handle);
         core.enqueue_nvme(nvme, &mut evictor, &mut shard, handle);
+    }
+    drop(evictor);
+
+    let offline_slabs = (0..nvme.volume.slab_count()).filter(|slab| !nvme.volume.is_online(*slab));
+    for extent in offline_slabs.flat_map(|slab| nvme.volume.extents_of(slab)) {
+        core.hide_extent(nvme, extent);
     }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::slabs::{AcceptedDrive, ReopenedSlab, reopen, start_driver};
-use crate::nvme::device::SlabFile;
+use crate::nvme::device::Device;
 use crate::nvme::drive::health::{DriveHealth, SAMPLE_INTERVAL};
 use crate::nvme::drive::{Drive, OpenSlab};
 use crate::nvme::format::Superblock;
@@ -23,7 +23,7 @@ use crate::tiers::{Core, NvmeTier};
 
 /// Interval of all checks, and the unit of the pauses. Each tick takes one sample of the health of the drives.
 const TICK: Duration = SAMPLE_INTERVAL;
-/// Longest wait until the index has forgotten the blocks of a failed drive. The wait is limited because the durability
+/// Longest wait until the index has hidden the blocks of a failed drive. The wait is limited because the durability
 /// thread itself may hang on that drive, while it lengthens a file.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which that removal is checked. A one-shot channel has no blocking wait with a timeout.
@@ -66,11 +66,10 @@ impl MonitorThread {
 }
 
 impl DriveMonitor {
-    /// Starts the thread of the monitor. A drive that could not be opened is marked as offline first.
+    /// Starts the thread of the monitor.
     pub(super) fn spawn(self) -> io::Result<MonitorThread> {
         if let Err(fault) = self.drive().slab() {
             tracing::error!("{fault}; the store starts without this drive");
-            self.nvme().volume.set_online(self.slab, false);
         }
         let (stop_sender, stop) = channel();
         let thread =
@@ -78,7 +77,7 @@ impl DriveMonitor {
         Ok(MonitorThread { stop_sender, thread })
     }
 
-    /// Checks the drive once per tick until `stop` is closed. A drive that has failed or lost its contents is taken out
+    /// Checks the drive once per tick until `stop` is closed. A drive that has failed or is interrupted is taken out
     /// of service. While the drive is out of service, the monitor tries to reopen it every [`REOPEN_TICKS`].
     fn run(&self, stop: &Receiver<Infallible>) {
         let mut healths = vec![DriveHealth::default(); self.drives.len()];
@@ -109,7 +108,7 @@ impl DriveMonitor {
                 pause_ticks = next_pause_ticks;
                 next_pause_ticks = (2 * next_pause_ticks).min(TRIAL_TICKS_MAX);
                 self.retire(cause);
-            } else if let Some(cause) = file.loss(&self.drive().path) {
+            } else if let Some(cause) = file.interruption(&self.drive().path) {
                 pause_ticks = 0;
                 self.retire(cause);
             }
@@ -136,10 +135,10 @@ impl DriveMonitor {
     }
 
     /// Takes the drive out of service for `cause`. Waits up to [`REMOVAL_TIMEOUT`] until the durability thread has
-    /// removed the drive's blocks from the index, and then stops the driver.
+    /// hidden the drive's blocks, and then stops the driver.
     fn retire(&self, cause: String) {
-        tracing::error!(path = %self.drive().path.display(), cause, "a drive leaves service, and its blocks are lost");
-        // The index forgets the blocks first, so that gets are misses instead of errors.
+        tracing::error!(path = %self.drive().path.display(), cause, "a drive leaves service, and its blocks are hidden until it returns");
+        // The index hides the blocks first, so that gets are misses instead of errors.
         let (done, mut removed) = oneshot::channel();
         if self.nvme().mailbox.send(WriterMessage::DriveFailed { slab: self.slab, done }).is_ok() {
             let started_at = Instant::now();
@@ -152,38 +151,48 @@ impl DriveMonitor {
         self.drive().replace(Err(cause));
     }
 
-    /// Tries to return the drive to service, without its old blocks. Does nothing and returns `Ok` if the drive at the
+    /// Tries to return the drive to service, with the blocks that it still has. Does nothing and returns `Ok` if the drive at the
     /// path is not one that `accepted` allows. The error is the reason why the drive cannot return yet.
     fn restore(&self, accepted: AcceptedDrive) -> Result<(), String> {
         let slab_config = &self.nvme_config.slabs[self.slab];
         let reopened = reopen(slab_config, &self.nvme_config.dir, &self.superblock, accepted)?;
-        let Some(ReopenedSlab { file, is_new }) = reopened else { return Ok(()) };
+        let Some(ReopenedSlab { file, is_new, has_records }) = reopened else { return Ok(()) };
+        let slab = start_driver(&self.config, &self.nvme_config, file, &self.superblock)
+            .map_err(|error| error.with_cause())?;
+        let found_extents = self.nvme().volume.count_extents_on(self.slab, &*slab.device);
+        if let Err(cause) = self.restore_size(&*slab.device, found_extents) {
+            slab.device.stop();
+            return Err(cause);
+        }
 
-        let slab = self.start_with_former_size(file)?;
         self.drive().replace(Ok(slab));
+        let intact_extents = if has_records { found_extents } else { 0 };
         // Fails only if the store is closed.
-        let _ = self.nvme().mailbox.send(WriterMessage::DriveReturned { slab: self.slab, is_new });
-        tracing::info!(path = %self.drive().path.display(), is_new, "a drive is in service again");
+        let _ = self.nvme().mailbox.send(WriterMessage::DriveReturned {
+            slab: self.slab,
+            intact_extents,
+            is_new,
+        });
+        tracing::info!(path = %self.drive().path.display(), is_new, has_records, "a drive is in service again");
         Ok(())
     }
 
-    /// Starts the driver of a reopened slab, and makes the slab long enough for all extents that the volume has there.
-    fn start_with_former_size(&self, file: SlabFile) -> Result<OpenSlab, String> {
-        let slab = start_driver(&self.config, &self.nvme_config, file, &self.superblock)
-            .map_err(|error| error.with_cause())?;
-
+    /// Makes a reopened slab, which has `found_extents`, long enough for all extents that the volume has there.
+    fn restore_size(&self, device: &dyn Device, found_extents: u32) -> Result<(), String> {
+        if found_extents as usize > self.nvme().volume.range_of(self.slab).len() {
+            return Err("it is larger than its configured size; restart the node to use it".into());
+        }
         let extent_count = self.nvme().volume.extents_of(self.slab).len() as u64;
         let len_bytes = self.superblock.data_offset + extent_count * self.superblock.extent_bytes;
-        let missing_bytes = len_bytes.saturating_sub(slab.device.len_bytes());
+        let missing_bytes = len_bytes.saturating_sub(device.len_bytes());
         if missing_bytes > 0
-            && let Err(error) = lengthen(&*slab.device, len_bytes, missing_bytes)
+            && let Err(error) = lengthen(device, len_bytes, missing_bytes)
         {
-            slab.device.stop();
             return Err(format!(
                 "it cannot have its former size ({error}); restart the node to use a smaller drive"
             ));
         }
-        Ok(slab)
+        Ok(())
     }
 
     fn drive(&self) -> &Drive {

@@ -284,6 +284,7 @@ fn volume_slabs(config: &StoreConfig, nvme: &NvmeConfig, slabs: &[StartedSlab]) 
             number: slab.superblock.slab,
             data_offset: slab.superblock.data_offset,
             extents_max: u32::try_from(extent_count).unwrap_or(u32::MAX),
+            is_online: slab.drive.is_in_service(),
         });
     }
     volume_slabs

@@ -13,7 +13,7 @@ use hearth_proto::limits::{SLAB_DATA_OFFSET_BYTES, SUPERBLOCK_BYTES};
 use crate::error::{DeviceError, OpenError};
 use crate::nvme::damaged;
 use crate::nvme::device::{self, FileIdentity, SlabFile};
-use crate::nvme::disk_index::DiskIndexMetadata;
+use crate::nvme::disk_index::{DiskIndexMetadata, RocksDiskIndex};
 use crate::nvme::drive::OpenSlab;
 use crate::nvme::format::{CreatedWith, StoreId, Superblock, SuperblockError};
 use crate::nvme::slab_register::SlabRegister;
@@ -58,6 +58,8 @@ pub(super) struct ReopenedSlab {
     pub(super) file: SlabFile,
     /// True if the file or device was blank or absent.
     pub(super) is_new: bool,
+    /// True if it still has the superblock of this slab, and so its records.
+    pub(super) has_records: bool,
 }
 
 impl ProbedSlabs {
@@ -115,15 +117,31 @@ impl ProbedSlabs {
         let found_numbers: BTreeSet<u16> = self.superblocks().map(|superblock| superblock.slab).collect();
         let indexed_numbers: BTreeSet<u16> =
             metadata.extents.iter().map(|extent| extent.location.slab).collect();
-        let is_slab_missing = !indexed_numbers.is_subset(&found_numbers);
+        // A store of 0.1.0 has not registered the paths of its slabs.
+        let known_numbers = found_numbers.iter().copied().chain(register.numbers()).collect();
+        let is_unknown_slab_missing = !indexed_numbers.is_subset(&known_numbers);
         let highest_number = found_numbers.union(&indexed_numbers).copied().chain(register.numbers()).max();
         let mut next_number = highest_number.map_or(0, |number| number + 1);
 
         let mut opener = SlabOpener { unix_ms, identities: BTreeSet::new(), set_aside: Vec::new() };
         let mut slabs = Vec::new();
         for (slab, content) in nvme.slabs.iter().zip(self.contents) {
-            let superblock = match &content {
-                SlabContent::Slab(superblock) => superblock.clone(),
+            let missing_number =
+                register.number_at(&slab.path).filter(|number| !found_numbers.contains(number));
+            // The path may be on a drive that is not mounted. The directory of the index cannot be.
+            let is_elsewhere = slab.path.parent() != Some(&nvme.dir);
+            let may_be_unmounted = is_unknown_slab_missing
+                || is_device_path(&slab.path)
+                || (missing_number.is_some() && is_elsewhere);
+            let is_offline = match content {
+                SlabContent::Absent => may_be_unmounted,
+                _ => matches!(content, SlabContent::Failed(_)),
+            };
+
+            let superblock = match (&content, missing_number) {
+                (SlabContent::Slab(superblock), _) => superblock.clone(),
+                // The blocks of that slab stay hidden until its drive returns.
+                (_, Some(number)) if is_offline => new_superblock(config, nvme, metadata.store, number),
                 _ => {
                     let superblock = new_superblock(config, nvme, metadata.store, next_number);
                     next_number += 1;
@@ -132,8 +150,7 @@ impl ProbedSlabs {
             };
             let file = match &content {
                 SlabContent::Failed(cause) => Err(cause.clone()),
-                // If the index names a slab that was not found, this path may be its drive, which is not mounted.
-                SlabContent::Absent if is_slab_missing || is_device_path(&slab.path) => Err(ABSENT.into()),
+                SlabContent::Absent if is_offline => Err(ABSENT.into()),
                 _ => match opener.open(&slab.path, &content, &superblock) {
                     Ok(file) => Ok(file),
                     // The store starts without a faulty drive. Other errors refuse the start.
@@ -248,8 +265,8 @@ impl SlabOpener {
     }
 }
 
-/// Opens the slab of a drive that was out of service, and writes `superblock` to it. Returns
-/// `None` if `accepted` allows only a replacement, and the path still has an intact slab of this store.
+/// Opens the slab of a drive that was out of service, and writes `superblock` to it unless it is that slab already.
+/// Returns `None` if `accepted` allows only a replacement, and the path still has an intact slab of this store.
 ///
 /// # Errors
 /// Why the drive cannot return yet. Data of others is left unchanged.
@@ -261,8 +278,9 @@ pub(super) fn reopen(
 ) -> Result<Option<ReopenedSlab>, String> {
     let path = &slab.path;
     let content = probe_slab(path, dir).map_err(|error| error.with_cause())?;
-    // Outside the store's folder, a new file could be on the disk of the system, beneath an empty mount point.
-    if content == SlabContent::Absent && path.parent() != Some(dir) {
+    // Unless it is beside the index, a new file could be on the disk of the system, beneath an empty mount point.
+    let is_beside_index = path.parent() == Some(dir) && RocksDiskIndex::exists(dir);
+    if content == SlabContent::Absent && !is_beside_index {
         return Err(ABSENT.into());
     }
     if let SlabContent::Slab(found_superblock) = &content {
@@ -276,8 +294,11 @@ pub(super) fn reopen(
 
     let is_new = matches!(content, SlabContent::Absent | SlabContent::Blank);
     let file = open_locked(path).map_err(|error| error.with_cause())?;
-    write_superblock(&file, path, superblock).map_err(|error| error.with_cause())?;
-    Ok(Some(ReopenedSlab { file, is_new }))
+    let has_records = matches!(&content, SlabContent::Slab(found) if found.slab == superblock.slab);
+    if !has_records {
+        write_superblock(&file, path, superblock).map_err(|error| error.with_cause())?;
+    }
+    Ok(Some(ReopenedSlab { file, is_new, has_records }))
 }
 
 /// Starts the driver of a slab, on the NUMA node of its device.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_proto::{CopyPurpose, v1};
+use hearth_proto::{BlockKind, CopyPurpose, v1};
 
 use super::*;
 use crate::PutOrigin;
@@ -48,7 +48,12 @@ async fn a_block_has_the_age_of_its_oldest_copy() {
     for (hours, expected_hours) in [(2, 2), (1, 2), (3, 3)] {
         let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
         slot.copy_from_slice(&bytes(0));
-        let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+        let meta = PutMeta {
+            crc32: crc32fast::hash(&slot),
+            retention: Retention::default(),
+            depth: 0,
+            kind: BlockKind::Segment,
+        };
         let origin = PutOrigin::Copy(
             CopyPurpose::Move,
             v1::BlockRank { age_ms: hours * HOUR_MS, ..Default::default() },

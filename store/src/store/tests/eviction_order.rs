@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use hearth_proto::limits::RAISED_PRIORITY_MS_MAX;
-use hearth_proto::{Priority, TraceId, TraceParent, Urgency};
+use hearth_proto::{BlockKind, Priority, TraceId, TraceParent, Urgency};
 
 use super::*;
 use crate::PutOrigin;
@@ -42,7 +42,7 @@ impl TimedStore {
         for (depth, n) in (0..).zip(blocks) {
             self.pass(1);
             let slot = self.store.reserve(LARGE_BLOCK_BYTES, self.deadline()).await.unwrap();
-            let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth };
+            let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth, kind: BlockKind::Segment };
             let origin = PutOrigin::Client(request);
             self.store
                 .put_with(tenant_id(n), slot, meta, AckLevel::Durable, origin, self.deadline())

@@ -4,20 +4,20 @@ mod ages;
 mod devices;
 mod eviction_order;
 mod failed_extents;
+mod full_tier;
 mod record_sizes;
 mod recovered;
 mod scrubs;
 mod segments;
-mod slow_disk;
-mod striping;
 mod urgency;
+mod writes;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use devices::faulty::FaultyDevice;
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
-use hearth_proto::{AckLevel, BlockId, BlockKey, Generation, NamespaceId, Retention};
+use hearth_proto::{AckLevel, BlockId, BlockKey, BlockKind, Generation, NamespaceId, Retention};
 use tempfile::{TempDir, tempdir};
 
 use super::recovery::{StoreParts, open};
@@ -123,8 +123,16 @@ async fn put_with(
 ) -> Result<PutOutcome, PutError> {
     let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
     slot.copy_from_slice(&bytes(n));
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth: 0 };
+    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention, depth: 0, kind: BlockKind::Segment };
     store.put(id(n), slot, meta, ack, deadline).await
+}
+
+/// Puts a block of zeros with this size, kind and depth.
+async fn put_shaped(store: &Store, n: u64, len: usize, kind: BlockKind, depth: u32) {
+    let mut slot = store.reserve(len, soon()).await.unwrap();
+    slot.fill(0);
+    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth, kind };
+    store.put(id(n), slot, meta, AckLevel::Host, soon()).await.unwrap();
 }
 
 async fn get(store: &Store, n: u64) -> GetOutcome {
@@ -337,7 +345,12 @@ async fn a_refused_size_class_change_is_retried() {
     let dir = tempdir().unwrap();
     let (store, device) = open(&dir, 2, 1);
     let large = store.reserve(500_000, soon()).await.unwrap();
-    let meta = PutMeta { crc32: crc32fast::hash(&large), retention: Retention::default(), depth: 0 };
+    let meta = PutMeta {
+        crc32: crc32fast::hash(&large),
+        retention: Retention::default(),
+        depth: 0,
+        kind: BlockKind::Segment,
+    };
     store.put(id(9), large, meta, AckLevel::Durable, soon()).await.unwrap();
     assert!(store.remove(&id(9)).await);
     // The only extent now serves another class. While its first block is refused, a second one is being

@@ -140,7 +140,12 @@ async fn puts_that_fill_the_arena_do_not_deadlock() {
     let mut puts = tokio::task::JoinSet::new();
     for (n, slot) in slots {
         let store = store.clone();
-        let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+        let meta = PutMeta {
+            crc32: crc32fast::hash(&slot),
+            retention: Retention::default(),
+            depth: 0,
+            kind: BlockKind::Segment,
+        };
         puts.spawn(async move { store.put(id(n), slot, meta, AckLevel::Host, never).await });
     }
     let outcomes = tokio::time::timeout_at(soon().into(), puts.join_all()).await.expect("no put waits");

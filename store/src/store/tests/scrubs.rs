@@ -54,6 +54,7 @@ async fn an_absent_drive_returns_without_zeros_and_only_its_own_scrub_waits_for_
     // The second extent is now beyond the capacity.
     let store = open_with_extents(1);
     let left_bytes = AtomicU64::new(0);
+    std::thread::scope(|scope| scope.spawn(|| store.remove_all(|_| true).unwrap()).join().unwrap());
     let mut scrub = store.begin_scrub(Tier::Nvme);
     assert!(matches!(scrub.run(&left_bytes), Err(EraseError::Drive(_))));
     store.begin_scrub(Tier::Host).run(&left_bytes).unwrap();

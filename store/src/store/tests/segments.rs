@@ -1,6 +1,6 @@
 //! Eviction of the parts of segments.
 
-use hearth_proto::{AckLevel, BlockId, Retention};
+use hearth_proto::{AckLevel, BlockId, BlockKind, Retention};
 
 use super::{BLOCK_BYTES, BLOCKS_PER_EXTENT, EXTENT_BYTES, id, put, soon};
 use crate::{PutMeta, Store, StoreConfig};
@@ -17,7 +17,12 @@ async fn the_parts_of_a_segment_leave_together() {
     for index in 0..PARTS {
         for n in 0..segments {
             let slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
-            let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+            let meta = PutMeta {
+                crc32: crc32fast::hash(&slot),
+                retention: Retention::default(),
+                depth: 0,
+                kind: BlockKind::Segment,
+            };
             store.put(part(n, index), slot, meta, AckLevel::Host, soon()).await.unwrap();
         }
     }

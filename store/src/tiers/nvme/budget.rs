@@ -1,15 +1,14 @@
 //! The write budget: a token bucket for the bytes that are written to NVMe, and the blocks that wait for it.
 //!
-//! Waiting blocks stay in the arena, where they are read and evicted like any other. They are written by priority, demoted
-//! ones last, and then by their position in their chain. A block is therefore not written while one before it waits, unless
-//! a client has given it a higher priority than that one. The disk has the starts of chains, which are also the blocks that
-//! the most requests read. This module has no clock: callers pass the time.
+//! Waiting blocks stay in the arena, where they are read and evicted like any other. They are written in their
+//! [`WriteOrder`]. This module has no clock: callers pass the time.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use hearth_proto::{BlockId, Priority};
+use hearth_proto::BlockId;
 use rustc_hash::FxHashMap;
+
+use super::write::WriteOrder;
 
 /// The period of the budget, in microseconds.
 const DAY_US: f64 = 86_400e6;
@@ -17,13 +16,6 @@ const DAY_US: f64 = 86_400e6;
 const BURST_DAY_DIVISOR: u64 = 24;
 /// A burst may fill at most 1/N of the tier, where N is this value.
 const BURST_CAPACITY_DIVISOR: u64 = 8;
-
-/// The turn of a waiting block. The smallest value is written first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct WriteOrder {
-    priority: Reverse<Priority>,
-    depth: u16,
-}
 
 /// A token bucket for written bytes, and the blocks that wait for it.
 pub(crate) struct WriteBudget {
@@ -65,6 +57,13 @@ impl WriteBudget {
         self.deferred.is_empty() && self.available_bytes > 0.0
     }
 
+    /// True if a snapshot that is due may be written immediately. It may overdraw the budget by one burst, for which the
+    /// segments then wait.
+    pub(crate) fn allows_snapshot(&mut self, now_us: u64) -> bool {
+        self.refill(now_us);
+        self.available_bytes > -self.burst_bytes
+    }
+
     /// True if at most half of a full burst is left. The node then reports that it is over its budget, which keeps the
     /// rest for the puts of its own clients.
     pub(crate) fn is_low(&mut self, now_us: u64) -> bool {
@@ -73,9 +72,8 @@ impl WriteBudget {
     }
 
     /// Adds a block that waits for the budget.
-    pub(crate) fn defer(&mut self, id: BlockId, priority: Priority, depth: u16) {
+    pub(crate) fn defer(&mut self, id: BlockId, order: WriteOrder) {
         self.cancel(&id);
-        let order = WriteOrder { priority: Reverse(priority), depth };
         self.orders.insert(id, order);
         self.deferred.insert((order, id));
     }
@@ -86,10 +84,10 @@ impl WriteBudget {
         self.deferred.remove(&(order, *id))
     }
 
-    /// Changes the priority of a block, if it waits.
-    pub(crate) fn change_priority(&mut self, id: &BlockId, priority: Priority) {
-        if let Some(order) = self.orders.get(id).copied() {
-            self.defer(*id, priority, order.depth);
+    /// Changes the order of a block, if it waits.
+    pub(crate) fn reorder(&mut self, id: &BlockId, order: WriteOrder) {
+        if self.is_deferred(id) {
+            self.defer(*id, order);
         }
     }
 
@@ -109,6 +107,10 @@ impl WriteBudget {
         self.deferred.iter().map(|(_, id)| *id)
     }
 
+    pub(crate) fn is_deferred(&self, id: &BlockId) -> bool {
+        self.orders.contains_key(id)
+    }
+
     pub(crate) fn deferred_count(&self) -> usize {
         self.deferred.len()
     }
@@ -124,7 +126,7 @@ impl WriteBudget {
 
 #[cfg(test)]
 mod tests {
-    use hearth_proto::{BlockKey, NamespaceId};
+    use hearth_proto::{BlockKey, NamespaceId, Priority};
 
     use super::*;
 
@@ -153,9 +155,9 @@ mod tests {
         let mut budget = WriteBudget::new(24_000, u64::MAX, 0);
         budget.record_write(1_000, 0);
         for (number, depth) in [(1, 2), (2, 0), (3, 9), (4, 1), (5, 1)] {
-            budget.defer(id(number), Priority::DEFAULT, depth);
+            budget.defer(id(number), WriteOrder::of_segment(Priority::DEFAULT, depth));
         }
-        budget.change_priority(&id(3), Priority::MAX);
+        budget.reorder(&id(3), WriteOrder::of_segment(Priority::MAX, 9));
         assert!(budget.cancel(&id(5)));
         assert_eq!(budget.take_next(0), None);
         assert!(!budget.allows_write(HOUR_US), "a new block does not overtake those before it");

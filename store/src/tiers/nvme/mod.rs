@@ -1,7 +1,9 @@
 //! The state of the NVMe tier: volume, space, eviction queues, and the queue into the durability thread.
 
 mod budget;
+mod hidden;
 mod saved_time;
+mod snapshots;
 pub(crate) mod write;
 
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 pub(crate) use self::budget::WriteBudget;
 pub(crate) use self::saved_time::SavedTime;
+use self::snapshots::HeldSnapshots;
 use self::write::{PendingWrites, WriteQueue, WriterMessage};
 use crate::arena::space::SpaceMap;
 use crate::eviction::EntryHandle;
@@ -43,6 +46,8 @@ pub(crate) struct NvmeTier {
     pub(crate) compression: Compression,
     /// `None` while writes are unlimited. A leaf lock.
     pub(crate) budget: Mutex<Option<WriteBudget>>,
+    /// A leaf lock.
+    pub(crate) held_snapshots: Mutex<HeldSnapshots>,
     pub(crate) saved_time: SavedTime,
 }
 
@@ -68,6 +73,7 @@ impl NvmeTier {
             read_permits: Semaphore::new(DISK_QUEUE_MAX),
             compression,
             budget: Mutex::default(),
+            held_snapshots: Mutex::new(HeldSnapshots::new(arena_bytes)),
             saved_time,
         }
     }
@@ -88,7 +94,7 @@ impl NvmeTier {
     /// no slab grew; `on_refusal` is called for each slab without free space.
     pub(crate) fn grow(&self, now_us: u64, on_refusal: &mut dyn FnMut()) -> Option<ExtentEntry> {
         let extent = self.volume.grow(now_us, on_refusal)?;
-        self.add_extent(extent)
+        Some(self.add_extent(extent))
     }
 
     /// Adds an extent to the slab that receives the next record in the rotation, if that slab has no space for `sectors`.
@@ -102,31 +108,18 @@ impl NvmeTier {
     ) -> Option<ExtentEntry> {
         let stripe = self.space.lock().stripe_to_grow(sectors)?;
         let extent = self.volume.grow_slab(stripe.into(), now_us, on_refusal)?;
-        self.add_extent(extent)
+        Some(self.add_extent(extent))
     }
 
     /// Puts an extent that the volume has just gained into service in the space map, unless it has failed before. Returns
     /// its entry for the index on disk.
-    pub(crate) fn add_extent(&self, extent: u32) -> Option<ExtentEntry> {
-        let stripe = self.volume.stripe_of(extent);
+    pub(crate) fn add_extent(&self, extent: u32) -> ExtentEntry {
         let mut space = self.space.lock();
-        if extent < space.count() {
-            // The extent was missing, and has its former number again.
-            space.set_stripe(extent, stripe);
-        } else {
-            let added = space.add_extent(stripe, self.volume.continues(extent));
-            assert_eq!(added, extent, "the volume and the space map have the same extents");
-        }
-        if !space.is_failed(extent) {
+        let entry = self.volume.index_entry(extent, space.is_failed(extent));
+        if !entry.failed {
             space.put_in_service(extent);
         }
-        self.extent_entry(extent, space.is_failed(extent))
-    }
-
-    /// The entry of an extent for the index on disk; `None` if the extent is on no slab.
-    pub(crate) fn extent_entry(&self, extent: u32, failed: bool) -> Option<ExtentEntry> {
-        let location = self.volume.location_of(extent)?;
-        Some(ExtentEntry { extent, failed, location })
+        entry
     }
 
     /// Waits until each earlier put is durable or its write was given up.

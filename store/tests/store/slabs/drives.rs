@@ -1,12 +1,14 @@
 //! Drives that fail one at a time, and their replacements.
 
-use std::fs::{File, create_dir, remove_dir_all};
+use std::collections::BTreeMap;
+use std::fs::{File, create_dir, remove_dir_all, rename};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{AckLevel, Retention};
+use hearth_proto::{AckLevel, Retention, Tier};
 use hearth_store::{PutError, SlabConfig, Store, StoreConfig};
 use tempfile::tempdir;
 
@@ -125,4 +127,89 @@ async fn a_store_without_any_drive_serves_from_memory() {
         put(&store, n, AckLevel::Host).await;
         assert_bytes(&hit(&store, n).await, n);
     }
+}
+
+/// Replaces the directory of drive `b` by an empty one, as a lost mount does.
+fn unmount(dir: &Path) {
+    rename(dir.join("b"), dir.join("away")).unwrap();
+    create_dir(dir.join("b")).unwrap();
+}
+
+/// Returns the directory of drive `b`, whose mount point must still be empty, and waits until the store uses it.
+async fn mount(store: &Store, dir: &Path) {
+    rename(dir.join("away"), dir.join("b")).unwrap();
+    wait_until(async || store.stats().nvme_capacity_bytes == 2 * DRIVE_BYTES).await;
+}
+
+fn missing_blocks(store: &Store) -> Vec<u64> {
+    (0..128).filter(|n| !store.contains(&id(*n)).any()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_blocks_of_an_interrupted_drive_are_hidden_and_return_with_it() {
+    for restarts in [false, true] {
+        let dir = tempdir().unwrap();
+        let (mut store, config) = fill_two_drives(dir.path()).await;
+        for n in 0..128 {
+            store.evict_from_arena(&id(n));
+        }
+        unmount(dir.path());
+        wait_until(async || has_fault(&store, "")).await;
+        if restarts {
+            store.close().await;
+            drop(store);
+            store = Store::open(config.clone()).unwrap().0;
+        }
+
+        let hidden = missing_blocks(&store);
+        assert_eq!((hidden.len(), store.stats().hidden_blocks), (64, 64));
+        assert_eq!(store.inventory().len(), 64);
+        // One block is put again, and one is purged. New blocks fill the other drive, and displace no hidden ones.
+        put_and_read(&store, hidden[0]..hidden[0] + 1).await;
+        tokio::task::block_in_place(|| store.remove_all(|block| *block == id(hidden[1]))).unwrap();
+        let mut scrub = store.begin_scrub(Tier::Nvme);
+        assert!(scrub.run(&AtomicU64::new(0)).is_err());
+        for n in 200..800 {
+            put(&store, n, AckLevel::Host).await;
+        }
+        store.flush().await;
+
+        mount(&store, dir.path()).await;
+        wait_until(async || scrub.run(&AtomicU64::new(0)).is_ok()).await;
+        drop(scrub);
+        assert_eq!((store.stats().hidden_blocks, store.stats().lost_blocks), (0, 0));
+        store.close().await;
+        drop(store);
+        let (store, _) = Store::open(config).unwrap();
+        assert!(!store.contains(&id(hidden[1])).any());
+        for n in &hidden[2..] {
+            assert_bytes(&hit(&store, *n).await, *n);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_maximum_age_removes_hidden_blocks() {
+    let dir = tempdir().unwrap();
+    let (store, _) = fill_two_drives(dir.path()).await;
+    unmount(dir.path());
+    wait_until(async || has_fault(&store, "")).await;
+    let ages = BTreeMap::from([(id(0).namespace, Duration::ZERO)]);
+    tokio::task::block_in_place(|| store.remove_older_than(&ages)).unwrap();
+    mount(&store, dir.path()).await;
+    assert_eq!((missing_blocks(&store).len(), store.stats().nvme_used_bytes), (128, 0));
+}
+
+#[tokio::test]
+async fn a_slab_that_returns_shorter_keeps_the_blocks_that_it_still_has() {
+    let dir = tempdir().unwrap();
+    let (store, _) = fill_two_drives(dir.path()).await;
+    put_and_read(&store, 128..256).await;
+    let file = File::options().write(true).open(dir.path().join("b/slab")).unwrap();
+    file.set_len(file.metadata().unwrap().len() - EXTENT_BYTES as u64).unwrap();
+    wait_until(async || {
+        store.stats().lost_blocks > 0 && store.stats().nvme_capacity_bytes == 2 * DRIVE_BYTES
+    })
+    .await;
+    assert_eq!((store.stats().lost_blocks, store.stats().nvme_blocks), (64, 192));
 }

@@ -129,6 +129,9 @@ class StoreClient:
         # When the last get and the last put end.
         self._idle_at: dict[str, float] = defaultdict(float)
 
+    def with_snapshots(self, _is_transient: object) -> Self:
+        return self
+
     def with_parts(self, first: int, end: int, count: int) -> Self:
         other = copy(self)
         other._parts = range(first, end)

@@ -5,11 +5,13 @@ can continue nowhere else, so it also has one where a prompt leaves a stored pro
 has marked. Checkpoints of windows at a fixed interval limit the loss of a prompt that branches anywhere else.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import ceil, inf, lcm
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from ....engine.device.transfer import BlockKind
 from ....engine.hints import Hints
 from ..caches import LayerGroups
 from ..geometry import BlockGeometry, round_down
@@ -31,6 +33,14 @@ SUPERSEDED_POSITIONS_MAX = 512
 """Limit of the positions at which a finished request looks for the ends of earlier turns."""
 
 
+class SupersededEnds(NamedTuple):
+    """The positions at which earlier turns may have left checkpoints, in ascending order."""
+
+    earlier: list[int]
+    since_due: list[int]
+    """The first checkpoint among these is the last one that was written immediately. It is needed after a node's crash."""
+
+
 @dataclass(frozen=True)
 class CheckpointPlaces:
     """Chooses the positions of the checkpoints of one engine."""
@@ -41,6 +51,10 @@ class CheckpointPlaces:
     """The tokens at the end of a prefix that the engine computes again because of speculative decoding."""
     interval_tokens: int
     """Distance between the periodic checkpoints of windows."""
+    due_tokens: int = 0
+    """The tokens whose segments weigh as much as one checkpoint with states; 0 for a model without states.
+
+    The first end of a prompt after each multiple of this number is written to a drive immediately (ADR 69)."""
 
     def prompt_end(self, request: "Request") -> int:
         """Returns the position from which both a repetition of a request's prompt and its next turn can continue."""
@@ -73,16 +87,33 @@ class CheckpointPlaces:
         ends_in_answer = [end for end in ends if end > request.num_tokens]
         return CheckpointQueue(start, [*branches, *marked_ends, *ends_in_answer])
 
-    def superseded_ends(self, start: int, hints: Hints) -> list[int]:
+    def kind_of(self, start: int, end: int, hints: Hints) -> BlockKind:
+        """Returns when nodes write the checkpoint at `end` of a request that has continued at `start`."""
+        if not self._unshared([end], hints):
+            return "segment"
+        return "due snapshot" if start < self._last_due_multiple(end) else "transient snapshot"
+
+    def superseded_ends(self, start: int, end: int, hints: Hints) -> SupersededEnds:
         """Returns where earlier turns may have left checkpoints that the conversation no longer needs, once a request that has
-        continued at `start` has saved its own. Positions at which other conversations may continue are left out.
+        continued at `start` has saved its own at `end`. Positions at which other conversations may continue are left out.
         """
         # A model with windows or states needs the end of the previous turn for a prompt whose last message is edited.
         last = start - 1 if self.groups.needs_checkpoints else start
-        positions = self.geometry.matches(0, last)[-SUPERSEDED_POSITIONS_MAX:]
+        positions = self._unshared(self.geometry.matches(0, last)[-SUPERSEDED_POSITIONS_MAX:], hints)
+        multiple = self._last_due_multiple(end)
+        if multiple == 0 or multiple < last - SUPERSEDED_POSITIONS_MAX * self.geometry.match_tokens:
+            return SupersededEnds(positions, [])
+        first_after = bisect_left(positions, multiple)
+        return SupersededEnds(positions[:first_after], positions[first_after:])
+
+    def _unshared(self, positions: Iterable[int], hints: Hints) -> list[int]:
+        """Returns the positions at which only the conversation of a request with these hints can continue."""
         branch_tokens = self._whole_page_tokens if self.groups.states else self.geometry.segment_tokens
         marked_ends = self._marked_ends(hints) if self.groups.needs_checkpoints else []
         return [position for position in positions if position % branch_tokens != 0 and position not in marked_ends]
+
+    def _last_due_multiple(self, position: int) -> int:
+        return round_down(position, self.due_tokens) if self.due_tokens else 0
 
     def _prompt_ends(self, request: "Request") -> list[int]:
         """Returns `prompt_end`, and the later positions without which long blocks would lose more than `LOST_TOKENS_MAX`."""
@@ -150,6 +181,15 @@ def count_interval_tokens(window_bytes: int, block_bytes: int, geometry: BlockGe
     if geometry.has_tails:
         checkpoint_bytes += segment_bytes
     return ceil(INTERVAL_BYTES_FACTOR * checkpoint_bytes / segment_bytes) * geometry.segment_tokens
+
+
+def count_due_tokens(state_bytes: int, block_bytes: int, geometry: BlockGeometry) -> int:
+    """Returns the number of tokens whose segments have as many bytes as a checkpoint with its tail.
+
+    `state_bytes` is the size of all states and windows in a checkpoint, and `block_bytes` that of one block in a segment.
+    """
+    tail_tokens = geometry.segment_tokens if geometry.has_tails else 0
+    return ceil(state_bytes * geometry.block_tokens / block_bytes) + tail_tokens
 
 
 def is_branch(checkpoint_end: int, stored_end: int) -> bool:

@@ -217,6 +217,12 @@ function poolTiles(pool) {
       detail: pool.eviction_age_s === null ? "No recent evictions" : "From the last use of a block to its eviction",
     }),
     tile({
+      id: "drive-writes",
+      title: "Drive writes",
+      figure: pool.written_per_put_byte?.toFixed(2) ?? "–",
+      detail: pool.written_per_put_byte === null ? "No recent puts" : "Bytes written per byte put",
+    }),
+    tile({
       id: "moved",
       title: "Moved between nodes",
       figure: bytes(pool.moved_bytes),

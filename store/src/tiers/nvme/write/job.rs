@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hearth_proto::BlockId;
 
+use super::WriteCause;
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::eviction::QueuePosition;
@@ -18,18 +19,19 @@ pub(crate) struct WriteJob {
     block: Arc<HostBlock>,
     /// The record to write, once it was encoded.
     record: Option<Arc<HostBlock>>,
+    pub(super) cause: WriteCause,
     attempts: u32,
     /// Sequence number of this write among all writes.
-    number: u64,
+    pub(super) number: u64,
     /// Whether the job has left the queue of waiting writes.
     pub(super) has_begun: bool,
 }
 
 impl WriteJob {
     /// Creates the job of a block, which counts as a pending write until it ends.
-    pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>) -> Self {
+    pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>, cause: WriteCause) -> Self {
         let number = nvme.pending_writes.lock().begin(block.slot().record_len() as u64);
-        Self { id, block, record: None, attempts: 0, number, has_begun: false }
+        Self { id, block, record: None, cause, attempts: 0, number, has_begun: false }
     }
 
     pub(crate) fn block(&self) -> &Arc<HostBlock> {
@@ -101,7 +103,7 @@ pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> Block
     let QueuePosition { queue, queued_at } = entry.last_use();
     BlockEntry {
         id: entry.id(),
-        sector,
+        sector: nvme.volume.index_sector(sector),
         sectors: record.expect("the record of an indexed block is allocated").sectors,
         payload_len: entry.payload_len(),
         generation: entry.generation(),

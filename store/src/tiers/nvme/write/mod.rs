@@ -1,16 +1,21 @@
 //! Writes of blocks to NVMe, and the messages about them to the durability thread.
 
+mod cause;
 mod job;
+mod order;
 mod pending;
 mod queue;
 mod record;
+mod schedule;
 
 use std::io;
 
+pub use cause::WriteCause;
 pub(crate) use job::{WriteJob, block_entry};
+pub(crate) use order::WriteOrder;
 pub(crate) use pending::PendingWrites;
 pub(crate) use queue::WriteQueue;
-pub(crate) use record::{RecordWrite, abandon_waiting_writes, start_waiting_writes, submit_write};
+pub(crate) use record::{RecordWrite, abandon_waiting_writes, queue_write, start_waiting_writes};
 use tokio::sync::oneshot;
 
 use crate::index::BlockVersion;
@@ -19,6 +24,8 @@ use crate::index::BlockVersion;
 pub(crate) enum WriterMessage {
     /// Makes a block durable.
     Write(WriteJob),
+    /// A write was queued by a thread that could not start it.
+    WriteQueued,
     /// A write ended, and the index in memory does not name its record yet.
     Written(RecordWrite, io::Result<()>),
     /// The commit in flight has ended.
@@ -35,10 +42,11 @@ pub(crate) enum WriterMessage {
     SaveClock,
     /// An extent was taken out of service after an I/O error.
     ExtentFailed(u32),
-    /// Takes the extents of a slab out of service with their blocks, and answers.
+    /// Takes the extents of a slab out of service, hides their blocks, and answers.
     DriveFailed { slab: usize, done: oneshot::Sender<()> },
-    /// Returns the extents of a slab to service, empty. On a new drive, that includes those that had failed.
-    DriveReturned { slab: usize, is_new: bool },
+    /// Returns the extents of a slab to service. The first `intact_extents` keep their blocks, and the others are empty.
+    /// On a new drive, the extents that had failed return too.
+    DriveReturned { slab: usize, intact_extents: u32, is_new: bool },
     /// Erases the buffers of the encoder, which contain parts of blocks.
     EraseEncoder,
     /// Reserves more generations.

@@ -1,18 +1,17 @@
-//! The order in which blocks are written to NVMe.
+//! The blocks that wait for the drives, in their [`WriteOrder`].
 //!
 //! The devices get a limited number of bytes at a time. The other blocks wait here, and can still be evicted from the
 //! arena. So a slow disk does not keep memory from new blocks.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hearth_proto::limits::SLOT_WAIT_MS_MAX;
-use hearth_proto::{BlockId, Generation, Priority};
+use hearth_proto::limits::{CHAIN_BLOCKS_MAX, SLOT_WAIT_MS_MAX};
+use hearth_proto::{BlockId, Generation};
+use rustc_hash::FxHashMap;
 
-use super::WriteJob;
+use super::{WriteJob, WriteOrder};
 use crate::arena::HostBlock;
-use crate::eviction::QueuePosition;
 
 /// Bytes that are written to each slab at a time. A fast device has enough to do while the index commits, and a slow one
 /// needs some seconds for them.
@@ -35,10 +34,12 @@ const CANDIDATES_STEP: usize = 256;
 /// The blocks that wait to be written, and the number of bytes that are being written.
 pub(crate) struct WriteQueue {
     waiting: BTreeMap<WriteRank, WriteJob>,
-    /// The waiting blocks by the generations of their puts.
-    by_generation: BTreeMap<Generation, WaitingWrite>,
-    /// The waiting blocks of lower generations are candidates for eviction already.
-    candidates_until: Generation,
+    /// The key in `waiting` of each block, by the generation of its put.
+    ranks: FxHashMap<Generation, WriteRank>,
+    /// The waiting writes by their sequence numbers.
+    arrivals: BTreeMap<u64, Arrival>,
+    /// The waiting blocks with lower sequence numbers are candidates for eviction already.
+    candidates_until: u64,
     in_flight: usize,
     in_flight_bytes: u64,
     slabs: usize,
@@ -46,34 +47,27 @@ pub(crate) struct WriteQueue {
     in_flight_bytes_max: u64,
 }
 
-/// A write that has not begun.
-struct WaitingWrite {
-    /// The key of its job.
-    rank: WriteRank,
-    since_us: u64,
+/// The start of a block's wait.
+struct Arrival {
+    generation: Generation,
+    at_us: u64,
 }
 
 /// The block with the lowest rank is written first.
-///
-/// Within a priority, the oldest blocks are first. They leave memory first, so the store then holds the most blocks. Before
-/// a shutdown, the memory does not count, and the most valuable blocks are first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WriteRank {
-    /// Whether a put waits until the block is durable.
-    is_awaited: Reverse<bool>,
-    priority: Reverse<Priority>,
-    /// Only set before a shutdown.
-    queue_position: Reverse<Option<QueuePosition>>,
-    /// The blocks of a chain are put in their order.
-    generation: Generation,
+    order: WriteOrder,
+    /// The sequence number of the write.
+    number: u64,
 }
 
 impl WriteQueue {
     pub(crate) fn new(slabs: usize, arena_bytes: u64) -> Self {
         Self {
             waiting: BTreeMap::new(),
-            by_generation: BTreeMap::new(),
-            candidates_until: Generation(0),
+            ranks: FxHashMap::default(),
+            arrivals: BTreeMap::new(),
+            candidates_until: 0,
             in_flight: 0,
             in_flight_bytes: 0,
             slabs,
@@ -86,31 +80,19 @@ impl WriteQueue {
         self.in_flight_bytes
     }
 
-    /// Queues the write of a block. If no other write waits and the devices have capacity, returns the job, which the
-    /// caller must start. Otherwise [`Self::next`] returns the job later. `is_awaited` is true if a put waits until the
-    /// block is durable.
-    pub(super) fn admit(
-        &mut self,
-        job: WriteJob,
-        priority: Priority,
-        is_awaited: bool,
-        now_us: u64,
-    ) -> Option<WriteJob> {
+    /// Queues the write of a block, which [`Self::next`] returns in its turn.
+    pub(super) fn push(&mut self, job: WriteJob, order: WriteOrder, now_us: u64) {
         let generation = job.block().generation();
-        let rank = WriteRank {
-            is_awaited: Reverse(is_awaited),
-            priority: Reverse(priority),
-            queue_position: Reverse(None),
-            generation,
-        };
-        self.by_generation.insert(generation, WaitingWrite { rank, since_us: now_us });
-        self.waiting.insert(rank, job);
+        self.arrivals.insert(job.number, Arrival { generation, at_us: now_us });
+        // Threads may queue their jobs in another order than that of the numbers.
+        self.candidates_until = self.candidates_until.min(job.number);
+        self.insert(job, order);
+    }
 
-        // If other jobs wait, the end of a write starts the next one.
-        if self.waiting.len() > 1 {
-            return None;
-        }
-        self.next()
+    fn insert(&mut self, job: WriteJob, order: WriteOrder) {
+        let rank = WriteRank { order, number: job.number };
+        self.ranks.insert(job.block().generation(), rank);
+        self.waiting.insert(rank, job);
     }
 
     /// Takes the first waiting job and counts it as in flight; the caller must start it. Returns `None` if no job waits,
@@ -122,8 +104,7 @@ impl WriteQueue {
             return None;
         }
 
-        let (rank, mut job) = self.waiting.pop_first()?;
-        self.by_generation.remove(&rank.generation);
+        let mut job = self.cancel(first_job.block().generation())?;
         self.in_flight += 1;
         self.in_flight_bytes += record_bytes;
         job.has_begun = true;
@@ -151,47 +132,52 @@ impl WriteQueue {
     /// Removes and returns the waiting job of the block with this generation. Returns `None` if its write has begun or
     /// ended. The caller must end the returned job.
     pub(crate) fn cancel(&mut self, generation: Generation) -> Option<WriteJob> {
-        let write = self.by_generation.remove(&generation)?;
-        self.waiting.remove(&write.rank)
+        let rank = self.ranks.remove(&generation)?;
+        self.arrivals.remove(&rank.number);
+        self.waiting.remove(&rank)
     }
 
     /// Removes all jobs that wait.
     pub(super) fn take_waiting(&mut self) -> Vec<WriteJob> {
-        self.by_generation.clear();
+        self.ranks.clear();
+        self.arrivals.clear();
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
     /// Reorders the waiting blocks of each priority so that the most valuable ones are written first. A store that closes
     /// may not have the time to write all of them.
     pub(crate) fn prepare_shutdown(&mut self) {
-        for (mut rank, job) in std::mem::take(&mut self.waiting) {
-            rank.queue_position = Reverse(Some(job.block().queue_position()));
-            if let Some(write) = self.by_generation.get_mut(&rank.generation) {
-                write.rank = rank;
-            }
-            self.waiting.insert(rank, job);
+        for (rank, job) in std::mem::take(&mut self.waiting) {
+            let order = rank.order.before_shutdown(job.block().queue_position());
+            self.insert(job, order);
         }
     }
 
-    /// Returns up to [`CANDIDATES_STEP`] of the oldest waiting blocks, which the caller adds to the eviction queues of
+    /// Returns about [`CANDIDATES_STEP`] of the oldest waiting blocks, which the caller adds to the eviction queues of
     /// the arena. Returns none unless the disk is far behind. Each block is returned only once, and its write stays
     /// queued.
     pub(crate) fn take_candidates(&mut self, now_us: u64) -> Vec<(BlockId, Arc<HostBlock>)> {
         if !self.is_far_behind(now_us) {
             return Vec::new();
         }
-        let mut candidates = Vec::new();
-        for (generation, write) in self.by_generation.range(self.candidates_until..).take(CANDIDATES_STEP) {
-            let Some(job) = self.waiting.get(&write.rank) else { continue };
+        let mut candidates: Vec<(BlockId, Arc<HostBlock>)> = Vec::new();
+        for (number, arrival) in self.arrivals.range(self.candidates_until..).take(CHAIN_BLOCKS_MAX) {
+            let job = &self.waiting[&self.ranks[&arrival.generation]];
+            // The blocks of a request become candidates together, or its middle would be evicted before its end.
+            let position = job.block().queue_position();
+            let starts_request = candidates.last().is_some_and(|(_, last)| last.queue_position() != position);
+            if candidates.len() >= CANDIDATES_STEP && starts_request {
+                break;
+            }
             candidates.push((job.id, Arc::clone(job.block())));
-            self.candidates_until = Generation(generation.0 + 1);
+            self.candidates_until = number + 1;
         }
         candidates
     }
 
     /// Whether a block can be evicted before it is written: it waits, and the disk is far behind.
     pub(crate) fn is_evictable(&self, generation: Generation, now_us: u64) -> bool {
-        self.by_generation.contains_key(&generation) && self.is_far_behind(now_us)
+        self.ranks.contains_key(&generation) && self.is_far_behind(now_us)
     }
 
     /// True if the oldest waiting block has waited for [`BEHIND_US`].
@@ -202,18 +188,15 @@ impl WriteQueue {
     /// Returns the time at which the oldest waiting block will have waited for [`BEHIND_US`], or `None` if no block
     /// waits. From that time on, the arena may evict blocks that are not written yet.
     pub(crate) fn evictable_from_us(&self) -> Option<u64> {
-        let (_, oldest) = self.by_generation.first_key_value()?;
-        Some(oldest.since_us + BEHIND_US)
+        let (_, oldest) = self.arrivals.first_key_value()?;
+        Some(oldest.at_us + BEHIND_US)
     }
 
-    /// Moves the waiting write of a block ahead of the writes for which no put waits. The caller has a put that waits
-    /// until this block is durable.
-    pub(crate) fn expedite(&mut self, generation: Generation) {
-        let Some(write) = self.by_generation.get_mut(&generation) else { return };
-        if let Some(job) = self.waiting.remove(&write.rank) {
-            write.rank.is_awaited = Reverse(true);
-            self.waiting.insert(write.rank, job);
-        }
+    /// Changes the order of a waiting write. A write for which a put waits stays ahead of the others.
+    pub(crate) fn reorder(&mut self, generation: Generation, order: WriteOrder) {
+        let Some(rank) = self.ranks.get(&generation).copied() else { return };
+        let job = self.waiting.remove(&rank).expect("each rank has a job");
+        self.insert(job, if rank.order.is_awaited() { order.awaited() } else { order });
     }
 
     /// The number of jobs that have begun and not ended.

@@ -3,9 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
-use hearth_proto::{AckLevel, Priority, planted_bug};
+use hearth_proto::planted_bug;
 
-use super::{WriteJob, WriterMessage};
+use super::{WriteCause, WriteJob, WriteOrder, WriterMessage};
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::nvme::device::{CompletionCallback, Request};
@@ -18,24 +18,15 @@ pub(crate) struct RecordWrite {
     pub(crate) sector: u64,
 }
 
-/// Queues the write of a block to NVMe, and charges it to the write budget. The write starts at once if the devices have
-/// capacity, and the call does not wait for it. Among waiting writes, those of durable puts go first, and then those with
-/// a higher `priority`.
-pub(crate) fn submit_write(core: &Core, nvme: &NvmeTier, job: WriteJob, priority: Priority, ack: AckLevel) {
+/// Queues the write of a block to NVMe, and charges it to the write budget. The caller may hold locks of the tiers, and
+/// calls [`start_waiting_writes`] after it has released them.
+pub(crate) fn queue_write(core: &Core, nvme: &NvmeTier, job: WriteJob, order: WriteOrder) {
     let now_us = core.clock.now_us();
     if let Some(budget) = &mut *nvme.budget.lock() {
         budget.cancel(&job.id);
         budget.record_write(job.record_bytes(), now_us);
     }
-
-    let is_awaited = ack == AckLevel::Durable;
-    let admitted = nvme.write_queue.lock().admit(job, priority, is_awaited, now_us);
-    let Some(job) = admitted else { return };
-    let has_started = start_write(core, nvme, job);
-    if !has_started {
-        // The failed start has freed its capacity, for which other writes may have been queued meanwhile.
-        start_waiting_writes(core, nvme);
-    }
+    nvme.write_queue.lock().push(job, order, now_us);
 }
 
 /// Starts the writes for which the devices have capacity.
@@ -61,22 +52,23 @@ pub(crate) fn abandon_waiting_writes(core: &Core, nvme: &NvmeTier) -> usize {
     count
 }
 
-/// Hands a block to the durability thread. Returns false if that thread has ended, which also ends the write.
-fn start_write(core: &Core, nvme: &NvmeTier, job: WriteJob) -> bool {
+/// Hands a block to the durability thread. The write is given up if that thread has ended.
+fn start_write(core: &Core, nvme: &NvmeTier, job: WriteJob) {
     let sent = nvme.mailbox.send(WriterMessage::Write(job));
     if let Err(WriterMessage::Write(job)) = sent {
         job.give_up(core, nvme, PutError::Closed);
-        return false;
     }
-    true
 }
 
 impl RecordWrite {
     /// Starts to write `record`, the block or its compressed form, to the assigned sectors. The durability thread
     /// receives [`WriterMessage::Written`] when the record is durable or the write has failed.
     pub(crate) fn submit(self, core: &Arc<Core>, nvme: &NvmeTier, record: Arc<HostBlock>) {
-        core.counters.nvme_written_bytes.add(record.slot().record_len() as u64);
-        core.counters.nvme_written_payload_bytes.add(u64::from(self.job.block().payload_len().get()));
+        let record_bytes = record.slot().record_len() as u64;
+        let payload_bytes = u64::from(self.job.block().payload_len().get());
+        core.counters.record_write(self.job.cause, record_bytes.min(payload_bytes));
+        core.counters.record_write(WriteCause::Padding, record_bytes.saturating_sub(payload_bytes));
+        core.counters.nvme_written_payload_bytes.add(payload_bytes);
         planted_bug!(PublishBeforeDurable => core.publish_nvme(nvme, &self.job.version(), self.sector));
         planted_bug!(AckBeforeDurable => core.index.shard(&self.job.id).complete_waiters(&self.job.id, &Ok(())));
 

@@ -1,6 +1,7 @@
 """The ends of prompts (ADR 57). The stand-in for the model verifies every page that a model would read."""
 
 import random
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -13,6 +14,7 @@ from vllm.v1.request import RequestStatus
 
 import hearth
 from hearth.vllm.connector import caches
+from hearth.vllm.connector.scheduling.checkpoints import CheckpointPlaces
 from hearth.vllm.internals import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, until
 
@@ -188,6 +190,39 @@ def test_the_ends_of_earlier_turns_are_demoted(engine: MakeEngine, monkeypatch, 
     expected = set(checkpoint_keys(ours, tokens, superseded))
     until(lambda: demoted >= expected)
     assert demoted == expected
+
+
+def test_a_snapshot_is_due_once_the_new_segments_outweigh_it(engine: MakeEngine, monkeypatch):
+    """ADR 69. The last due snapshot is not demoted, because a node that has crashed has no later one."""
+    demoted = record_keys(monkeypatch, "submit_demote")
+    ours = engine("long states", ranks=1, match_tokens=32)
+    ours.serve([3])
+    scheduler = ours.scheduler.connector._scheduler
+    assert scheduler._places.due_tokens > 384
+    scheduler._places = replace(scheduler._places, due_tokens=900)
+    kinds = {}
+    kind_of = CheckpointPlaces.kind_of
+    monkeypatch.setattr(CheckpointPlaces, "kind_of", lambda *arguments: kinds.setdefault(arguments[2], kind_of(*arguments)))
+
+    tokens = prompt(1_500)
+    for length in (875, 1_003, 1_131, 1_260, 1_400):
+        serve_without_own_cache(ours, tokens[:length])
+    assert [end for end in (864, 992, 1_120, 1_248, 1_376) if kinds[end] != "transient snapshot"] == [992]
+    assert kinds[992] == "due snapshot"
+    expected = set(checkpoint_keys(ours, tokens, [864, 1_120]))
+    until(lambda: demoted >= expected)
+    assert demoted == expected
+
+
+def test_a_transient_snapshot_reaches_the_drive_when_its_node_stops(engine: MakeEngine, own_node: Node):
+    ours = engine("long states", ranks=1, match_tokens=32, addr=own_node.addr)
+    tokens = prompt(300)
+    ours.serve(tokens)
+    assert "hearth_held_snapshot_bytes 0" not in own_node.read_metrics()
+    own_node.stop()
+    own_node.start()
+    until(lambda: own_node.stored_tokens(ours.model, tokens) == 288)
+    assert engine("long states", ranks=1, match_tokens=32, addr=own_node.addr).serve(tokens) == 288
 
 
 def test_a_hint_for_a_prompt_includes_its_end(engine: MakeEngine, monkeypatch):

@@ -2,8 +2,8 @@
 
 use tempfile::{TempDir, tempdir};
 
-use super::{BLOCKS_PER_EXTENT, EXTENT_BYTES, config, id, put, soon};
 use crate::index::NvmeReplica;
+use crate::store::tests::{BLOCKS_PER_EXTENT, EXTENT_BYTES, config, id, put, soon};
 use crate::{SlabConfig, Store, StoreConfig};
 
 /// Blocks that go to one slab in a row: a quarter of these small extents.
