@@ -293,7 +293,7 @@ async fn a_prompt_that_must_stay_in_memory_is_refused() {
     let fixture = Fixture::start(1, |_| unreachable!("no request reaches the engine")).await;
     let messages = json!([{ "role": "user", "content": "secret" }]);
     for (path, field) in [(CHAT, "messages"), (RESPONSES, "input")] {
-        for retention in ["in_memory", "in-memory"] {
+        for retention in ["in_memory", "in-memory", "In Memory"] {
             let body = json!({ "model": MODEL, field: messages, "prompt_cache_retention": retention });
             assert_refused(&fixture, path, &body, "written to drives").await;
         }

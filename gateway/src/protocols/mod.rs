@@ -133,10 +133,12 @@ impl GenerateRequest {
             reply.repeated = responses::repeated_fields(&body);
         }
 
-        // The client relies on this value to keep its prompt off persistent storage.
-        if matches!(body["prompt_cache_retention"].as_str(), Some("in_memory" | "in-memory")) {
+        // A client relies on `in_memory`, however it is spelled, to keep its prompt off persistent storage.
+        let retention = &body["prompt_cache_retention"];
+        if !retention.is_null() && retention != "24h" {
             return Err(ApiError::invalid(
-                "`prompt_cache_retention` is `in_memory`, but cached prompts are written to drives; omit it or send `24h`",
+                "`prompt_cache_retention` must be `24h` or omitted. `in_memory` is refused, because cached prompts are written \
+                 to drives",
             ));
         }
 
