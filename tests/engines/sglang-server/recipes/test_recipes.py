@@ -97,7 +97,7 @@ def test_another_engine_loads_what_the_first_reuses(name: str, node: Node, tmp_p
             continued = [*prompt, 5]
             _, loaded = second.call("serve", continued)
             second.call("forget")
-            until(lambda prompt=prompt, loaded=loaded: node.stored_tokens(MODEL, prompt) == loaded)
+            until(lambda prompt=prompt, loaded=loaded: node.stored_tokens(MODEL, [*prompt, 6]) == loaded)
 
             if index == 1:
                 first.call("lose_first_page")
