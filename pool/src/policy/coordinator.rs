@@ -145,7 +145,13 @@ impl PoolCoordinator {
     /// Returns up to [`TARGETS_MAX`] nodes to which the caller may move blocks: the best node, and a random choice of other
     /// good ones. If all callers received the very best nodes, they would overload those.
     fn targets(&self, caller: &TargetRequest<'_>) -> Vec<NodeSpace> {
-        let mut candidates = self.candidates(caller);
+        // A node with drives sends whole puts to a target, so no node may be the target of all writers.
+        let places_puts = caller.space.is_durable && caller.space.capacity_bytes > 0;
+        let mut candidates = if places_puts && self.ranking.len() > TARGETS_MAX + 1 {
+            self.even_sample(caller)
+        } else {
+            self.candidates(caller)
+        };
         if candidates.len() > TARGETS_MAX {
             // The best node stays first, so that a single node with old blocks is found. Of the others, nodes with free
             // space precede full ones, then nodes in the caller's zone precede the rest, and then chance decides.
@@ -165,6 +171,16 @@ impl PoolCoordinator {
             candidates.push(cold);
         }
         candidates.into_iter().take(TARGETS_MAX).cloned().collect()
+    }
+
+    /// Returns up to [`TARGETS_MAX`] nodes from all parts of the ranking, in its order. Each node is equally likely.
+    fn even_sample(&self, caller: &TargetRequest<'_>) -> Vec<&NodeSpace> {
+        let count = self.ranking.len();
+        let offset = caller.draw(0) as usize % count;
+        let ids = (0..TARGETS_MAX).map(|part| self.ranking[(part * count + offset) / TARGETS_MAX]);
+        let mut nodes: Vec<_> = ids.filter_map(|id| self.usable_target(id, caller)).collect();
+        nodes.dedup_by_key(|node| node.node_id);
+        nodes
     }
 
     /// Returns the nodes among which the caller's targets are drawn. The list starts with the best usable nodes of the
@@ -334,6 +350,20 @@ mod tests {
         targets(&mut coordinator, node(5, 0, 9), &[], 4);
         assert_eq!(targets(&mut coordinator, node(1, 0, 0), &[], 4), [2, 3, 5]);
         assert_eq!(targets(&mut coordinator, node(1, 0, 0), &[3], 5), [5]);
+    }
+
+    #[test]
+    fn a_new_node_is_the_target_of_only_a_few_writers_with_drives() {
+        let mut coordinator = PoolCoordinator::default();
+        let with_drives = |id, free_bytes| NodeSpace { is_durable: true, ..node(id, free_bytes, 100) };
+        for id in 0..=200 {
+            targets(&mut coordinator, with_drives(id, if id == 0 { 3_000 } else { 0 }), &[], 0);
+        }
+        let answers: Vec<_> =
+            (1..=200).map(|id| targets(&mut coordinator, with_drives(id, 0), &[], 1)).collect();
+        let writers = answers.iter().filter(|answer| answer.contains(&0)).count();
+        assert!((1..=2 * TARGETS_MAX).contains(&writers), "{writers}");
+        assert!(answers.iter().all(|answer| answer.len() >= TARGETS_MAX - 1));
     }
 
     #[test]

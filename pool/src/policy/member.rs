@@ -181,7 +181,7 @@ impl PoolMember {
         space.free_bytes.saturating_sub(2 * self.headroom_bytes(space, now))
     }
 
-    /// Records for how long the oldest ordinary block of this node has been unused.
+    /// Records for how long the oldest block of this node without a raised priority has been unused.
     pub fn set_eviction_age(&mut self, age: Duration) {
         self.eviction_age_ms = age.as_millis() as u64;
     }
