@@ -108,13 +108,12 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         }
     }
 
-    /// Returns the least recently used candidate with the default priority that is not demoted.
-    pub(crate) fn oldest_ordinary(
-        &mut self,
-        now: Tick,
-        candidates: &impl EvictionCandidates<H>,
-    ) -> Option<H> {
-        self.settle(QueueKey { level: PriorityLevel::DEFAULT, queue: QueueKind::Normal }, now, candidates)
+    /// Returns the earliest last use of the candidates whose priority is not above the default.
+    pub(crate) fn oldest_use(&mut self, now: Tick, candidates: &impl EvictionCandidates<H>) -> Option<Tick> {
+        let unraised = self.queues.range(..QueueKey::first_of(PriorityLevel::DEFAULT.next()));
+        let keys: Vec<QueueKey> = unraised.map(|(key, _)| *key).collect();
+        let fronts = keys.into_iter().filter_map(|key| self.settle(key, now, candidates));
+        fronts.map(|candidate| candidates.state(candidate).used_at).min()
     }
 
     /// Returns the oldest candidate of the queue `key` that can be evicted, and requeues the candidates before it.

@@ -1,9 +1,11 @@
 //! The register of the slabs that a store has used. By it, the store knows which slab belongs at a path that cannot be read,
-//! and an erasure knows the slabs that are no longer configured.
+//! and an erasure knows the slabs that have left with their blocks.
 //!
-//! Each slab has a file in the directory `slabs`, which is named by the slab's number and contains its path. An operator
-//! deletes that file to declare that the blocks of a former slab are destroyed.
+//! Each slab has a file in the directory `slabs`, which is named by the slab's number and contains its path. If a new slab
+//! takes over the number, the name gets a suffix. An operator deletes the file to declare that the blocks of a former slab
+//! are destroyed.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,13 +13,15 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 /// A slab in the register.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RegisteredSlab {
-    pub(crate) number: u16,
-    pub(crate) path: PathBuf,
+struct RegisteredSlab {
+    number: u16,
+    /// Whether another slab has its number now.
+    is_replaced: bool,
+    path: PathBuf,
+    entry: PathBuf,
 }
 
-/// The slabs that a store has used.
+/// The slabs that a store had used when the register was read.
 pub(crate) struct SlabRegister {
     store_dir: PathBuf,
     slabs: Vec<RegisteredSlab>,
@@ -31,10 +35,13 @@ impl SlabRegister {
             return Ok(register);
         }
         for entry in std::fs::read_dir(register.dir())? {
-            let entry = entry?;
-            let Ok(number) = entry.file_name().to_string_lossy().parse() else { continue };
-            let path = store_dir.join(OsString::from_vec(std::fs::read(entry.path())?));
-            register.slabs.push(RegisteredSlab { number, path: std::path::absolute(path)? });
+            let entry = entry?.path();
+            let name = entry.file_name().unwrap_or_default().to_string_lossy();
+            let (number, suffix) = name.split_once('-').unwrap_or((&name, ""));
+            let Ok(number) = number.parse() else { continue };
+            let is_replaced = !suffix.is_empty();
+            let path = std::path::absolute(store_dir.join(OsString::from_vec(std::fs::read(&entry)?)))?;
+            register.slabs.push(RegisteredSlab { number, is_replaced, path, entry });
         }
         Ok(register)
     }
@@ -44,43 +51,51 @@ impl SlabRegister {
         self.slabs.iter().map(|slab| slab.number)
     }
 
-    /// Returns the number of the slab that was last configured at `path`.
-    pub(crate) fn number_at(&self, path: &Path) -> Option<u16> {
+    /// Returns the number of the newest slab that was at `path`, and is not among the `found` ones.
+    pub(crate) fn missing_at(&self, path: &Path, found: &BTreeSet<u16>) -> Option<u16> {
         let path = std::path::absolute(path).ok()?;
-        self.slabs.iter().find(|slab| slab.path == path).map(|slab| slab.number)
+        let at_path = self.slabs.iter().filter(|slab| slab.path == path && !slab.is_replaced);
+        at_path.map(|slab| slab.number).filter(|number| !found.contains(number)).max()
     }
 
-    /// Registers a configured slab. It replaces an entry with its number, because the slab was moved, and one with its
-    /// path, because the drive was replaced. Afterwards the slab is no longer among [`Self::former_slabs`], also if the call
-    /// fails.
-    pub(crate) fn add_configured(&mut self, number: u16, path: &Path) -> io::Result<()> {
-        let slab = RegisteredSlab { number, path: std::path::absolute(path)? };
-        let is_replaced = |other: &mut RegisteredSlab| other.number == number || other.path == slab.path;
-        let replaced: Vec<_> = self.slabs.extract_if(.., is_replaced).collect();
-        if !replaced.contains(&slab) {
-            // The store's directory may be moved together with its slab.
-            let text = path.strip_prefix(&self.store_dir).unwrap_or(&slab.path);
-            self.write(number, text)?;
+    /// Records that the slab with this number is at `path`.
+    pub(crate) fn add(&self, number: u16, path: &Path) -> io::Result<()> {
+        let absolute_path = std::path::absolute(path)?;
+        // The store's directory may be moved together with its slab.
+        let text = path.strip_prefix(&self.store_dir).unwrap_or(&absolute_path).as_os_str().as_bytes();
+        if std::fs::read(self.file_of(number)).is_ok_and(|known_text| known_text == text) {
+            return Ok(());
         }
-        for other in replaced.iter().filter(|other| other.number != number) {
-            std::fs::remove_file(self.file_of(other.number))?;
-        }
-        Ok(())
-    }
-
-    /// Returns the slabs that were not added as configured, each with its path and the path of its file in the register.
-    pub(crate) fn former_slabs(&self) -> Vec<FormerSlab> {
-        let former =
-            |slab: &RegisteredSlab| FormerSlab { path: slab.path.clone(), entry: self.file_of(slab.number) };
-        self.slabs.iter().map(former).collect()
-    }
-
-    fn write(&self, number: u16, path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(self.dir())?;
-        let mut file = File::create(self.file_of(number))?;
-        file.write_all(path.as_os_str().as_bytes())?;
+        let new_path = self.file_of(number).with_extension("new");
+        let mut file = File::create(&new_path)?;
+        file.write_all(text)?;
         file.sync_all()?;
+        std::fs::rename(new_path, self.file_of(number))?;
         File::open(self.dir())?.sync_all()
+    }
+
+    /// Makes the slab with this number a former one, if it is registered, so that another slab can take the number.
+    pub(crate) fn retire(&self, number: u16, unix_ms: u64) -> io::Result<()> {
+        if !self.file_of(number).try_exists()? {
+            return Ok(());
+        }
+        std::fs::rename(self.file_of(number), self.dir().join(format!("{number}-{unix_ms}")))
+    }
+
+    /// Forgets a slab whose bytes an erasure reaches in another way.
+    pub(crate) fn remove(&self, number: u16) -> io::Result<()> {
+        std::fs::remove_file(self.file_of(number))
+    }
+
+    /// Returns the slabs that are not in use. `is_configured` tests a number.
+    pub(crate) fn former_slabs(
+        self,
+        is_configured: impl Fn(u16) -> bool,
+    ) -> impl Iterator<Item = FormerSlab> {
+        let former =
+            self.slabs.into_iter().filter(move |slab| slab.is_replaced || !is_configured(slab.number));
+        former.map(|RegisteredSlab { path, entry, .. }| FormerSlab { path, entry })
     }
 
     fn file_of(&self, number: u16) -> PathBuf {
@@ -92,22 +107,15 @@ impl SlabRegister {
     }
 }
 
-/// A slab that the store has used, and that is no longer configured. It may still have blocks.
+/// A slab that the store has used, and that was replaced or is no longer configured. It may still have blocks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the slab {path} is no longer configured, and may still have blocks; configure it again, or overwrite or destroy it \
-     and then delete {entry}"
+    "an earlier slab at {path} may still have blocks, and was replaced or is no longer configured; configure it again, or \
+     sanitize or destroy the old drive and then delete {entry}"
 )]
 pub struct FormerSlab {
     /// The last path of the slab.
     pub path: PathBuf,
     /// The slab's file in the register.
     pub entry: PathBuf,
-}
-
-impl FormerSlab {
-    /// Whether an operator has deleted the slab's file in the register.
-    pub(crate) fn is_declared_destroyed(&self) -> bool {
-        self.entry.try_exists().is_ok_and(|exists| !exists)
-    }
 }

@@ -161,6 +161,11 @@ impl Volume {
         self.slabs.len()
     }
 
+    /// Whether a configured slab has this number in its superblock.
+    pub(crate) fn has_slab(&self, number: u16) -> bool {
+        self.slabs.iter().any(|slab| slab.number == number)
+    }
+
     /// Records whether the drive of a slab is in service. An offline slab does not grow and does not count towards the
     /// capacity.
     pub(crate) fn set_online(&self, slab: usize, is_online: bool) {

@@ -22,7 +22,7 @@ use crate::index::{BlockVersion, EvictionReason, IndexEntry, NvmeReplica};
 use crate::nvme::damaged;
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
-use crate::nvme::slab_register::FormerSlab;
+use crate::nvme::slab_register::{FormerSlab, SlabRegister};
 use crate::tiers::nvme::write::WriteCause;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
@@ -57,7 +57,7 @@ pub enum EraseError {
         "the disk tier in {0} is switched off; restart with it, or overwrite its slabs and delete that folder"
     )]
     TierOff(PathBuf),
-    /// A slab was removed from the configuration with its blocks.
+    /// A slab was replaced, or removed from the configuration, with its blocks.
     #[error(transparent)]
     FormerSlab(FormerSlab),
     /// Some of the space is in use by transfers.
@@ -275,8 +275,10 @@ impl Scrub {
         if !self.offline_slabs.is_empty() {
             return Err(EraseError::DriveChanging);
         }
-        match store.inner.former_slabs.iter().find(|former| !former.is_declared_destroyed()) {
-            Some(former) => Err(EraseError::FormerSlab(former.clone())),
+        let Some(dir) = &store.inner.dir else { return Ok(()) };
+        let register = SlabRegister::read(dir).map_err(|error| EraseError::Io(dir.clone(), error))?;
+        match register.former_slabs(|number| nvme.volume.has_slab(number)).next() {
+            Some(former) => Err(EraseError::FormerSlab(former)),
             None => Ok(()),
         }
     }

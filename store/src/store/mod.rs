@@ -13,6 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::os::fd::BorrowedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -35,7 +36,6 @@ use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, Reser
 use crate::eviction::Tick;
 use crate::index::EvictionRecord;
 use crate::nvme::drive::{Drive, DriveFault};
-use crate::nvme::slab_register::FormerSlab;
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaStatus;
 use crate::tiers::nvme::write::abandon_waiting_writes;
@@ -492,8 +492,8 @@ impl Store {
 
     pub(crate) fn new(core: Arc<Core>, threads: Option<StoreThreads>) -> Self {
         let drives = threads.as_ref().map(|threads| threads.drives.clone()).unwrap_or_default();
-        let former_slabs = threads.as_ref().map(|threads| threads.former_slabs.clone()).unwrap_or_default();
-        Self { inner: Arc::new(Inner { core, drives, former_slabs, threads: Mutex::new(threads) }) }
+        let dir = threads.as_ref().map(|threads| threads.dir.clone());
+        Self { inner: Arc::new(Inner { core, drives, dir, threads: Mutex::new(threads) }) }
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
@@ -505,7 +505,8 @@ impl Store {
 struct Inner {
     core: Arc<Core>,
     drives: Vec<Arc<Drive>>,
-    former_slabs: Vec<FormerSlab>,
+    /// The directory of the NVMe tier.
+    dir: Option<PathBuf>,
     /// `None` without an NVMe tier, and once the store closes.
     threads: Mutex<Option<StoreThreads>>,
 }

@@ -197,8 +197,8 @@ impl Store {
         victim
     }
 
-    /// Returns for how long the oldest block of the last tier has been unused, among the blocks with the default priority
-    /// that are not demoted. Unlike the age of the next victim, this changes slowly. Zero if there is no such block.
+    /// Returns for how long the oldest block of the last tier has been unused, among the blocks whose priority is not
+    /// above the default. Unlike the age of the next victim, this changes slowly. Zero if there is no such block.
     pub fn eviction_age(&self) -> Duration {
         let core = &**self.core();
         let now_us = core.clock.now_us();

@@ -165,6 +165,10 @@ impl PutRequest {
             return WriteTime::Never;
         }
         if self.kind == BlockKind::TransientSnapshot {
+            // A drain also copies superseded snapshots.
+            if entry.last_use().queue == QueueKind::Demoted {
+                return WriteTime::Never;
+            }
             core.hold_snapshot(entry);
             return WriteTime::Later;
         }
@@ -211,7 +215,7 @@ pub(super) async fn put(
     deadline: Instant,
 ) -> Result<PutOutcome, PutError> {
     check_put(core, &slot, &meta, ack)?;
-    core.drop_hidden_replica(&id);
+    core.drop_hidden_replica(&id, ack);
     verify_recovered(core, &id, deadline).await?;
     if core.is_closed() {
         return Err(PutError::Closed);
@@ -264,7 +268,10 @@ pub(super) async fn put_stored(
     if core.is_closed() {
         return Err(PutError::Closed);
     }
-    core.drop_hidden_replica(&id);
+    if !core.index.shard(&id).get(&id).is_some_and(IndexEntry::is_readable) && core.nvme.is_some() {
+        return Ok(None);
+    }
+    core.drop_hidden_replica(&id, ack);
     if ack == AckLevel::Durable {
         if core.nvme.is_none() {
             return Err(PutError::NoNvme);
@@ -449,10 +456,11 @@ impl Shard {
     ) -> Result<Option<ExistingBlock>, PutError> {
         let Some(handle) = self.find(&request.id) else { return Ok(None) };
         let entry = self.entry(handle);
-        // The drive has left service since the put has looked for a hidden replica, or has returned with an unverified one.
+        // No drive is in service, or a drive has left or returned since the put has looked for a hidden replica.
         let is_durable_put = request.ack == AckLevel::Durable;
         let needs_verification = is_durable_put || request.crc32.is_some();
-        if entry.is_hidden() || (needs_verification && !entry.is_verified()) {
+        let needs_hidden_record = entry.is_hidden() && (is_durable_put || !entry.is_in_arena());
+        if needs_hidden_record || (needs_verification && !entry.is_verified()) {
             return Err(PutError::Overloaded);
         }
         let offered_crc32 = request.crc32.unwrap_or(entry.crc32());

@@ -276,14 +276,10 @@ impl Evictor {
         namespace.queues.next(Tick::from_us(now_us), blocks)
     }
 
-    /// Returns the earliest last use of the blocks with the default priority that are not demoted.
+    /// Returns the earliest last use of the blocks whose priority is not above the default.
     pub(crate) fn oldest_use(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<Tick> {
         let now = Tick::from_us(now_us);
-        let oldest = self
-            .namespaces
-            .values_mut()
-            .filter_map(|namespace| namespace.queues.oldest_ordinary(now, blocks));
-        oldest.map(|block| blocks.state(block).used_at).min()
+        self.namespaces.values_mut().filter_map(|namespace| namespace.queues.oldest_use(now, blocks)).min()
     }
 
     /// Ends the retentions whose time is over, and those beyond the budget for raised priorities.

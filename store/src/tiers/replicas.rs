@@ -345,6 +345,9 @@ impl Core {
         let mut shard = self.index.shard(id);
         if let Some(handle) = shard.find(id) {
             shard.unsaved_ranks.insert(handle);
+            if shard.entry(handle).is_snapshot() {
+                self.cancel_deferred_write(id);
+            }
         }
         drop(shard);
         self.forget_held_snapshot(id);

@@ -245,7 +245,7 @@ async fn a_wrong_folder_is_not_recovered() {
     cluster.wait_voters(3).await.expect("all nodes vote");
     cluster.nodes[0].stop(TIMEOUT).await.expect("a clean stop");
     let (done, text) = recover(&cluster, 0, &["--yes"]);
-    assert!(!done && text.contains("has not lost its majority"), "{text}");
+    assert!(!done && text.contains("start hearthd on this node"), "{text}");
     let empty = cluster.folder().join("empty");
     let output = hearth_command("127.0.0.1:1").arg("recover").arg("--data-dir").arg(&empty).output();
     let text = String::from_utf8_lossy(&output.expect("hearth runs").stderr).into_owned();

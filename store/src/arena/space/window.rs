@@ -109,7 +109,9 @@ impl SpaceMap {
         while window.range.end - window.range.start < sectors {
             let before = self.record_before(window.range.start);
             let before = before.and_then(|record| self.evaluate(record, value_bound, value_of));
-            let after = self.record_after(window.range.end);
+            // An empty window may begin at a boundary.
+            let end = window.range.end;
+            let after = if window.range.is_empty() { self.records.get(end) } else { self.record_after(end) };
             let after = after.and_then(|record| self.evaluate(record, value_bound, value_of));
 
             match (before, after) {

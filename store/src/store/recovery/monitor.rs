@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::slabs::{AcceptedDrive, ReopenedSlab, reopen, start_driver};
-use crate::nvme::device::Device;
+use super::slabs::{AcceptedDrive, ReopenedSlab, reopen, start_driver, write_superblock};
+use crate::nvme::device::{Device, SlabFile};
 use crate::nvme::drive::health::{DriveHealth, SAMPLE_INTERVAL};
 use crate::nvme::drive::{Drive, OpenSlab};
 use crate::nvme::format::Superblock;
 use crate::nvme::growth::lengthen;
+use crate::nvme::slab_register::SlabRegister;
 use crate::store::{NvmeConfig, StoreConfig};
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
@@ -160,7 +161,8 @@ impl DriveMonitor {
         let slab = start_driver(&self.config, &self.nvme_config, file, &self.superblock)
             .map_err(|error| error.with_cause())?;
         let found_extents = self.nvme().volume.count_extents_on(self.slab, &*slab.device);
-        if let Err(cause) = self.restore_size(&*slab.device, found_extents) {
+        let restored = self.restore_size(&*slab.device, found_extents);
+        if let Err(cause) = restored.and_then(|()| self.adopt(&slab.file, has_records)) {
             slab.device.stop();
             return Err(cause);
         }
@@ -174,6 +176,26 @@ impl DriveMonitor {
             is_new,
         });
         tracing::info!(path = %self.drive().path.display(), is_new, has_records, "a drive is in service again");
+        Ok(())
+    }
+
+    /// Registers a reopened slab, and gives it the superblock unless it `has_records`. This is the last step that can
+    /// fail, because after a restart the index would list its former blocks on any drive with that superblock.
+    fn adopt(&self, file: &SlabFile, has_records: bool) -> Result<(), String> {
+        let path = &self.drive().path;
+        if !has_records {
+            write_superblock(file, path, &self.superblock).map_err(|error| error.with_cause())?;
+        }
+        let number = self.superblock.slab;
+        let registered = SlabRegister::read(&self.nvme_config.dir).and_then(|register| {
+            if !has_records {
+                register.retire(number, self.core.clock.unix_ms())?;
+            }
+            register.add(number, path)
+        });
+        if let Err(error) = registered {
+            tracing::warn!(%error, path = %path.display(), "cannot register a slab");
+        }
         Ok(())
     }
 

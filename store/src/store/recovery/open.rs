@@ -1,6 +1,7 @@
 //! Opens a store on real files: the index, the slabs and the threads.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -15,7 +16,7 @@ use crate::nvme::device::Device;
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::drive::Drive;
 use crate::nvme::format::{StoreId, Superblock};
-use crate::nvme::slab_register::{FormerSlab, SlabRegister};
+use crate::nvme::slab_register::SlabRegister;
 use crate::nvme::volume::VolumeSlab;
 use crate::store::{NvmeConfig, StoreConfig};
 use crate::sync::{Clock, Mailbox};
@@ -31,7 +32,8 @@ pub(crate) struct StoreThreads {
     mailbox: Arc<Mailbox<WriterMessage>>,
     writer: JoinHandle<()>,
     pub(crate) drives: Vec<Arc<Drive>>,
-    pub(crate) former_slabs: Vec<FormerSlab>,
+    /// The directory of the index and of the register of slabs.
+    pub(crate) dir: PathBuf,
     monitors: Vec<MonitorThread>,
 }
 
@@ -134,7 +136,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let register = SlabRegister::read(dir).map_err(OpenError::io("read the register of slabs"))?;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, &register, clock.unix_ms())?;
-    let former_slabs = register_slabs(register, nvme, &slabs);
+    register_slabs(register, nvme, &slabs);
 
     // Before the first read: memory that a device is writing to cannot be moved into a huge page.
     if config.is_arena_prefaulted {
@@ -147,7 +149,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     if let Some(wrap_parts) = wrap_parts {
         parts = wrap_parts(parts);
     }
-    match recover_and_start_threads(config, nvme, arena, parts, &started, former_slabs) {
+    match recover_and_start_threads(config, nvme, arena, parts, &started) {
         Ok(mut opened) => {
             opened.report.slabs_set_aside = set_aside;
             opened.report.is_index_lost = is_index_lost;
@@ -162,22 +164,22 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     }
 }
 
-/// Adds the configured slabs to the register, and returns the others. A full file system does not prevent the start.
-fn register_slabs(
-    mut register: SlabRegister,
-    nvme: &NvmeConfig,
-    slabs: &[ConfiguredSlab],
-) -> Vec<FormerSlab> {
-    for (slab_config, slab) in nvme.slabs.iter().zip(slabs) {
-        if let Err(error) = register.add_configured(slab.superblock.slab, &slab_config.path) {
+/// Adds the open slabs to the register, and warns of former ones. A full file system does not prevent the start.
+fn register_slabs(register: SlabRegister, nvme: &NvmeConfig, slabs: &[ConfiguredSlab]) {
+    // The path of a slab that has never opened may be a typing error, and lead to the data of others.
+    let open_slabs = nvme.slabs.iter().zip(slabs).filter(|(_, slab)| slab.file.is_ok());
+    for (slab_config, slab) in open_slabs {
+        let removed = slab.set_aside_number.map_or(Ok(()), |number| register.remove(number));
+        if let Err(error) = removed.and(register.add(slab.superblock.slab, &slab_config.path)) {
             tracing::warn!(%error, path = %slab_config.path.display(), "cannot register a slab");
         }
     }
-    let former_slabs = register.former_slabs();
-    for former in &former_slabs {
+    let has_number = |slab: &ConfiguredSlab, number| {
+        slab.superblock.slab == number || slab.set_aside_number == Some(number)
+    };
+    for former in register.former_slabs(|number| slabs.iter().any(|slab| has_number(slab, number))) {
         tracing::warn!("{former}");
     }
-    former_slabs
 }
 
 /// Loads the index into memory, and starts the monitors of the drives and the durability thread.
@@ -187,7 +189,6 @@ fn recover_and_start_threads(
     arena: Arc<Arena>,
     parts: StoreParts,
     slabs: &[StartedSlab],
-    former_slabs: Vec<FormerSlab>,
 ) -> Result<OpenedStore, OpenError> {
     let AssembledStore { core, disk_index, report } = assemble(config, arena, parts)?;
 
@@ -209,7 +210,7 @@ fn recover_and_start_threads(
     let writer = spawn_writer(&core, disk_index)?;
     let nvme_tier = core.nvme.as_ref().expect("it was assembled with an NVMe tier");
     let mailbox = Arc::clone(&nvme_tier.mailbox);
-    let threads = StoreThreads { mailbox, writer, drives, former_slabs, monitors };
+    let threads = StoreThreads { mailbox, writer, drives, dir: nvme.dir.clone(), monitors };
     Ok(OpenedStore { core, threads: Some(threads), report })
 }
 
@@ -251,7 +252,7 @@ fn start_drivers(
     slabs: Vec<ConfiguredSlab>,
 ) -> Result<Vec<StartedSlab>, OpenError> {
     let mut started = Vec::new();
-    for (slab_config, ConfiguredSlab { file, superblock }) in nvme.slabs.iter().zip(slabs) {
+    for (slab_config, ConfiguredSlab { file, superblock, .. }) in nvme.slabs.iter().zip(slabs) {
         let slab_or_fault = match file {
             Ok(file) => match start_driver(config, nvme, file, &superblock) {
                 Ok(open_slab) => Ok(open_slab),

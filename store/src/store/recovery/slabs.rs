@@ -43,6 +43,8 @@ pub(crate) struct ConfiguredSlab {
     pub(crate) file: Result<SlabFile, String>,
     /// A failed drive gets this superblock when it returns.
     pub(crate) superblock: Superblock,
+    /// The number of the damaged slab that was at this path, and is now beside it.
+    pub(crate) set_aside_number: Option<u16>,
 }
 
 /// The drives that may return to service at the path of a failed one.
@@ -120,14 +122,14 @@ impl ProbedSlabs {
         // A store of 0.1.0 has not registered the paths of its slabs.
         let known_numbers = found_numbers.iter().copied().chain(register.numbers()).collect();
         let is_unknown_slab_missing = !indexed_numbers.is_subset(&known_numbers);
+        let mut unknown_numbers = indexed_numbers.difference(&known_numbers).copied();
         let highest_number = found_numbers.union(&indexed_numbers).copied().chain(register.numbers()).max();
         let mut next_number = highest_number.map_or(0, |number| number + 1);
 
         let mut opener = SlabOpener { unix_ms, identities: BTreeSet::new(), set_aside: Vec::new() };
         let mut slabs = Vec::new();
         for (slab, content) in nvme.slabs.iter().zip(self.contents) {
-            let missing_number =
-                register.number_at(&slab.path).filter(|number| !found_numbers.contains(number));
+            let missing_number = register.missing_at(&slab.path, &found_numbers);
             // The path may be on a drive that is not mounted. The directory of the index cannot be.
             let is_elsewhere = slab.path.parent() != Some(&nvme.dir);
             let may_be_unmounted = is_unknown_slab_missing
@@ -138,16 +140,19 @@ impl ProbedSlabs {
                 _ => matches!(content, SlabContent::Failed(_)),
             };
 
-            let superblock = match (&content, missing_number) {
+            let awaited_number =
+                if is_offline { missing_number.or_else(|| unknown_numbers.next()) } else { None };
+            let superblock = match (&content, awaited_number) {
                 (SlabContent::Slab(superblock), _) => superblock.clone(),
                 // The blocks of that slab stay hidden until its drive returns.
-                (_, Some(number)) if is_offline => new_superblock(config, nvme, metadata.store, number),
+                (_, Some(number)) => new_superblock(config, nvme, metadata.store, number),
                 _ => {
                     let superblock = new_superblock(config, nvme, metadata.store, next_number);
                     next_number += 1;
                     superblock
                 }
             };
+            let set_aside_before = opener.set_aside.len();
             let file = match &content {
                 SlabContent::Failed(cause) => Err(cause.clone()),
                 SlabContent::Absent if is_offline => Err(ABSENT.into()),
@@ -157,7 +162,8 @@ impl ProbedSlabs {
                     Err(error) => Err(error.into_drive_fault()?),
                 },
             };
-            slabs.push(ConfiguredSlab { file, superblock });
+            let set_aside_number = missing_number.filter(|_| opener.set_aside.len() > set_aside_before);
+            slabs.push(ConfiguredSlab { file, superblock, set_aside_number });
         }
         Ok(OpenedSlabs { slabs, set_aside: opener.set_aside })
     }
@@ -265,7 +271,7 @@ impl SlabOpener {
     }
 }
 
-/// Opens the slab of a drive that was out of service, and writes `superblock` to it unless it is that slab already.
+/// Opens the slab of a drive that was out of service, and compares it with `superblock`.
 /// Returns `None` if `accepted` allows only a replacement, and the path still has an intact slab of this store.
 ///
 /// # Errors
@@ -295,9 +301,6 @@ pub(super) fn reopen(
     let is_new = matches!(content, SlabContent::Absent | SlabContent::Blank);
     let file = open_locked(path).map_err(|error| error.with_cause())?;
     let has_records = matches!(&content, SlabContent::Slab(found) if found.slab == superblock.slab);
-    if !has_records {
-        write_superblock(&file, path, superblock).map_err(|error| error.with_cause())?;
-    }
     Ok(Some(ReopenedSlab { file, is_new, has_records }))
 }
 
@@ -425,7 +428,11 @@ fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
 }
 
 /// Writes the superblock of a new slab. It is durable when this returns.
-fn write_superblock(slab: &SlabFile, path: &Path, superblock: &Superblock) -> Result<(), OpenError> {
+pub(super) fn write_superblock(
+    slab: &SlabFile,
+    path: &Path,
+    superblock: &Superblock,
+) -> Result<(), OpenError> {
     let operation = format!("write the superblock of {}", path.display());
     if slab.is_block_device() && slab.len_bytes() < superblock.data_offset {
         let source = io::Error::other(format!("the device has only {} bytes", slab.len_bytes()));

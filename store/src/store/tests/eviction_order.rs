@@ -182,3 +182,18 @@ async fn a_chain_is_evicted_from_its_end_however_slowly_its_request_puts_and_rea
     }
     timed.assert_order(&[12, 11, 10, 2, 1, 0]);
 }
+
+#[tokio::test]
+async fn the_eviction_age_includes_demoted_blocks_and_low_priorities() {
+    for (priority, is_demoted) in [(20, false), (35, true)] {
+        let TimedStore { store, time, _dir } = TimedStore::open();
+        put_shaped(&store, 0, BLOCK_BYTES, BlockKind::Segment, 0).await;
+        store.flush().await;
+        store.retain(&id(0), Retention { priority: Priority::new(priority).unwrap(), duration_ms: None });
+        if is_demoted {
+            store.demote(&id(0));
+        }
+        time.advance(Duration::from_secs(100));
+        assert_eq!(store.eviction_age().as_secs(), 100);
+    }
+}

@@ -3,7 +3,7 @@
 //! They stay in the index, so that removals, purges and maximum ages reach them, and so that they return with their drive.
 //! Meanwhile they are reported as removed, and are in no eviction queue, because their eviction would free no usable space.
 
-use hearth_proto::BlockId;
+use hearth_proto::{AckLevel, BlockId};
 
 use super::NvmeTier;
 use crate::index::{EvictionReason, LocalTier, NvmeReplica};
@@ -38,17 +38,24 @@ impl Core {
         }
     }
 
-    /// Removes the hidden replica of a block, if it has one, so that the block can be stored and written again.
-    pub(crate) fn drop_hidden_replica(&self, id: &BlockId) {
+    /// Removes the hidden replica of a block, if it prevents the block from being stored with `ack`. A block in the arena
+    /// needs no new record unless it must be durable, and without a drive in service it cannot become durable.
+    pub(crate) fn drop_hidden_replica(&self, id: &BlockId, ack: AckLevel) {
         let Some(nvme) = &self.nvme else { return };
         if self.counters.hidden_blocks.value() == 0 {
             return;
         }
+        let has_drive = (0..nvme.volume.slab_count()).any(|slab| nvme.volume.is_online(slab));
         let mut evictor = nvme.evictor.lock();
         let shard = self.index.shard(id);
         let Some(handle) = shard.find(id) else { return };
-        if shard.entry(handle).is_hidden() {
-            let version = shard.entry(handle).version();
+        let entry = shard.entry(handle);
+        let is_replaced = match ack {
+            AckLevel::Host => !entry.is_in_arena(),
+            AckLevel::Durable => has_drive,
+        };
+        if entry.is_hidden() && is_replaced {
+            let version = entry.version();
             let sector = self.unpublish_nvme(nvme, &mut evictor, shard, handle, EvictionReason::ExtentFailed);
             self.release_nvme_slot(nvme, &version, sector);
         }

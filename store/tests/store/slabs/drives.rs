@@ -147,7 +147,8 @@ fn missing_blocks(store: &Store) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_blocks_of_an_interrupted_drive_are_hidden_and_return_with_it() {
-    for restarts in [false, true] {
+    // A store of 0.1.0 has no register of its slabs.
+    for (restarts, has_register) in [(false, true), (true, true), (true, false)] {
         let dir = tempdir().unwrap();
         let (mut store, config) = fill_two_drives(dir.path()).await;
         for n in 0..128 {
@@ -158,6 +159,9 @@ async fn the_blocks_of_an_interrupted_drive_are_hidden_and_return_with_it() {
         if restarts {
             store.close().await;
             drop(store);
+            if !has_register {
+                remove_dir_all(config.nvme.as_ref().unwrap().dir.join("slabs")).unwrap();
+            }
             store = Store::open(config.clone()).unwrap().0;
         }
 
@@ -186,6 +190,25 @@ async fn the_blocks_of_an_interrupted_drive_are_hidden_and_return_with_it() {
             assert_bytes(&hit(&store, *n).await, *n);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn puts_that_cannot_be_written_leave_a_hidden_record() {
+    let dir = tempdir().unwrap();
+    let (store, _) = fill_two_drives(dir.path()).await;
+    rename(dir.path().join("a"), dir.path().join("a-away")).unwrap();
+    unmount(dir.path());
+    wait_until(async || store.drive_faults().len() == 2).await;
+    assert!(put_with(&store, 126, BLOCK_BYTES, Retention::default(), AckLevel::Host).await.unwrap().existed);
+    store.evict_from_arena(&id(125));
+    for n in [125, 127] {
+        assert!(put_with(&store, n, BLOCK_BYTES, Retention::default(), AckLevel::Durable).await.is_err());
+    }
+
+    rename(dir.path().join("a-away"), dir.path().join("a")).unwrap();
+    mount(&store, dir.path()).await;
+    wait_until(async || store.stats().hidden_blocks == 0).await;
+    assert!((0..128).all(|n| store.contains(&id(n)).nvme));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::AtomicU64;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;
 use hearth_proto::{AckLevel, Retention, Tier};
@@ -189,6 +189,34 @@ async fn an_erasure_is_incomplete_while_a_former_slab_may_have_blocks() {
     let store = open_with(&[&first]);
     let former = awaited_slab(&store);
     assert_eq!(former.path, moved);
+    std::fs::remove_file(former.entry).unwrap();
+    scrub(&store);
+    store.close().await;
+
+    // A path with the data of others never becomes a slab.
+    let foreign = dir.path().join("foreign");
+    std::fs::write(&foreign, "the data of others").unwrap();
+    open_with(&[&first, &moved, &foreign]).close().await;
+    let store = open_with(&[&first, &moved]);
+    scrub(&store);
+    store.close().await;
+
+    // A drive is pulled, and the other one gets its name.
+    std::fs::rename(&moved, &first).unwrap();
+    let store = open_with(&[&first]);
+    std::fs::remove_file(awaited_slab(&store).entry).unwrap();
+    scrub(&store);
+
+    // A drive is replaced while the store runs.
+    let deadline = soon();
+    std::fs::rename(&first, &moved).unwrap();
+    let former = loop {
+        match store.begin_scrub(Tier::Nvme).run(&AtomicU64::new(0)) {
+            Err(EraseError::FormerSlab(former)) => break former,
+            _ => assert!(Instant::now() < deadline, "the new slab is not in service"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
     std::fs::remove_file(former.entry).unwrap();
     scrub(&store);
 }

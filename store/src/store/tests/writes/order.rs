@@ -83,3 +83,28 @@ async fn a_drive_that_is_behind_leaves_no_block_behind_a_hole() {
         assert!(stored.iter().rev().is_sorted(), "chain {chain}: {stored:?}");
     }
 }
+
+#[tokio::test]
+async fn a_pinned_block_overtakes_the_other_waiting_ones() {
+    let dir = tempdir().unwrap();
+    let (store, device) = open(&dir, 4, 16);
+    device.hold();
+    for n in 100..100 + BLOCKS_PER_EXTENT {
+        put_shaped(&store, n, BLOCK_BYTES, BlockKind::Segment, 0).await;
+    }
+    put_mixed(&store).await;
+    store.pin(&id(2), Duration::from_secs(60), u64::MAX).unwrap();
+    device.release();
+    store.flush().await;
+    assert!([2, 4, 0, 1, 3].map(|n| sector_of(&store, n)).is_sorted());
+}
+
+#[tokio::test]
+async fn a_superseded_snapshot_stops_waiting_for_the_budget() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(&dir, 4, 16);
+    store.set_write_budget(0);
+    put_mixed(&store).await;
+    store.demote(&id(4));
+    assert!(store.deferred(u64::MAX, |_| false).iter().all(|block| block.id != id(4)));
+}

@@ -24,13 +24,13 @@ async fn written(store: &Store, count: u64) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_written_after_ten_idle_minutes_unless_it_is_superseded() {
+async fn a_snapshot_is_written_after_fifteen_idle_minutes_unless_it_is_superseded() {
     let dir = tempdir().unwrap();
     let (store, _, time) = open_on_simulated_time(&dir, 4);
     for n in 0..3 {
         put_snapshot(&store, n).await;
     }
-    time.advance(9 * MINUTE);
+    time.advance(14 * MINUTE);
     assert!(written(&store, 3).await.is_empty());
     assert!(store.get_host(&id(1)).is_some());
     store.demote(&id(2));

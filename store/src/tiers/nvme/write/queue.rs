@@ -166,7 +166,9 @@ impl WriteQueue {
             // The blocks of a request become candidates together, or its middle would be evicted before its end.
             let position = job.block().queue_position();
             let starts_request = candidates.last().is_some_and(|(_, last)| last.queue_position() != position);
-            if candidates.len() >= CANDIDATES_STEP && starts_request {
+            // Further blocks of a recent request may still arrive.
+            let is_recent = arrival.at_us + BEHIND_US > now_us;
+            if starts_request && (candidates.len() >= CANDIDATES_STEP || is_recent) {
                 break;
             }
             candidates.push((job.id, Arc::clone(job.block())));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use hearth_proto::BlockId;
+use hearth_proto::{AckLevel, BlockId};
 
 use super::{WriteCause, WriteJob, WriteOrder, WriterMessage, queue_write, start_waiting_writes};
 use crate::eviction::EntryHandle;
@@ -31,9 +31,13 @@ impl Core {
     pub(crate) fn write_urgently(&self, id: &BlockId) {
         let Some(nvme) = &self.nvme else { return };
         if self.index.shard(id).get(id).is_some_and(IndexEntry::is_in_arena) {
-            self.drop_hidden_replica(id);
+            self.drop_hidden_replica(id, AckLevel::Durable);
         }
         self.write_from_arena(nvme, id, |entry| WriteOrder::of(entry).awaited());
+        let shard = self.index.shard(id);
+        if let Some(entry) = shard.get(id).filter(|entry| entry.nvme() == NvmeReplica::Pending) {
+            nvme.write_queue.lock().reorder(entry.generation(), WriteOrder::of(entry).awaited());
+        }
     }
 
     /// Starts the writes of all held snapshots, because the store is about to close.
