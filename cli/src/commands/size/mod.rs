@@ -103,6 +103,7 @@ struct Workload {
     stored_sessions: f64,
     /// Blocks of one session, on all shards.
     session_blocks: f64,
+    session_turns: f64,
     snapshot_bytes: f64,
     block_bytes: f64,
     /// Space that the store takes for a block: with its footer, in whole sectors.
@@ -292,6 +293,7 @@ impl Workload {
             active_sessions,
             stored_sessions: active_sessions * (1.0 + ended_per_active),
             session_blocks: f64::from(args.context_tokens().div_ceil(block_tokens)) * shards,
+            session_turns: f64::from(args.session_seconds.div_ceil(args.turn_seconds)),
             snapshot_bytes: args.model.snapshot_bytes as f64,
             block_bytes,
             record_bytes: (block_bytes as usize + RECORD_FOOTER_BYTES).next_multiple_of(SECTOR_BYTES) as f64,
@@ -306,13 +308,13 @@ impl Workload {
     }
 
     /// Returns the bytes of the snapshots that one session writes to the drives: one whenever its new blocks outweigh a
-    /// snapshot, and the last ones.
+    /// snapshot, and the last ones, but at most one for each turn.
     fn session_snapshot_bytes(&self) -> f64 {
         if self.snapshot_bytes == 0.0 {
             return 0.0;
         }
         let due_count = (self.session_blocks * self.block_bytes / self.snapshot_bytes).floor();
-        (due_count + HELD_SNAPSHOTS) * self.snapshot_bytes
+        (due_count + HELD_SNAPSHOTS).min(self.session_turns) * self.snapshot_bytes
     }
 
     /// Returns the space that the records and the snapshots take on the drives of all nodes, with their replicas.
@@ -472,6 +474,8 @@ mod tests {
         assert_eq!(hybrid.disk_write_bytes_per_second / 1_000, 3 * plain.disk_write_bytes_per_second / 1_000);
         assert_eq!((hybrid.nvme_capacity_bytes - plain.nvme_capacity_bytes) >> 30, 600);
         assert_eq!(hybrid.host_capacity_bytes >> 30, 200);
+        let small = calculate(&format!("{workload} --snapshot-bytes 1MiB --turn-seconds 60")).unwrap();
+        assert_eq!(small.session_bytes, (1 << 30) + (30 << 20));
     }
 
     #[test]
