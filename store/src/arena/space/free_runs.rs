@@ -65,6 +65,16 @@ impl FreeRuns {
         self.shortest_first(stripe, sectors).next()
     }
 
+    /// Returns the start of a record of `sectors` in a run. If the rest is too short for another such record, it remains on
+    /// the side of the nearest other run. As records are replaced, such gaps thus approach each other and merge.
+    pub(super) fn start_in(&self, run: &Range<u64>, sectors: u64) -> u64 {
+        let before =
+            self.by_start.range(..run.start).next_back().map_or(u64::MAX, |(_, end)| run.start - end);
+        let after = self.by_start.range(run.end..).next().map_or(u64::MAX, |(start, _)| start - run.end);
+        let leaves_gap = run.end - run.start < 2 * sectors;
+        if leaves_gap && before < after { run.end - sectors } else { run.start }
+    }
+
     /// The runs of a stripe, longest first.
     pub(super) fn longest(&self, stripe: u16) -> impl Iterator<Item = Range<u64>> {
         self.shortest_first(stripe, 0).rev()

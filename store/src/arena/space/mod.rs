@@ -252,12 +252,15 @@ impl SpaceMap {
             let Some(run) = self.free.tightest(stripe, sectors.into()) else { continue };
             self.cursor.advance(stripe, sectors, self.extent_sectors);
 
-            let end = run.start + u64::from(sectors);
-            planted_bug!(SectorAllocatedTwice => let end = run.start + u64::from(sectors.div_ceil(2)));
-            self.cut_free(run.start..end);
-            self.add_record(run.start, sectors);
-            self.mark_changed(self.extents_at(run.start, sectors));
-            return Some(run.start);
+            // The rest of a run at the end of a slab joins the extents by which the slab grows.
+            let start =
+                if self.is_boundary(run.end) { run.start } else { self.free.start_in(&run, sectors.into()) };
+            let end = start + u64::from(sectors);
+            planted_bug!(SectorAllocatedTwice => let end = start + u64::from(sectors.div_ceil(2)));
+            self.cut_free(start..end);
+            self.add_record(start, sectors);
+            self.mark_changed(self.extents_at(start, sectors));
+            return Some(start);
         }
         None
     }

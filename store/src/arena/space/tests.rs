@@ -85,7 +85,8 @@ fn the_tightest_run_is_taken() {
     for start in [4, 8, 20, 40, 44, 48] {
         map.release(start);
     }
-    assert_eq!([4, 7, 9, 2].map(|sectors| map.allocate(sectors)), [Some(20), Some(4), Some(40), Some(49)]);
+    // The rest of the last run stays on the side of the gap at 11.
+    assert_eq!([4, 7, 9, 2].map(|sectors| map.allocate(sectors)), [Some(20), Some(4), Some(43), Some(41)]);
 }
 
 #[test]
@@ -184,6 +185,33 @@ fn the_next_victim_is_an_alternative_to_gaps_between_new_blocks() {
     map.release(48);
     let owners = |victim_sector| map.cheapest_window(16, victim_sector, |owner| owner).unwrap().owners;
     assert_eq!((owners(None), owners(Some(0))), (vec![40], vec![0, 8]));
+}
+
+/// With several files, 0.1.0 has left almost a quarter of each extent free.
+#[test]
+fn gaps_merge_while_records_are_replaced_in_any_order() {
+    const SECTORS: u32 = 17;
+    const EXTENTS: u32 = 64;
+    let mut map = SpaceMap::new(EXTENT, 1);
+    let mut records = Vec::new();
+    for number in 0..EXTENTS {
+        map.add_extent(0, number > 0);
+        records.extend((0..3).map(|index| u64::from(number * EXTENT + index * SECTORS)));
+    }
+    assert!(records.iter().all(|start| map.load(*start, SECTORS, 0)));
+    (0..EXTENTS).for_each(|extent| map.put_in_service(extent));
+    records.sort_by_key(|start| start * 7_919 % 1_009);
+
+    let mut records = std::collections::VecDeque::from(records);
+    let fitting_count = (EXTENTS * EXTENT / SECTORS) as usize;
+    for _ in 0..3 * fitting_count {
+        while !map.has_space(SECTORS) {
+            map.release(records.pop_front().unwrap());
+        }
+        records.push_back(map.allocate(SECTORS).unwrap());
+    }
+    check(&map);
+    assert!(records.len() * 100 >= fitting_count * 90, "{} of {fitting_count}", records.len());
 }
 
 #[test]

@@ -162,7 +162,8 @@ impl ProbedSlabs {
                     Err(error) => Err(error.into_drive_fault()?),
                 },
             };
-            let set_aside_number = missing_number.filter(|_| opener.set_aside.len() > set_aside_before);
+            let set_aside_number =
+                if opener.set_aside.len() > set_aside_before { missing_number } else { None };
             slabs.push(ConfiguredSlab { file, superblock, set_aside_number });
         }
         Ok(OpenedSlabs { slabs, set_aside: opener.set_aside })
