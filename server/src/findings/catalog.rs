@@ -183,8 +183,8 @@ pub(super) const DRIVE_FAILED: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "A drive has failed",
-    fix: "replace the drive by an empty one at the same path; the node continues without it, and takes the new \
-          one by itself",
+    fix: "restore its mount or connection, and its blocks return; or replace it by an empty one at the same path. The \
+          node continues without it, and takes either by itself",
 };
 
 pub(super) const EXTENTS_FAILED: FindingKind = FindingKind {
@@ -222,7 +222,7 @@ pub(super) const COLD_BLOCKS_LOST: FindingKind = FindingKind {
     check: "disk-errors",
     is_error: false,
     scope: FindingScope::Node,
-    title: "A cold node has lost blocks of the remote storage",
+    title: "Blocks of the remote storage are hidden or lost",
     fix: "check the file server, and that the mount has the same files as before. Hidden blocks return with their \
           slab. Engines compute the lost ones again",
 };
