@@ -33,6 +33,8 @@ class Site:
         flags = [f"-{name}={port}" for name, port in self._ports.items()]
         sizes = ["-master.volumeSizeLimitMB=512", "-volume.max=64"]
         self._server_arguments = ["server", "-filer", "-ip=127.0.0.1", f"-dir={folder}", *sizes, *flags]
+        # A node cannot exit while it waits for the file system, so the server ends last.
+        self._server_cleanup = cleanup.enter_context(ExitStack())
         self.start_server()
 
         self.warm = Node(hearthd, folder / "warm", host_capacity="128MiB", flags=RARE_HEARTBEATS)
@@ -41,7 +43,7 @@ class Site:
         self.client = cleanup.enter_context(hearth.Client([self.warm.addr], layout=hearth.Layout("cold"), deadline_ms=20_000))
 
     def start_server(self) -> None:
-        self.server = self._start_weed(*self._server_arguments)
+        self.server = self._start_weed(self._server_cleanup, *self._server_arguments)
 
     def mount(self, name: str) -> Path:
         """Mounts the file system as a further host would, with caches of its own."""
@@ -49,7 +51,9 @@ class Site:
         path.mkdir()
         filer = f"127.0.0.1:{self._ports['filer.port']}.{self._ports['filer.port.grpc']}"
         self._cleanup.callback(subprocess.run, ["fusermount", "-uz", path], check=False)
-        self._start_weed("mount", f"-filer={filer}", f"-dir={path}", f"-cacheDir={path}-cache", "-cacheCapacityMB=0")
+        self._start_weed(
+            self._cleanup, "mount", f"-filer={filer}", f"-dir={path}", f"-cacheDir={path}-cache", "-cacheCapacityMB=0"
+        )
         until(path.is_mount, 120)
         return path
 
@@ -105,11 +109,11 @@ class Site:
             self.put(number)
         return statistics.median(self.read(number) for number in numbers)
 
-    def _start_weed(self, *arguments: str) -> subprocess.Popen:
+    def _start_weed(self, cleanup: ExitStack, *arguments: str) -> subprocess.Popen:
         with (self.folder / "weed.log").open("ab") as log:
             process = subprocess.Popen(["weed", f"-logdir={self.folder}", *arguments], stdout=log, stderr=log, cwd=self.folder)
-        self._cleanup.callback(process.wait)
-        self._cleanup.callback(process.kill)
+        cleanup.callback(process.wait)
+        cleanup.callback(process.kill)
         return process
 
 

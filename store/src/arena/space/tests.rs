@@ -199,7 +199,9 @@ fn gaps_merge_while_records_are_replaced_in_any_order() {
         records.extend((0..3).map(|index| u64::from(number * EXTENT + index * SECTORS)));
     }
     assert!(records.iter().all(|start| map.load(*start, SECTORS, 0)));
-    (0..EXTENTS).for_each(|extent| map.put_in_service(extent));
+    for extent in 0..EXTENTS {
+        map.put_in_service(extent);
+    }
     records.sort_by_key(|start| start * 7_919 % 1_009);
 
     let mut records = std::collections::VecDeque::from(records);
