@@ -28,7 +28,7 @@ use hearth_cluster::{
 };
 use hearth_pool::PoolConfig;
 use hearth_proto::limits::CONNECTION_DRAIN_MS_MAX;
-use hearth_store::{NumaNode, Store, StoreConfig};
+use hearth_store::{NumaNode, NvmeConfig, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -576,7 +576,8 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<(Store, Disca
     MemoryPlan::of(config).check().await?;
 
     let nvme = if config.nvme_capacity_bytes > 0 {
-        Some(config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes))
+        let nvme = config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes);
+        Some(NvmeConfig { is_remote: config.cold, ..nvme })
     } else {
         None
     };

@@ -47,6 +47,8 @@ pub struct NvmeConfig {
     /// Returns extents that I/O errors took out of service, empty. Use it for one start after fixing the
     /// cause, such as a cable or a controller.
     pub reuse_failed_extents: bool,
+    /// Whether the slabs are on a file server. An I/O error then means an outage, and takes no extent out of service.
+    pub is_remote: bool,
 }
 
 /// One file or raw block device that holds blocks.
@@ -75,6 +77,7 @@ impl NvmeConfig {
             driver: DiskDriver::default(),
             compression: Compression::default(),
             reuse_failed_extents: false,
+            is_remote: false,
         }
     }
 }

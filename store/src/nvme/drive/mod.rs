@@ -42,6 +42,7 @@ pub(crate) struct OpenSlab {
 /// The device of one slab. While it is out of service, it refuses all requests as interrupted.
 pub(crate) struct Drive {
     pub(crate) path: Arc<Path>,
+    is_remote: bool,
     /// The error is the cause of the fault.
     slab: Mutex<Result<OpenSlab, String>>,
     transfers: Arc<Mutex<DriveTransfers>>,
@@ -70,13 +71,15 @@ struct TrackedRequest {
     bytes: u64,
     file: Arc<SlabFile>,
     path: Arc<Path>,
+    is_remote: bool,
 }
 
 impl Drive {
     /// Creates a drive. It starts out of service if `slab` is the cause of a fault.
-    pub(crate) fn new(path: PathBuf, slab: Result<OpenSlab, String>) -> Self {
+    pub(crate) fn new(path: PathBuf, is_remote: bool, slab: Result<OpenSlab, String>) -> Self {
         Self {
             path: path.into(),
+            is_remote,
             slab: Mutex::new(slab),
             transfers: Arc::default(),
             tolerated_fault: Mutex::default(),
@@ -152,6 +155,7 @@ impl Drive {
             bytes,
             file,
             path: Arc::clone(&self.path),
+            is_remote: self.is_remote,
         }
     }
 
@@ -169,10 +173,12 @@ impl Drive {
 
 impl TrackedRequest {
     /// Replaces the error of a transfer by [`interruption`] if the whole slab is interrupted. The outage of a file server
-    /// would otherwise fail every extent that is used before the monitor notices it.
+    /// would otherwise fail every extent that is used before the monitor notices it. A file server that starts may also
+    /// answer the probe before it can read.
     fn classify(&self, error: io::Error) -> io::Error {
         let is_from_system = error.raw_os_error().is_some() && is_fault_of_drive(&error);
-        let is_interrupted = is_from_system && self.file.interruption(&self.path).is_some();
+        let is_interrupted =
+            is_from_system && (self.is_remote || self.file.interruption(&self.path).is_some());
         if is_interrupted { interruption() } else { error }
     }
 

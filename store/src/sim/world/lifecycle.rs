@@ -363,6 +363,7 @@ impl World {
             nvme: Some(NvmeConfig {
                 compression: self.shape.compression,
                 reuse_failed_extents: self.reuses_failed_extents,
+                is_remote: false,
                 ..NvmeConfig::one_file("simulated", self.shape.disk_extents * extent_bytes)
             }),
             extent_bytes: self.shape.extent_bytes,

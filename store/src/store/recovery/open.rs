@@ -263,7 +263,7 @@ fn start_drivers(
             },
             Err(fault) => Err(fault),
         };
-        let drive = Arc::new(Drive::new(slab_config.path.clone(), slab_or_fault));
+        let drive = Arc::new(Drive::new(slab_config.path.clone(), nvme.is_remote, slab_or_fault));
         started.push(StartedSlab { superblock, drive });
     }
     Ok(started)
