@@ -248,7 +248,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Deletes the file of a random drive of a running node, and holds the fault from when the node has detected the loss.
-    /// Then creates an empty file in its place, and waits until the node uses the new drive.
+    /// Then creates an empty file in its place, waits until the node uses the new drive, and declares the old one destroyed.
     async fn lose_drive(&mut self, node: usize) -> anyhow::Result<()> {
         let drive = DRIVES[self.rng.random_range(0..DRIVES.len())];
         let path = self.node(node).data_dir().join(drive);
@@ -264,7 +264,16 @@ impl<'a> Injector<'a> {
 
         std::fs::File::create(&path)?;
         let is_replaced = async || self.count_drive_faults(node).await.is_ok_and(|count| count == 0);
-        TestCluster::wait_until("the new drive is in service", READY_TIMEOUT, is_replaced).await
+        TestCluster::wait_until("the new drive is in service", READY_TIMEOUT, is_replaced).await?;
+
+        // Erasures stay pending until an operator deletes the old drive's file, whose name has a suffix.
+        for entry in std::fs::read_dir(self.node(node).data_dir().join("blocks/slabs"))? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().contains('-') {
+                return Ok(std::fs::remove_file(entry.path())?);
+            }
+        }
+        anyhow::bail!("the node has no record of the replaced drive")
     }
 
     async fn count_drive_faults(&self, node: usize) -> anyhow::Result<usize> {
