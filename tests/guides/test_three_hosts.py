@@ -52,7 +52,9 @@ def hosts(terminals: Terminals) -> Iterator[list[Host]]:
     shell("ip link add hosts up type bridge && ip address add 10.0.0.100/24 dev hosts")
     hosts = [Host(number, terminals.folder) for number in (1, 2, 3)]
     yield hosts
-    for host in hosts:
+    for number, host in enumerate(hosts, start=1):
+        # The kernel would remove the link only some time after its namespace has ended.
+        shell(f"ip link delete host{number}")
         host.process.communicate()
     shell("ip link delete hosts")
 
