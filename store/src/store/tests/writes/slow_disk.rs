@@ -6,20 +6,14 @@ use hearth_proto::{AckLevel, Priority, Retention};
 use tempfile::tempdir;
 
 use crate::index::NvmeReplica;
-use crate::store::tests::{BLOCKS_PER_EXTENT, open, put, put_with, soon};
+use crate::store::tests::{BLOCKS_PER_EXTENT, id, open, put, put_with, soon};
 use crate::{EvictionReason, Store, Tiers};
 
 /// Extents of the arena. A quarter of it may be written at a time.
 const ARENA_EXTENTS: u64 = 4;
 
 fn sector_of(store: &Store, n: u64) -> u64 {
-    match store
-        .core()
-        .index
-        .shard(&crate::store::tests::id(n))
-        .get(&crate::store::tests::id(n))
-        .map(|entry| entry.nvme())
-    {
+    match store.core().index.shard(&id(n)).get(&id(n)).map(|entry| entry.nvme()) {
         Some(NvmeReplica::Stored(sector)) => sector,
         other => panic!("block {n} is not on NVMe: {other:?}"),
     }
@@ -42,9 +36,8 @@ async fn a_stalled_disk_refuses_no_put() {
         "memory is in use, whatever the disk does"
     );
     assert_eq!(stats.nvme_dropped_writes, count - stats.host_blocks);
-    assert!(store.contains(&crate::store::tests::id(count - 1)).host, "the last put");
-    let reasons: Vec<_> =
-        store.eviction_records(&[crate::store::tests::id(100)]).into_iter().flatten().collect();
+    assert!(store.contains(&id(count - 1)).host, "the last put");
+    let reasons: Vec<_> = store.eviction_records(&[id(100)]).into_iter().flatten().collect();
     assert_eq!(reasons[0].reason, EvictionReason::Unwritten(Priority::DEFAULT));
     device.release();
     store.flush().await;
@@ -74,7 +67,7 @@ async fn a_block_that_a_put_waits_for_is_written() {
         put.await.unwrap().unwrap();
     }
     for n in [2 * BLOCKS_PER_EXTENT - 1, 2 * BLOCKS_PER_EXTENT] {
-        assert_eq!(store.contains(&crate::store::tests::id(n)), Tiers { host: true, nvme: true });
+        assert_eq!(store.contains(&id(n)), Tiers { host: true, nvme: true });
     }
 }
 
@@ -130,7 +123,7 @@ async fn a_removed_block_frees_its_memory_before_it_is_written() {
     }
     let used = store.stats().host_used_bytes;
     // The removal is durable only after a commit, which needs no device.
-    assert!(store.remove(&crate::store::tests::id(count - 1)).await);
+    assert!(store.remove(&id(count - 1)).await);
     assert!(store.stats().host_used_bytes < used);
     device.release();
     store.flush().await;
@@ -159,7 +152,7 @@ async fn closing_gives_up_unwritten_blocks_at_its_deadline() {
     closed.await.unwrap();
     drop(store);
     let (store, _) = open(&dir, ARENA_EXTENTS, 16);
-    let stored = (0..count).filter(|n| store.contains(&crate::store::tests::id(*n)).nvme).count() as u64;
-    assert!(store.contains(&crate::store::tests::id(0)).nvme, "INV-ACK");
+    let stored = (0..count).filter(|n| store.contains(&id(*n)).nvme).count() as u64;
+    assert!(store.contains(&id(0)).nvme, "INV-ACK");
     assert!(stored >= BLOCKS_PER_EXTENT && stored < count, "{stored} of {count} blocks are on disk");
 }
