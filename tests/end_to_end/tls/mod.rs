@@ -242,7 +242,8 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
     assert!(refused.contains("hearth namespace put alice"), "{refused}");
     let unknown = alice.lookup(&chain(1, 1), None).await;
     assert!(matches!(unknown.error(), Some(LookupError::Refused { detail, .. }) if refused.contains(detail)));
-    let breaker = StoreBreaker::new(alice.clone());
+    // Probes have a short timeout, which pauses the nodes of their client on a busy machine. So the breaker has its own.
+    let breaker = StoreBreaker::new(tenant(&first, "alice"));
     breaker.report_failure();
     wait_until("the client logs why all gets are misses", async || {
         let Some(outage) = breaker.outage() else { return false };
