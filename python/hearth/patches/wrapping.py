@@ -1,0 +1,63 @@
+"""The only code that replaces functions of an engine."""
+
+import inspect
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, NamedTuple
+
+from ..engine.interface import require_parameters
+from .entry import Entry
+
+HOOK = "_hearth_hook"
+"""The attribute in which a wrapper has its hook."""
+
+
+class Patch(NamedTuple):
+    """A function of a module, a class or an object, and the hook that is called in its place."""
+
+    owner: Any
+    name: str
+    hook: Callable[..., Any]
+    """It gets the original function, followed by the arguments of the call."""
+
+
+class Patches:
+    """The applied patches of one entry of the table."""
+
+    def __init__(self, entry: Entry, *patches: Patch) -> None:
+        """Applies all patches or none. A patch that is in place already is left out, because engines load plug-ins repeatedly.
+
+        Raises:
+            InterfaceError: This release lacks a name of the entry, or a function has other parameters than its hook.
+        """
+        entry.check()
+        labels = {name.member: name.label for name in entry.patches}
+        wrappers = []
+        for owner, name, hook in patches:
+            assert name in labels, f"the table of patches does not list {name}"
+            original = getattr(owner, name)
+            if getattr(original, HOOK, None) != hook:
+                require_parameters(labels[name], original, partial(hook, original))
+                wrappers.append((owner, name, _wrap(original, hook)))
+
+        for owner, name, wrapper in wrappers:
+            setattr(owner, name, wrapper)
+        self._patches = patches
+
+    def remove(self) -> None:
+        """Removes the patches of objects, so that they keep no memory of the engine allocated. Classes and modules keep theirs."""
+        for owner, name, _ in self._patches:
+            if not inspect.isclass(owner) and not inspect.ismodule(owner):
+                vars(owner).pop(name, None)
+        self._patches = ()
+
+
+def _wrap(original: Callable[..., Any], hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a function that has the name and the signature of `original`, and calls `hook`."""
+
+    @wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return hook(original, *args, **kwargs)
+
+    setattr(wrapper, HOOK, hook)
+    return wrapper
