@@ -23,6 +23,8 @@ const _: () = assert!(
 pub(super) const DRIVES: [&str; 2] = ["first.slab", "second.slab"];
 /// The node that is never removed and loses no single drive. With small disks, it has only one drive.
 pub(super) const FIRST_NODE: usize = 0;
+/// With small disks, the cold node to which the first node moves its blocks.
+pub(super) const COLD_NODE: usize = 3;
 /// Size of blocks. A small drive has one extent, which holds blocks of only one size.
 pub(super) const BLOCK_BYTES: usize = 128 << 10;
 
@@ -31,7 +33,8 @@ pub(super) const BLOCK_BYTES: usize = 128 << 10;
 pub(super) struct ClusterShape {
     /// Number of nodes at the start.
     pub(super) nodes: usize,
-    /// Whether drives have 128 MiB, so that a workload can fill them. Such a cluster has at least four nodes.
+    /// Whether drives have 128 MiB, so that a workload can fill them. Such a cluster includes [`COLD_NODE`]. Its other
+    /// nodes take no blocks from the first one, which therefore has to move them.
     pub(super) has_small_disks: bool,
     /// Whether each node has a network namespace, for partitions.
     pub(super) has_network: bool,
@@ -57,7 +60,7 @@ impl FaultCluster {
     pub(super) async fn start(mut shape: ClusterShape) -> anyhow::Result<Self> {
         ensure!((3..NODES_MAX).contains(&shape.nodes), "a run starts with 3 to {} nodes", NODES_MAX - 1);
         if shape.has_small_disks {
-            shape.nodes = shape.nodes.max(4);
+            shape.nodes = shape.nodes.max(COLD_NODE + 1);
         }
         // One more namespace is for the node of a second cluster.
         let network = if shape.has_network { Some(Network::new(NODES_MAX + 1)?) } else { None };
@@ -133,12 +136,13 @@ impl FaultCluster {
         if self.shape.has_small_disks {
             options.host_capacity = "128MiB".into();
             drive_size = "128MiB";
-            if self.node_count() == FIRST_NODE {
-                drives = &DRIVES[..1];
+            match self.node_count() {
+                FIRST_NODE => drives = &DRIVES[..1],
+                COLD_NODE => options.extra.push("--cold".into()),
+                _ => options.extra.push("--separate-cache".into()),
             }
         }
-        options.extra =
-            drives.iter().map(|drive| format!("--nvme-slab={{data}}/{drive}:{drive_size}")).collect();
+        options.extra.extend(drives.iter().map(|drive| format!("--nvme-slab={{data}}/{drive}:{drive_size}")));
 
         if self.shape.has_one_directory_group {
             options.extra.push("--directory-groups=1".into());

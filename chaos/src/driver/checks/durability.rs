@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::findings::{Findings, get_and_record};
 use crate::driver::channels::WorkloadClient;
 use crate::driver::checker::{ActiveFault, COSTLY_POLL_INTERVAL, CheckReport, Checker};
-use crate::driver::cluster::{BLOCK_BYTES, FaultCluster};
+use crate::driver::cluster::{BLOCK_BYTES, COLD_NODE, FIRST_NODE, FaultCluster};
 use crate::driver::fault::Fault;
 use crate::driver::tasks::WorkloadTasks;
 
@@ -87,21 +87,21 @@ impl DurabilityChecker {
             findings: Mutex::default(),
             acks: Mutex::default(),
         };
-        let mut homes = 0..cluster.node_count();
+        let mut homes: Vec<usize> = (0..cluster.node_count()).collect();
         if cluster.shape.has_small_disks {
             // The check of moves fills these disks, so this workload uses few chains with the highest priority. It avoids
-            // the first node, whose evictions that check counts.
+            // the first node, whose evictions that check counts, and the cold one, whose client would put them there.
             load.chain_count = 8;
             load.block_bytes = BLOCK_BYTES;
             load.priority = Priority::MAX;
             load.pause_ms = PAUSE_WITH_SMALL_DISKS_MS;
-            homes.start = 1;
+            homes.retain(|home| ![FIRST_NODE, COLD_NODE].contains(home));
         }
 
         let load = Arc::new(load);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut tasks = WorkloadTasks::default();
-        for home in homes.cycle().take(TASKS) {
+        for home in homes.into_iter().cycle().take(TASKS) {
             let client = cluster.workload_client(home);
             let task_rng = ChaCha8Rng::from_rng(&mut rng);
             tasks.spawn(Arc::clone(&load).run(client, task_rng, tasks.stop_token()));

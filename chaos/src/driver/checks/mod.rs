@@ -30,7 +30,7 @@ pub enum Check {
     Linearizability,
     /// Every byte is correct, every call meets its deadline, and every durable block survives.
     Durability,
-    /// No durable or pinned block is lost while a full node moves its blocks to the others.
+    /// No durable or pinned block is lost while a full node moves its blocks to a cold one.
     Moves,
     /// Namespaces, a pin and a registered engine survive.
     Metadata,

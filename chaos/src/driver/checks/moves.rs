@@ -1,7 +1,6 @@
-//! The check of moves: the first node receives more durable blocks than it holds, and another one is filled with blocks
-//! of a low priority.
+//! The check of moves: the first node receives more durable blocks than it holds, and moves them to a cold node.
 //!
-//! Every other node could hold all blocks that leave the first one. Only that node may therefore evict them, while it
+//! The cold node can hold all blocks that leave the first one. Only the first node may therefore evict them, while it
 //! reaches no target, and it counts those evictions. Any further lost block is a violation, and so is a lost pinned one.
 //! A block may be on any node when a fault destroys a disk. So the check verifies all blocks before such a fault, and
 //! forgets those that are missing after it.
@@ -14,7 +13,7 @@ use anyhow::ensure;
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_harness::blocks::{blocks, chain_in, get_all};
 use hearth_harness::{POLL_INTERVAL, TIMEOUT};
-use hearth_proto::{AckLevel, LayoutId, NodeId, Priority, v1};
+use hearth_proto::{AckLevel, LayoutId, NodeId, v1};
 use hearth_workload::Figure;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -29,7 +28,6 @@ use crate::driver::fault::Fault;
 use crate::driver::tasks::WorkloadTasks;
 
 const LAYOUT: LayoutId = LayoutId([0x30; 32]);
-const FILLER_LAYOUT: LayoutId = LayoutId([0x31; 32]);
 const CHAIN_BLOCKS: usize = 16;
 /// Chains of 2 MiB that fill the first node before the faults.
 const FILLING_CHAINS: u64 = 60;
@@ -49,8 +47,6 @@ const READ_INTERVAL: Duration = Duration::from_millis(100);
 const FULL_FREE_BYTES: u64 = (3 * CHAIN_BLOCKS * BLOCK_BYTES / 2) as u64;
 /// Number of intervals for which the writer waits while the first node is full, before it puts a chain anyway.
 const SKIPPED_INTERVALS_MAX: u32 = 4;
-/// Priority of the filler blocks. It is below the default, so that all other blocks displace them.
-const FILLER_PRIORITY: u8 = 20;
 
 pub(super) struct MovesChecker {
     load: Arc<MovesLoad>,
@@ -93,8 +89,8 @@ struct BlockCounts {
 }
 
 impl MovesChecker {
-    /// Fills the disk of the first node with durable chains. Then spawns three tasks: one puts further chains over
-    /// `planned_duration`, one fills the other nodes with blocks of a low priority, and one reads.
+    /// Fills the disk of the first node with durable chains. Then spawns two tasks: one puts further chains over
+    /// `planned_duration`, and one reads.
     pub(super) async fn start(
         cluster: &FaultCluster,
         seed: u64,
@@ -112,11 +108,9 @@ impl MovesChecker {
             load.put_next(&writer.current()?).await?;
         }
 
-        let filler = cluster.workload_client(1);
         let reader = cluster.workload_client(2);
         let mut tasks = WorkloadTasks::default();
         tasks.spawn(Arc::clone(&load).write(writer, tasks.stop_token()));
-        tasks.spawn(Arc::clone(&load).fill(filler, tasks.stop_token()));
         tasks.spawn(Arc::clone(&load).read(reader, seed, tasks.stop_token()));
         Ok(Self {
             load,
@@ -283,35 +277,6 @@ impl MovesLoad {
             is_pinned = client.pin(pin_id, &chain, PIN_TTL, Some(CALL_TIMEOUT)).await.is_ok();
         }
         chains.push(DurableChain { chain, nodes, is_pinned });
-        Ok(())
-    }
-
-    /// Puts chains of a low priority at intervals until `stop` is cancelled. They fill the other nodes, where moved blocks
-    /// then have to displace them.
-    async fn fill(
-        self: Arc<Self>,
-        mut client: WorkloadClient,
-        stop: CancellationToken,
-    ) -> anyhow::Result<()> {
-        let mut seed = 0;
-        while !stop.is_cancelled() {
-            tokio::time::sleep(self.interval).await;
-            let client = client.current()?;
-            // Put nothing while the client's local node is down, because the client would then put the blocks on the first
-            // node.
-            if local_status(&client).await.is_none() {
-                continue;
-            }
-
-            let chain = chain_in(FILLER_LAYOUT, seed, 2 * CHAIN_BLOCKS);
-            let mut payload = blocks(&chain, BLOCK_BYTES);
-            for block in &mut payload {
-                block.retention.priority = Priority::new(FILLER_PRIORITY)?;
-            }
-            let options = PutOptions { ack: AckLevel::Host, timeout: Some(CALL_TIMEOUT) };
-            client.put(&chain, &payload, options).await?;
-            seed += 1;
-        }
         Ok(())
     }
 
