@@ -45,7 +45,7 @@ class Patches:
         self._patches = patches
 
     def remove(self) -> None:
-        """Removes the patches of objects, so that they keep no memory of the engine allocated. Classes and modules keep theirs."""
+        """Removes the patches of objects, which would keep the engine's memory allocated. Classes and modules keep theirs."""
         for owner, name, _ in self._patches:
             if not inspect.isclass(owner) and not inspect.ismodule(owner):
                 vars(owner).pop(name, None)

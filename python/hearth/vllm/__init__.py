@@ -44,8 +44,7 @@ def install_plugin() -> None:
     hide_hearth_from_embedding_inputs()
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
         # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
-        internals = import_module(".internals", __name__)
-        wrapper_class = internals.worker_wrapper_class()
+        wrapper_class = import_module(".internals.owners", __name__).worker_wrapper_class()
         init_device = wrapper_class.init_device
         if init_device.__module__ == __name__:
             # vLLM may load its plugins several times.

@@ -14,7 +14,8 @@ from typing import Any
 from vllm.v1.request import Request
 
 from ..engine.interface import Guard
-from .internals import EmptySteps, holds_pages_for_connector, requeue_loaded_requests, running_core
+from .internals.owners import running_core
+from .internals.queues import EmptySteps, holds_pages_for_connector, requeue_loaded_requests
 
 DRAIN_SECONDS_MAX = 30
 """Limit of the wait before a reset. Hearth's loads end within a few steps, but those of another connector may not."""

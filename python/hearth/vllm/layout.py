@@ -33,17 +33,11 @@ from ..engine.reports.state import EngineLoad
 from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
-from .internals import (
-    attention_backends,
-    creating_scheduler,
-    event_block_tokens,
-    has_draft_model,
-    hash_lookahead_tokens,
-    load_of,
-    model_runner,
-    ranks_of_worker,
-    root_hash,
-)
+from .internals.caches import event_block_tokens, root_hash
+from .internals.configuration import has_draft_model, hash_lookahead_tokens, model_runner
+from .internals.owners import creating_scheduler
+from .internals.queues import load_of
+from .internals.workers import attention_backends, ranks_of_worker
 from .names import engine_id_of
 from .requests.adapters import list_adapters
 from .requests.kv_events import forward_events

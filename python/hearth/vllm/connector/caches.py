@@ -12,7 +12,7 @@ from ...engine.device.pages import CachePages
 from ...engine.device.transfer import SEGMENT_GROUPS, CacheId
 from ...engine.interface import UnsupportedError
 from ...engine.segments import SEGMENT_BYTES_MAX, Window
-from ..internals import check_kind, has_state, is_draft_window, page_tokens, window_of
+from ..internals.caches import check_kind, has_state, is_draft_window, page_tokens, window_of
 
 WINDOW_TOKENS_MAX = 8_192
 """Longer windows are stored in segments, because a checkpoint in each turn would have more bytes than the turn."""

@@ -25,15 +25,11 @@ from ...engine.interface import Guard, UnsupportedError, require_members, requir
 from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
-from ..internals import (
-    check_release,
-    has_remote_prefill,
-    have_experts_failed,
-    ignores_failed_experts,
-    running_core,
-    running_worker,
-    stores_states,
-)
+from ..internals.caches import stores_states
+from ..internals.configuration import check_release
+from ..internals.owners import running_core, running_worker
+from ..internals.requests import has_remote_prefill
+from ..internals.workers import have_experts_failed, ignores_failed_experts
 from ..layout import export_engine_id
 from ..names import names_of
 from ..requests.nan_counts import enable_nan_counts

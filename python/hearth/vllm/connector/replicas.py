@@ -9,7 +9,8 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig
 
 from ...engine.segments import count_equal_ranks
-from ..internals import has_draft_model, layer_specs
+from ..internals.caches import layer_specs
+from ..internals.configuration import has_draft_model
 
 SPECS_WITH_HEADS = "AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec"
 """The kinds of caches that are known to have the KV heads of the model."""

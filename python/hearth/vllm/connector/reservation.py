@@ -11,7 +11,7 @@ from vllm.config import VllmConfig
 
 from ...engine.device.reserve import ReservedTransport, reserve_transport, take_reserved
 from ...engine.interface import UnsupportedError
-from ..internals import takes_all_device_memory
+from ..internals.configuration import takes_all_device_memory
 from ..settings import Settings
 
 _plugin_errors: list[str] = []

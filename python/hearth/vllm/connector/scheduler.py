@@ -27,23 +27,10 @@ from ...engine.reports.causes import EngineProblem, SkippedSaves
 from ...engine.reports.layouts import EngineLayout
 from ...engine.traces import traceparent_of
 from ..control_calls import ControlCalls
-from ..internals import (
-    CachedPageNumbers,
-    LazyPageNumbers,
-    cached_pages,
-    computed_tokens_min,
-    dropped_blocks,
-    hash_tokens,
-    hints_of,
-    is_cached_page,
-    is_loading,
-    keep_checkpoint,
-    kept_checkpoint,
-    match_tokens,
-    must_skip_store,
-    returns_routed_experts,
-    stops_at_pages_after_partial_hits,
-)
+from ..internals.caches import computed_tokens_min, hash_tokens, match_tokens, stops_at_pages_after_partial_hits
+from ..internals.configuration import dropped_blocks, returns_routed_experts
+from ..internals.pages import CachedPageNumbers, LazyPageNumbers, cached_pages, is_cached_page
+from ..internals.requests import hints_of, is_loading, keep_checkpoint, kept_checkpoint, must_skip_store
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.held_saves import HeldSaves

@@ -18,7 +18,7 @@ from ...engine.device.worker_transfers import StagingSizes, WorkerTransfers, pin
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
 from ...engine.weights import digest_of
-from ..internals import has_all_pages, window_of
+from ..internals.caches import has_all_pages, window_of
 from ..layout import WorkerRegistration, worker_registration
 from ..names import engine_id_of
 from ..settings import Settings

@@ -9,7 +9,8 @@ from functools import partial, update_wrapper
 from typing import Any
 
 from ...engine.interface import Guard
-from ..internals import EmptySteps, is_stepped_by_caller, running_core
+from ..internals.owners import is_stepped_by_caller, running_core
+from ..internals.queues import EmptySteps
 from .held_saves import HeldSaves
 
 

@@ -22,7 +22,8 @@ from vllm.v1.request import Request
 from ...engine.interface import Guard, require_parameters
 from ...engine.reports.causes import CauseEnds, EngineProblem
 from ...engine.reports.reporter import EngineReporter
-from ..internals import frontend_classes, numbers_media
+from ..internals.configuration import numbers_media
+from ..internals.owners import frontend_classes
 
 HEADER = "hearth-media"
 """The entry of a request's `trace_headers` that has `HASHED` or `NAMED` for each item. No HTTP client can set it."""

@@ -17,7 +17,7 @@ import torch
 from torch.nn.functional import pad
 
 from ...engine.interface import Guard, require_parameters
-from ..internals import model_runner
+from ..internals.configuration import model_runner
 
 WITHOUT_COUNTS = "cannot check its blocks for NaN"
 

@@ -17,7 +17,7 @@ from ...engine.identity.own_cache import CachedPrompts
 from ...engine.interface import Guard, require_parameters
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.reporter import EngineReporter
-from ..internals import observable_scheduler
+from ..internals.owners import observable_scheduler
 from .final_steps import FinalSteps
 from .held_saves import HeldSaves
 from .nan_counts import WITHOUT_COUNTS

@@ -12,7 +12,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
 from ...engine.interface import Guard, require_parameters
-from ..internals import creating_scheduler, requeue_loaded_request
+from ..internals.owners import creating_scheduler
+from ..internals.queues import requeue_loaded_request
 
 
 class StepOutputs:

@@ -36,7 +36,7 @@ from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
 from ...errors import ConfigError
 from ..control_calls import ControlCalls
-from ..internals import claim_chunks, has_remote_prefill, hints_of, must_skip_store
+from ..internals.requests import claim_chunks, has_remote_prefill, hints_of, must_skip_store
 from ..layout import start_reports, tier_registration, with_hashing
 from ..names import engine_id_of
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced

@@ -17,7 +17,8 @@ from vllm.v1.request import Request
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
-from ..internals import begins_with_full_attention, running_core, running_worker
+from ..internals.caches import begins_with_full_attention
+from ..internals.owners import running_core, running_worker
 from ..layout import export_engine_id
 from ..names import names_of
 from ..requests.kv_events import record_host_events

@@ -20,7 +20,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
-from ..internals import check_release
+from ..internals.configuration import check_release
 from ..names import names_of
 from ..settings import TierSettings
 from .chunk_store import ChunkStore

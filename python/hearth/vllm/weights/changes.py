@@ -23,7 +23,8 @@ from ...engine.identity.identity import EngineIdentity
 from ...engine.identity.weight_versions import WeightVersions
 from ...engine.interface import InterfaceError, require_members, require_parameters
 from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
-from ..internals import EngineMethod, has_draft_model, running_core, weight_methods_of
+from ..internals.configuration import has_draft_model
+from ..internals.owners import EngineMethod, running_core, weight_methods_of
 from ..requests.adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from ..settings import Settings
 from .parameters import checksum_worker

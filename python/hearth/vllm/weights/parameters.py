@@ -11,13 +11,8 @@ from ...engine.identity.checksums import RankChecksums
 from ...engine.identity.device_checksums import MovableExperts, NamedTensor, checksum_rank
 from ...engine.interface import require_parameters
 from ...engine.weights import digest_of
-from ..internals import (
-    balanced_experts,
-    cpu_linear_module,
-    models_of_worker,
-    offloaded_parameters,
-    partitions_of,
-)
+from ..internals.owners import cpu_linear_module
+from ..internals.workers import balanced_experts, models_of_worker, offloaded_parameters, partitions_of
 
 _packed_weights: "WeakKeyDictionary[torch.nn.Module, str]" = WeakKeyDictionary()
 """The checksums of the linear layers that vLLM for CPUs has loaded since the start, whose parameters it has emptied."""

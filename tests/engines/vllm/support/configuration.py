@@ -15,7 +15,7 @@ from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
-from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 
 Layer = Any
 """vLLM's description of the cache of a layer: its `KVCacheSpec`, since 0.35 together with its manager."""

@@ -15,7 +15,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 from vllm.v1.worker.gpu import kv_connector
 
-from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 
 
 class Model(Protocol):

@@ -40,7 +40,7 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.identity.weight_versions import STILL_READING
 from hearth.vllm import install_plugin
 from hearth.vllm.connector.connector import StepFailures
-from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth.vllm.requests.media import HASHED, HEADER, NAMED
 from hearth.vllm.weights.changes import HARMLESS_METHODS, PARAMETERS
 from hearth_testkit import until

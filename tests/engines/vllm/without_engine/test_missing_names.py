@@ -260,9 +260,9 @@ def test_the_adapter_reads_no_other_name_with_a_default():
     }
 
 
-def test_only_one_module_imports_the_internals_of_vllm():
+def test_only_one_package_imports_the_internals_of_vllm():
     imported = set()
-    for node in syntax_of(set(ADAPTER.rglob("*.py")) - {ADAPTER / "internals.py"}):
+    for node in syntax_of(set(ADAPTER.rglob("*.py")) - set(ADAPTER.glob("internals/*.py"))):
         if isinstance(node, ast.ImportFrom) and not node.level and node.module.split(".")[0] == "vllm":
             imported |= set() if node.module.startswith(INTERFACES) else {name.name for name in node.names}
     assert imported - ARGUMENT_CLASSES == {"envs"}

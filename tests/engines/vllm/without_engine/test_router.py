@@ -26,7 +26,7 @@ from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
-from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, free_events_port, free_port, until
 
 __all__ = ["engine", "own_node"]

@@ -61,7 +61,7 @@ from hearth.engine.jobs import lookup
 from hearth.vllm.connector.geometry import BlockGeometry
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.scheduling import shared_prefill
-from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, start_node, until
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4

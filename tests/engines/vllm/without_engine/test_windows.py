@@ -16,10 +16,10 @@ from vllm.v1.request import Request, RequestStatus
 from hearth.engine.device.loader import SegmentLoader
 from hearth.engine.device.worker_transfers import StagingSizes
 from hearth.engine.settings import DeviceSettings
-from hearth.vllm import internals
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling import steps
 from hearth.vllm.connector.scheduling.checkpoints import CheckpointQueue, is_branch
+from hearth.vllm.internals.caches import KNOWN_KINDS, SLIDING_KINDS
 from hearth_testkit import until
 
 __all__ = ["engine"]
@@ -211,7 +211,7 @@ def test_the_default_staging_memory_holds_two_unchecked_steps_while_a_third_is_s
 def test_an_unknown_kind_of_cache_is_served_without_the_store(engine: MakeEngine, monkeypatch, caplog):
     tokens = prompt(600)
     engine("sliding window", ranks=1).serve(tokens)
-    monkeypatch.setattr(internals, "KNOWN_KINDS", internals.KNOWN_KINDS - internals.SLIDING_KINDS)
+    monkeypatch.setattr("hearth.vllm.internals.caches.KNOWN_KINDS", KNOWN_KINDS - SLIDING_KINDS)
     assert engine("sliding window", ranks=1).answer(tokens) == 0
     assert "the kind of cache SlidingWindow" in caplog.text
 

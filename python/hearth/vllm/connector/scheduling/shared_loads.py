@@ -7,7 +7,7 @@ Positions count tokens.
 
 from ....engine.device.transfer import SHARED_LENGTH_FACTOR
 from ....engine.hints import Urgency
-from ...internals import is_loading, keep_checkpoint
+from ...internals.requests import is_loading, keep_checkpoint
 from .checkpoints import CheckpointPlaces
 from .request_state import SharedLoad, TrackedRequest
 

@@ -7,7 +7,7 @@ from math import ceil
 
 from ....engine.device.transfer import CacheId, SegmentTransfer
 from ....engine.identity.origin import BlockOrigin
-from ...internals import PageNumbers
+from ...internals.pages import PageNumbers
 from ..caches import LayerGroups
 from ..geometry import BlockGeometry
 from ..segment_format import CHECKPOINT_PREFIX

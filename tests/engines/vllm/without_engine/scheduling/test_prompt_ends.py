@@ -15,7 +15,7 @@ from vllm.v1.request import RequestStatus
 import hearth
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling.checkpoints import CheckpointPlaces
-from hearth.vllm.internals import HAS_GROUP_MANAGERS
+from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, until
 
 __all__ = ["engine", "own_node"]

@@ -1,0 +1,77 @@
+"""The fields of vLLM's requests, and of the jobs of its tiers."""
+
+import inspect
+from typing import TYPE_CHECKING, Any
+
+from vllm.v1.request import Request, RequestStatus
+
+from ...engine.hints import Envelope, envelope_of
+from ...engine.interface import InterfaceError
+
+if TYPE_CHECKING:
+    from vllm.v1.kv_offload.base import ReqContext
+    from vllm.v1.kv_offload.tiering.base import TransferJob
+
+
+def is_loading(request: Request) -> bool:
+    """Returns whether vLLM holds a request back until its load has ended.
+
+    When the wait is over, vLLM has added the loaded pages to its own cache, where other requests find them.
+    """
+    return bool(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
+
+
+def keep_checkpoint(request: Request, tokens: int) -> None:
+    """Makes vLLM keep the windows and states that a request has after `tokens` tokens in its own cache, for other requests.
+
+    By default, vLLM keeps only those at the end of the prompt.
+    """
+    request.shared_prefix_boundary = tokens
+
+
+def kept_checkpoint(request: Request) -> int:
+    """Returns the position of `keep_checkpoint`. Before it asks a connector about a request, vLLM sets that position to where the
+    prompt leaves its own cache, or to 0.
+    """
+    return request.shared_prefix_boundary
+
+
+def hints_of(request: "Request | ReqContext") -> Envelope | None:
+    """Returns the envelope with the hints of a request; `None` if it has none.
+
+    A caller of vLLM's HTTP interfaces cannot set the field `kv_hints`, and passes the envelope in `kv_transfer_params`. Dynamo
+    names it `kv_hint` there.
+    """
+    if request.kv_hints:
+        return request.kv_hints
+    parameters = request.kv_transfer_params or {}
+    hints = parameters.get("kv_hints") or parameters.get("kv_hint")
+    return envelope_of(hints) if hints else None
+
+
+def has_remote_prefill(request: Any) -> bool:
+    """Returns whether another engine has computed the prompt of a request, and holds its blocks for this one to fetch."""
+    parameters = request.kv_transfer_params or {}
+    return bool(parameters.get("do_remote_prefill"))
+
+
+def must_skip_store(request: Request) -> bool:
+    """Returns whether a request must be computed, for example because its prompt's log probabilities are needed."""
+    if hasattr(request, "skip_reading_external_kv"):
+        return request.skip_reading_external_kv
+    if hasattr(request, "skip_reading_prefix_cache"):
+        return request.skip_reading_prefix_cache
+    raise InterfaceError("Request has neither skip_reading_external_kv nor skip_reading_prefix_cache")
+
+
+def claim_chunks(job: "TransferJob") -> bool:
+    """Makes vLLM allocate the host memory into which the tier loads the chunks of `job`. Returns whether that succeeded.
+
+    Before 0.36, vLLM has allocated the memory before it submits the job.
+    """
+    if hasattr(job, "materialize"):
+        return job.materialize()
+    # In those releases, the chunks are a plain field of the job.
+    if "chunk_ids" not in inspect.get_annotations(type(job)):
+        raise InterfaceError(f"{type(job).__name__} has neither materialize nor chunk_ids")
+    return True
