@@ -4,6 +4,7 @@ import dis
 import inspect
 from dataclasses import dataclass
 from enum import Enum
+from functools import cache
 from pkgutil import resolve_name
 
 from ..engine.interface import InterfaceError
@@ -91,6 +92,7 @@ def _split(path: str) -> tuple[str, str]:
     return f"{module}:{class_name}", member
 
 
+@cache
 def _instance_attributes(owner: type) -> set[str]:
     """Returns the fields of a class, and the attributes that its own methods set."""
     methods = [inspect.unwrap(member) for member in vars(owner).values() if inspect.isfunction(member)]

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import prefix_levels
+from .problems import DYNAMO_GUARD, EVENTS_GUARD, RESERVATION_GUARD
 from .settings import LinkerSettings, Settings
 
 if TYPE_CHECKING:
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from .linker.linker import HearthLinker
 
 __all__ = ["HearthHiCache", "HearthLinker", "LinkerSettings", "Settings"]
-
-WITHOUT_RESERVATION = "reserves no GPU memory for Hearth's linker"
 
 # SGLang configures the root logger, whose lines then have a time but no level.
 prefix_levels()
@@ -35,12 +34,12 @@ def install_plugin() -> None:
 
     SGLang calls this entry point in each of its processes when it loads its plugins. Other engines are not affected.
     """
-    with Guard("SGLang", consequence=WITHOUT_RESERVATION):
+    with RESERVATION_GUARD:
         import_module(".linker.reservation", __name__).install_reservation()
-    with Guard("SGLang", consequence="does not show its own cache to the router"):
-        events = import_module(".reports.events", __name__)
-        events.install_recording()
-        events.connect_dynamo_to_loopback()
+    with EVENTS_GUARD:
+        import_module(".reports.events", __name__).install_recording()
+    with DYNAMO_GUARD:
+        import_module(".reports.events", __name__).connect_dynamo_to_loopback()
 
 
 def __getattr__(name: str) -> Any:

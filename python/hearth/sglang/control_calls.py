@@ -6,13 +6,16 @@ scheduler handles its messages, for both the storage backend and the linker.
 """
 
 import time
-from functools import cache, wraps
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
-from ..engine.interface import Guard, require_parameters
 from ..engine.jobs.cutoff import TransferCutoff
+from ..patches.table import SGLANG_CONTROL_CALLS
+from ..patches.wrapping import Patch, Patches
+from .problems import CONTROL_GUARD
 
 UPDATE_REQUESTS = frozenset(
     """BeginWeightUpdateReqInput EndWeightUpdateReqInput PluginWeightUpdateReqInput UpdateWeightFromDiskReqInput
@@ -33,49 +36,53 @@ cutoff = TransferCutoff()
 """The cutoff of all transfers in this process, which has one scheduler."""
 
 
-@cache
 def install_control_hooks() -> None:
-    """Wraps the methods with which the scheduler handles one message, and all messages of a step, once in a process.
+    """Wraps the methods with which the scheduler handles one message, and all messages of a step.
 
     Raises:
-        InterfaceError: A method has other parameters.
+        InterfaceError: A name is missing, or a method has other parameters.
     """
     # Imported late, because the scheduler's module imports the cache.
     from sglang.srt.managers.scheduler import Scheduler
 
-    guard = Guard("SGLang", consequence="may refuse a flush while it has transfers")
-    handle_one = Scheduler._process_input_request
-    handle_all = Scheduler.process_input_requests
+    Patches(
+        SGLANG_CONTROL_CALLS,
+        Patch(Scheduler, "_process_input_request", _handle_message),
+        Patch(Scheduler, "process_input_requests", _handle_messages),
+    )
 
-    def end_transfers_and_handle(self: Any, recv_req: Any) -> Any:
-        kind = type(recv_req).__name__
-        with guard:
-            # A call that SGLang refuses because of its requests must not cost them their loads.
-            if kind in UPDATE_REQUESTS or (kind in IDLE_REQUESTS and _is_idle_except_for_transfers(self)):
-                end_transfers(self.tree_cache)
-        result = handle_one(self, recv_req)
-        with guard:
-            # A pause may return the running requests to the queue, where they start lookups.
-            if kind == "PauseGenerationReqInput":
-                end_transfers(self.tree_cache)
-        # The cutoff lasts until here, because a flush also waits for the threads that load for aborted requests.
-        cutoff.end()
-        return result
 
-    def handle_and_follow_flush(self: Any, recv_reqs: Any) -> Any:
-        result = handle_all(self, recv_reqs)
-        with guard:
-            # A flush with a timeout waits for the end of the requests. The scheduler's steps then collect the transfers.
-            if self.flush_wrapper._pending and _is_idle_except_for_transfers(self):
-                cutoff.begin()
-            else:
-                cutoff.end()
-        return result
+def _handle_message(handle: Callable[..., Any], self: Any, recv_req: Any) -> Any:
+    with _ending_transfers(self, recv_req):
+        return handle(self, recv_req)
 
-    require_parameters("Scheduler._process_input_request", handle_one, end_transfers_and_handle)
-    require_parameters("Scheduler.process_input_requests", handle_all, handle_and_follow_flush)
-    Scheduler._process_input_request = wraps(handle_one)(end_transfers_and_handle)
-    Scheduler.process_input_requests = wraps(handle_all)(handle_and_follow_flush)
+
+def _handle_messages(handle: Callable[..., Any], self: Any, recv_reqs: Any) -> Any:
+    result = handle(self, recv_reqs)
+    with CONTROL_GUARD:
+        # A flush with a timeout waits for the end of the requests. The scheduler's steps then collect the transfers.
+        if self.flush_wrapper._pending and _is_idle_except_for_transfers(self):
+            cutoff.begin()
+        else:
+            cutoff.end()
+    return result
+
+
+@contextmanager
+def _ending_transfers(scheduler: Any, message: Any) -> Iterator[None]:
+    """The context in which the scheduler handles a message. It ends the transfers if the message is a control call."""
+    kind = type(message).__name__
+    with CONTROL_GUARD:
+        # A call that SGLang refuses because of its requests must not cost them their loads.
+        if kind in UPDATE_REQUESTS or (kind in IDLE_REQUESTS and _is_idle_except_for_transfers(scheduler)):
+            end_transfers(scheduler.tree_cache)
+    yield
+    with CONTROL_GUARD:
+        # A pause may return the running requests to the queue, where they start lookups.
+        if kind == "PauseGenerationReqInput":
+            end_transfers(scheduler.tree_cache)
+    # The cutoff lasts until here, because a flush also waits for the threads that load for aborted requests.
+    cutoff.end()
 
 
 def end_transfers(tree: Any) -> None:

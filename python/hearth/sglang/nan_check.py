@@ -6,7 +6,7 @@ sets a flag, and copies it to the host after each pass. No step waits for the fl
 """
 
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -14,8 +14,10 @@ import torch
 from sglang.srt.layers.pooler import EmbeddingPoolerOutput
 from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
 
-from ..engine.interface import Guard, require_parameters
+from ..engine.interface import Guard
 from ..engine.reports.causes import EngineProblem
+from ..patches.table import SGLANG_NAN_CHECK
+from ..patches.wrapping import Patch, Patches
 
 COMPUTED_NAN = EngineProblem(
     "sharing", "it has computed NaN, and stores no pages because its cache may have more", "check its GPUs, and call /flush_cache"
@@ -37,7 +39,7 @@ class NanCheck:
         self._has_unchecked_pass = False
         self._device_flag: torch.Tensor | None = None
         self._host_flag: torch.Tensor | None = None
-        self._guard = Guard("SGLang", consequence="cannot check its pages for NaN")
+        self.guard = Guard("SGLang", consequence="cannot check its pages for NaN")
         _observe_forward_passes()
         _checks.add(self)
 
@@ -61,14 +63,14 @@ class NanCheck:
         """Calls `forward`, which queues the pass of a `ForwardBatch`, and queues the check after it. Returns its output."""
         is_checked = False
         positions = None
-        with self._guard:
+        with self.guard:
             # The pages of a draft model affect only the drafts, and an idle batch computes only padding.
             is_checked = runner.is_draft_worker or batch.forward_mode.is_idle()
             # The pass may replace this tensor by a padded one.
             positions = batch.positions
         output = forward()
         if not is_checked:
-            with self._guard, torch.inference_mode():
+            with self.guard, torch.inference_mode():
                 results = _results_of(output.logits_output, positions)
                 for result in results:
                     self._queue_check(result)
@@ -107,19 +109,16 @@ def _results_of(output: Any, positions: Any) -> list[torch.Tensor]:
     return [result for result in results if isinstance(result, torch.Tensor)]
 
 
-@cache
 def _observe_forward_passes() -> None:
-    """Wraps the method that runs every forward pass, once in a process, so that all `NanCheck` objects observe them."""
+    """Wraps the method that runs every forward pass, so that all `NanCheck` objects observe them."""
     # Imported late, because the runner's module imports the cache.
     from sglang.srt.model_executor.model_runner import ModelRunner
 
-    original = ModelRunner.forward
+    Patches(SGLANG_NAN_CHECK, Patch(ModelRunner, "forward", _forward_and_check))
 
-    def forward(self: Any, forward_batch: Any, *args: Any, **kwargs: Any) -> Any:
-        call = partial(original, self, forward_batch, *args, **kwargs)
-        for check in list(_checks):
-            call = partial(check.observe, self, forward_batch, call)
-        return call()
 
-    require_parameters("ModelRunner.forward", original, forward)
-    ModelRunner.forward = wraps(original)(forward)
+def _forward_and_check(forward: Callable[..., Any], self: Any, forward_batch: Any, *args: Any, **kwargs: Any) -> Any:
+    call = partial(forward, self, forward_batch, *args, **kwargs)
+    for check in list(_checks):
+        call = partial(check.observe, self, forward_batch, call)
+    return call()

@@ -11,6 +11,16 @@ from ..engine.interface import Guard
 from ..engine.reports.problem_reporter import EngineNames, ProblemReporter
 from ..engine.settings import EngineSettings
 
+# The guards of the patches without which an engine still uses the store. A process has one scheduler, and so one of each.
+CONTROL_GUARD = Guard("SGLang", consequence="may refuse a flush while it has transfers")
+RESERVATION_GUARD = Guard("SGLang", consequence="reserves no GPU memory for Hearth's linker")
+TOKENS_GUARD = Guard("SGLang", consequence="does not count its prompt tokens")
+LOAD_GUARD = Guard("SGLang", consequence="does not report its load")
+ENGINE_ID_GUARD = Guard("SGLang", consequence="cannot be recognized by hearth-gateway")
+EVENTS_GUARD = Guard("SGLang", consequence="does not show its own cache to the router")
+DYNAMO_GUARD = Guard("SGLang", consequence="shows its own cache to Dynamo only with --kv-events-port 0.0.0.0:PORT")
+PATCH_GUARDS = CONTROL_GUARD, RESERVATION_GUARD, TOKENS_GUARD, LOAD_GUARD, ENGINE_ID_GUARD, EVENTS_GUARD, DYNAMO_GUARD
+
 
 def identify_engine(settings: EngineSettings) -> EngineNames:
     """Returns the names of the engine to which this rank belongs."""
@@ -27,7 +37,8 @@ def identify_engine(settings: EngineSettings) -> EngineNames:
 
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:
-    """Returns a reporter that shows the earlier or later error of `guard` in `hearth doctor`, until it is closed or dropped."""
+    """Returns a reporter that shows earlier and later errors of `guard` and `PATCH_GUARDS` in `hearth doctor`."""
     problems = ProblemReporter(lambda: identify_engine(read_settings()))
-    guard.report_to(problems)
+    for each in (guard, *PATCH_GUARDS):
+        each.report_to(problems)
     return problems

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 import torch
 from engine import Engine
+from listed import patched_functions, without_patches
 from models import write_checkpoint
-from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
-from sglang.srt.model_executor.model_runner import ModelRunner
 
 from hearth.sglang import nan_check
 from hearth.sglang.weights import changes as weight_changes
@@ -51,11 +50,8 @@ def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
 @pytest.fixture
 def own_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets a copy of the adapter install its own hooks in the scheduler, and removes them after the test."""
-    monkeypatch.setattr(TypeBasedDispatcher, "__call__", TypeBasedDispatcher.hearth_dispatch)
-    monkeypatch.delattr(TypeBasedDispatcher, "hearth_dispatch")
-    monkeypatch.setattr(ModelRunner, "forward", ModelRunner.forward.__wrapped__)
-    for name in ("_process_input_request", "process_input_requests"):
-        monkeypatch.setattr(Scheduler, name, getattr(Scheduler, name).__wrapped__)
+    for owner, name in patched_functions():
+        monkeypatch.setattr(owner, name, without_patches(getattr(owner, name)))
 
 
 @pytest.fixture

@@ -17,13 +17,14 @@ import torch
 from engine import of_rank, prompt
 from fake_gpu import LIBRARY, FakeGpu, shorten_self_test
 from linked import SEGMENT_TOKENS, LinkedEngine, on_all_ranks
+from listed import ENTRIES, is_patched, names_in, patched_functions
 from models import PAGE_TOKENS, TOKENS, write_checkpoint
 from purge_scenarios import PurgedEngine, VersionScenarios, served_name, wait_for_epochs, without_epochs
 from renaming import PACKAGE, attribute_names, imported_names, renamed
 from scheduler import ModellessScheduler, finish_request
 from sglang.srt.managers.req import Req
 from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
-from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady, UnifiedCacheLinkerWrapper
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import TransferReady
 from sglang_passes import logits, run_forward_pass
 from slow_weights import slow_digests
 
@@ -31,6 +32,7 @@ from hearth import Client, ConfigError, Job
 from hearth.engine.device import pages, reserve
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.reports.causes import SAVES_FAIL
+from hearth.patches import entry, table
 from hearth.sglang import install_plugin
 from hearth.sglang.linker import device_pool, saver
 from hearth.sglang.linker.linker import HearthLinker
@@ -39,9 +41,6 @@ from hearth_testkit import Node, until
 from hearth_testkit.cuda import Driver
 
 SEGMENT_PAGES = SEGMENT_TOKENS // PAGE_TOKENS
-OWNERS = {"prefetch": UnifiedCacheLinkerWrapper, "_offload_node": UnifiedCacheLinkerWrapper}
-WRAPPED = {name: vars(owner)[name] for name, owner in OWNERS.items()}
-"""SGLang's methods before any linker has wrapped them."""
 
 
 @pytest.fixture
@@ -502,7 +501,9 @@ def test_a_wrong_setting_is_refused_at_the_start(linked, kind, options, message)
 FILES = set(PACKAGE.glob("sglang/linker/*.py")) - {PACKAGE / "sglang/linker/no_storage.py"}
 OVERRIDES = {name for name in vars(HearthLinker) if not name.startswith("_")} - {"close", "load", "lookup", "reset"}
 """Other classes also have methods with the omitted names."""
-NEEDED = imported_names("sglang", FILES) | OVERRIDES | set(WRAPPED)
+NEEDED = imported_names("sglang", FILES) | OVERRIDES
+UNLISTED = NEEDED | attribute_names("sglang", FILES, [torch.Tensor, Event, ThreadPoolExecutor])
+UNLISTED -= {name.member for name in names_in(ENTRIES)}
 
 
 @pytest.fixture(scope="module")
@@ -517,12 +518,22 @@ def stored_prompt(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory)
     return model, tokens, stored
 
 
-@pytest.mark.parametrize("name", sorted(NEEDED | attribute_names("sglang", FILES, [torch.Tensor, Event, ThreadPoolExecutor])))
+@pytest.mark.parametrize("name", names_in(table.SGLANG_LINKER_NEEDS), ids=lambda name: name.label)
+def test_an_engine_without_a_listed_name_serves_unchanged(linked, stored_prompt, own_hooks, monkeypatch, caplog, name):
+    model, tokens, _ = stored_prompt
+    exists = entry.exists
+    monkeypatch.setattr(entry, "exists", lambda path: path != name.path and exists(path))
+    ours = linked(model=model)
+    assert f"{sglang.__version__}, so this engine serves without the store: InterfaceError: {name.label} is" in caplog.text
+    assert ours.load(tokens) == []
+    assert len(ours.compute(tokens)) == SEGMENT_PAGES
+    assert not any(is_patched(*function) for function in patched_functions())
+
+
+@pytest.mark.parametrize("name", sorted(UNLISTED))
 def test_an_engine_serves_without_a_name(linked, stored_prompt, own_hooks, monkeypatch, caplog, name: str):
     """Like the test of HiCache in `test_missing_names.py`."""
     model, tokens, stored = stored_prompt
-    for method, original in WRAPPED.items():
-        monkeypatch.setattr(OWNERS[method], method, original)
     monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())
     with renamed("sglang", name):
         ours = linked(model=model)

@@ -132,7 +132,7 @@ def init_model_worker(monkeypatch: pytest.MonkeyPatch):
     """The scheduler's method with the plugin's hook, and without a model."""
     monkeypatch.setattr(Scheduler, "init_model_worker", lambda: None)
     monkeypatch.setattr(SchedulerKvEventsPublisher, "emit_kv_metrics", SchedulerKvEventsPublisher.emit_kv_metrics)
-    events.install_recording.__wrapped__()
+    events.install_recording()
     return Scheduler.init_model_worker
 
 
@@ -188,8 +188,8 @@ def test_an_engine_without_hearth_records_no_events(engine, init_model_worker):
 
 def test_a_worker_of_dynamo_subscribes_on_loopback(monkeypatch):
     # The environment has no Dynamo. Its function returns the host's outer address for an endpoint without a wildcard.
-    dynamo = SimpleNamespace(kv_event_connect_ip=lambda _: "10.0.0.7")
+    dynamo = SimpleNamespace(kv_event_connect_ip=lambda endpoint: "10.0.0.7")
     monkeypatch.setitem(sys.modules, "dynamo.sglang.publisher", dynamo)
-    events.connect_dynamo_to_loopback.__wrapped__()
+    events.connect_dynamo_to_loopback()
     assert dynamo.kv_event_connect_ip("tcp://127.0.0.1:5557") == "127.0.0.1"
     assert dynamo.kv_event_connect_ip("tcp://10.0.0.7:5557") == "10.0.0.7"

@@ -7,7 +7,6 @@ changes nothing in the tree, because the trees of all ranks must stay equal.
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import cache, wraps
 from queue import SimpleQueue
 from typing import Any, Self
 from weakref import WeakSet
@@ -18,6 +17,8 @@ from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
 from ...engine.interface import Guard
 from ...engine.reports.causes import EngineProblem
+from ...patches.table import SGLANG_TREE
+from ...patches.wrapping import Patch, Patches
 
 STEP_SECONDS_MAX = 5
 """Longest wait for the scheduler's next step. A paused scheduler has no steps."""
@@ -61,7 +62,7 @@ class TreeReader:
         self._guard = guard
         self._on_settings: Callable[[TreeSettings], None] | None = on_settings
         self._queries: SimpleQueue[tuple[str, Future[torch.Tensor | None]]] = SimpleQueue()
-        _observe_steps()
+        Patches(SGLANG_TREE, Patch(UnifiedRadixCache, "check_hicache_events", _read_and_check_events))
         _readers.add(self)
 
     def host_indices_before(self, page_hash: str) -> torch.Tensor | None:
@@ -122,15 +123,8 @@ def _host_indices_up_to(core: Any, node: Any) -> torch.Tensor | None:
     return torch.cat(indices[::-1])
 
 
-@cache
-def _observe_steps() -> None:
-    """Wraps the method with which the scheduler collects the results of HiCache in each step, once in a process."""
-    check_events = UnifiedRadixCache.check_hicache_events
-
-    @wraps(check_events)
-    def read_and_check_events(tree: Any, *args: Any, **kwargs: Any) -> Any:
-        for reader in _readers:
-            reader.read_tree(tree)
-        return check_events(tree, *args, **kwargs)
-
-    UnifiedRadixCache.check_hicache_events = read_and_check_events
+def _read_and_check_events(check_events: Callable[..., Any], self: Any, *args: Any, **kwargs: Any) -> Any:
+    """The hook for the method with which the scheduler collects the results of HiCache in each step."""
+    for reader in _readers:
+        reader.read_tree(self)
+    return check_events(self, *args, **kwargs)

@@ -39,6 +39,7 @@ from ...engine.interface import Guard, InterfaceError, UnsupportedError, require
 from ...engine.reports.causes import CauseEnds, LostSaves
 from ...engine.reports.reporter import EngineReporter
 from ...engine.traces import new_traceparent
+from ...patches.table import SGLANG_HICACHE_NEEDS
 from ..control_calls import cutoff, install_control_hooks
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
@@ -105,7 +106,7 @@ class HearthHiCache(HiCacheStorage):
         """
         self._guard = Guard("SGLang")
         self._resources = ExitStack()
-        self._problems = report_failure(self._guard, lambda: self._settings)
+        self._problems = report_failure(self._guard, lambda: Settings.read(storage_config.extra_config or {}))
         self._resources.callback(self._problems.close)
         self._lost_saves = LostSaves(self._problems.set_problem)
         with self._guard:
@@ -115,6 +116,8 @@ class HearthHiCache(HiCacheStorage):
     def _check_interface() -> None:
         """Raises `InterfaceError` unless SGLang calls the backend as it expects. Also installs the wrappers of control calls."""
         require_overrides(HearthHiCache, "__init__")
+        for entry in SGLANG_HICACHE_NEEDS:
+            entry.check()
         install_control_hooks()
 
     def _start(self, storage_config: HiCacheStorageConfig) -> None:

@@ -5,15 +5,16 @@ the radix tree. SGLang does not pass these positions to a linker, so two wrapper
 because the key of a segment is the hash of its last page (INV-SAME).
 """
 
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache, wraps
 from typing import Any
 
 import torch
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinkerWrapper
 
-from ...engine.interface import require_parameters
+from ...patches.table import SGLANG_LINKER_POSITIONS
+from ...patches.wrapping import Patch, Patches
 
 
 @dataclass(frozen=True)
@@ -57,35 +58,30 @@ def slots_up_to_save() -> torch.Tensor:
     return call.wrapper.cache.path_device_indices(call.argument)
 
 
-@cache
 def install_hooks() -> None:
-    """Wraps two methods of SGLang, once in a process.
-
-    The wrappers of `prefetch` and `_offload_node`, from which SGLang calls the linker, record their arguments for
-    `caller_of_lookup` and `slots_up_to_save`.
+    """Wraps the two methods from which SGLang calls the linker, for `caller_of_lookup` and `slots_up_to_save`.
 
     Raises:
-        InterfaceError: A method has other parameters.
+        InterfaceError: A method is missing, or has other parameters.
     """
-    prefetch = UnifiedCacheLinkerWrapper.prefetch
-    offload_node = UnifiedCacheLinkerWrapper._offload_node
+    Patches(
+        SGLANG_LINKER_POSITIONS,
+        Patch(UnifiedCacheLinkerWrapper, "prefetch", _prefetch_request),
+        Patch(UnifiedCacheLinkerWrapper, "_offload_node", _save_node),
+    )
 
-    def prefetch_request(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
-        token = _lookup_call.set(WrappedCall(self, req))
-        try:
-            return prefetch(self, req, *args, **kwargs)
-        finally:
-            _lookup_call.reset(token)
 
-    def save_node(self: Any, node_id: Any, *args: Any, **kwargs: Any) -> Any:
-        token = _save_call.set(WrappedCall(self, node_id))
-        try:
-            return offload_node(self, node_id, *args, **kwargs)
-        finally:
-            _save_call.reset(token)
+def _prefetch_request(prefetch: Callable[..., Any], self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
+    token = _lookup_call.set(WrappedCall(self, req))
+    try:
+        return prefetch(self, req, *args, **kwargs)
+    finally:
+        _lookup_call.reset(token)
 
-    # All checks precede the first replacement, so that a failed check leaves SGLang unchanged.
-    require_parameters("UnifiedCacheLinkerWrapper.prefetch", prefetch, prefetch_request)
-    require_parameters("UnifiedCacheLinkerWrapper._offload_node", offload_node, save_node)
-    UnifiedCacheLinkerWrapper.prefetch = wraps(prefetch)(prefetch_request)
-    UnifiedCacheLinkerWrapper._offload_node = wraps(offload_node)(save_node)
+
+def _save_node(offload_node: Callable[..., Any], self: Any, node_id: Any, *args: Any, **kwargs: Any) -> Any:
+    token = _save_call.set(WrappedCall(self, node_id))
+    try:
+        return offload_node(self, node_id, *args, **kwargs)
+    finally:
+        _save_call.reset(token)

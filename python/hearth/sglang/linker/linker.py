@@ -7,7 +7,6 @@ SGLang combines the results of all ranks with collectives. It does not combine w
 every save, also after an error.
 """
 
-import logging
 from collections import deque
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
@@ -22,6 +21,7 @@ from sglang.srt.runtime_context import get_memory
 from ...engine.device.reserve import discard_reserved
 from ...engine.interface import Guard, require_overrides
 from ...errors import ConfigError
+from ...patches.table import SGLANG_LINKER_NEEDS
 from ..control_calls import install_control_hooks
 from ..problems import report_failure
 from ..settings import LinkerSettings
@@ -31,8 +31,6 @@ from .hooks import caller_of_lookup, install_hooks, slots_up_to_save
 from .lookup import LookupFuture
 from .saver import completed_save
 from .segment_store import SegmentStore
-
-log = logging.getLogger("hearth")
 
 
 class HearthLinker(UnifiedCacheLinker):
@@ -62,6 +60,8 @@ class HearthLinker(UnifiedCacheLinker):
         self._store: SegmentStore | None = None
         self._guard = Guard("SGLang", discard_reserved)
         problems = report_failure(self._guard, lambda: LinkerSettings.read(extra_config))
+        self._save_guard = Guard("SGLang", consequence="has failed to save pages")
+        self._save_guard.report_to(problems)
         self._resources = ExitStack()
         # After an error, the inner stack closes what was started so far.
         with self._guard, ExitStack() as resources:
@@ -77,6 +77,8 @@ class HearthLinker(UnifiedCacheLinker):
     def _check_interface() -> None:
         """Raises `InterfaceError` unless SGLang calls the linker as it expects. Also installs the linker's wrappers in SGLang."""
         require_overrides(HearthLinker, "__init__")
+        for entry in SGLANG_LINKER_NEEDS:
+            entry.check()
         install_hooks()
         install_control_hooks()
 
@@ -153,10 +155,10 @@ class HearthLinker(UnifiedCacheLinker):
         SGLang may evict the pages after this call. After a failure, it offers them again later.
         """
         save = self._saves.popleft()
-        if error := save.exception():
-            log.error("pages were not saved to Hearth", exc_info=error)
-            return False
-        return save.result()
+        with self._save_guard:
+            return save.result()
+        # This is reached only if the guard has suppressed an error of the save's thread.
+        return False
 
     def load(self, rid: str, transfers: list[PoolTransfer]) -> bool:
         """Refuses the load. SGLang calls this only in its mode `layer_wise`, which this linker does not use."""

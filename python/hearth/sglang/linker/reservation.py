@@ -1,37 +1,37 @@
 """The hook that takes the linker's GPU memory before SGLang measures what is free for its cache."""
 
-from functools import cache, wraps
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from sglang.srt.runtime_context import get_memory
 
 from ...engine.device.reserve import reserve_transport
-from ...engine.interface import Guard
-from .. import WITHOUT_RESERVATION
+from ...patches.table import SGLANG_RESERVATION
+from ...patches.wrapping import Patch, Patches
+from ..problems import RESERVATION_GUARD
 from ..settings import LinkerSettings
 
 
-@cache
 def install_reservation() -> None:
-    """Wraps the method in which SGLang measures the free memory, once in a process."""
+    """Wraps the method in which SGLang measures the free memory."""
     from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 
-    measure = KVCacheConfigurator._profile_available_bytes
+    Patches(SGLANG_RESERVATION, Patch(KVCacheConfigurator, "_profile_available_bytes", _reserve_and_measure))
 
-    @wraps(measure)
-    def reserve_and_measure(configurator: Any, *args: Any, **kwargs: Any) -> Any:
-        with Guard("SGLang", consequence=WITHOUT_RESERVATION):
-            _reserve(configurator)
-        return measure(configurator, *args, **kwargs)
 
-    KVCacheConfigurator._profile_available_bytes = reserve_and_measure
+def _reserve_and_measure(measure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with RESERVATION_GUARD:
+        _reserve(configurator=args[0])
+    return measure(*args, **kwargs)
 
 
 def _reserve(configurator: Any) -> None:
     """Takes the device memory of this rank's linker, if the engine uses `HearthLinker`."""
     memory = get_memory()
+    if not memory.enable_unified_cache_external_linker:
+        return
     config = memory.unified_cache_external_linker_config or {}
-    if memory.enable_unified_cache_external_linker and config.get("linker") == "HearthLinker":
+    if config.get("linker") == "HearthLinker":
         settings = LinkerSettings.read(config.get("linker_extra_config") or {})
         reserve_transport(torch.device(configurator.device, configurator.gpu_id), settings)

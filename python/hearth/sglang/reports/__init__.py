@@ -7,9 +7,9 @@ the requests that the scheduler finishes.
 import logging
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cache, wraps
+from functools import cache
 from threading import Lock
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -22,7 +22,9 @@ from ...engine.reports.causes import CauseEnds
 from ...engine.reports.reporter import EngineReporter
 from ...engine.reports.state import EngineLoad
 from ...engine.settings import EngineSettings
-from ..problems import identify_engine
+from ...patches.table import SGLANG_ENGINE_ID, SGLANG_TOKEN_COUNTS, SGLANG_UTILIZATION
+from ...patches.wrapping import Patch, Patches
+from ..problems import ENGINE_ID_GUARD, LOAD_GUARD, TOKENS_GUARD, identify_engine
 from .events import forward_events
 
 log = logging.getLogger("hearth")
@@ -83,36 +85,28 @@ def record_causes(request_id: str, causes: CauseEnds) -> None:
             del _causes[oldest]
 
 
-@cache
 def _observe_requests() -> None:
-    """Wraps the method with which SGLang's scheduler sends outputs, so that each request is counted when it has finished.
-
-    Only the first call in a process has an effect. An error in the wrapper is logged and does not affect the outputs.
-    """
-    guard = Guard("SGLang", consequence="does not count its prompt tokens")
-    with guard:
+    """Wraps the method with which SGLang's scheduler sends outputs, so that each request is counted when it has finished."""
+    with TOKENS_GUARD:
         # Imported late, because the scheduler's modules import the cache.
         from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 
-        stream_output = SchedulerOutputStreamer.stream_output
+        Patches(SGLANG_TOKEN_COUNTS, Patch(SchedulerOutputStreamer, "stream_output", _stream_and_count))
 
-        @wraps(stream_output)
-        def stream_and_count(*args: Any, **kwargs: Any) -> Any:
-            ending_requests = []
-            with guard:
-                requests = kwargs["reqs"] if "reqs" in kwargs else args[1]
-                # SGLang sets `finished_output` when it sends the last output of a request, so each request is counted once.
-                ending_requests = [each for each in requests if each.finished() and not each.finished_output]
-            # SGLang's own method runs outside the guard, which would suppress its errors.
-            result = stream_output(*args, **kwargs)
-            with guard:
-                for request in ending_requests:
-                    # SGLang may have held the output back.
-                    if request.finished_output:
-                        _count_prompt(request)
-            return result
 
-        SchedulerOutputStreamer.stream_output = stream_and_count
+def _stream_and_count(stream_output: Callable[..., Any], self: Any, reqs: Any, *args: Any, **kwargs: Any) -> Any:
+    ending_requests = []
+    with TOKENS_GUARD:
+        # SGLang sets `finished_output` when it sends the last output of a request, so each request is counted once.
+        ending_requests = [each for each in reqs if each.finished() and not each.finished_output]
+    # SGLang's own method runs outside the guard, which would suppress its errors.
+    result = stream_output(self, reqs, *args, **kwargs)
+    with TOKENS_GUARD:
+        for request in ending_requests:
+            # SGLang may have held the output back.
+            if request.finished_output:
+                _count_prompt(request)
+    return result
 
 
 def _count_prompt(request: Any) -> None:
@@ -170,39 +164,33 @@ def event_block_tokens(server_args: Mapping[str, Any]) -> int:
 
 @cache
 def observe_load(block_tokens: int) -> LatestLoad:
-    """Returns an object that has the scheduler's load from now on. An error is logged, and does not affect the engine."""
+    """Returns an object that has the scheduler's load from now on."""
     latest = LatestLoad(block_tokens)
-    guard = Guard("SGLang", consequence="does not report its load")
-    with guard:
+
+    def get_and_record(get_loads: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        snapshot = get_loads(*args, **kwargs)
+        with LOAD_GUARD:
+            latest.record(snapshot)
+        return snapshot
+
+    with LOAD_GUARD:
         from sglang.srt.managers.scheduler_components.load_inquirer import SchedulerLoadInquirer
 
-        get_loads = SchedulerLoadInquirer.get_loads
-
-        @wraps(get_loads)
-        def get_and_record(*args: Any, **kwargs: Any) -> Any:
-            snapshot = get_loads(*args, **kwargs)
-            with guard:
-                latest.record(snapshot)
-            return snapshot
-
-        SchedulerLoadInquirer.get_loads = get_and_record
+        Patches(SGLANG_UTILIZATION, Patch(SchedulerLoadInquirer, "get_loads", get_and_record))
     return latest
 
 
 @cache
 def export_engine_id(engine_id: str, dp_rank: int) -> None:
-    """Adds the id of this rank to `/server_info`, by which a gateway finds its reports. An error is only logged."""
-    guard = Guard("SGLang", consequence="cannot be recognized by hearth-gateway")
-    with guard:
+    """Adds the id of this rank to `/server_info`, by which a gateway finds its reports."""
+
+    def get_state_with_id(get_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        output = get_state(*args, **kwargs)
+        with ENGINE_ID_GUARD:
+            output.internal_state["hearth"] = {"engine_id": engine_id, "dp_rank": dp_rank}
+        return output
+
+    with ENGINE_ID_GUARD:
         from sglang.srt.managers.scheduler_components.internal_state import SchedulerInternalStateController
 
-        get_state = SchedulerInternalStateController.get_internal_state
-
-        @wraps(get_state)
-        def get_state_with_id(*args: Any, **kwargs: Any) -> Any:
-            output = get_state(*args, **kwargs)
-            with guard:
-                output.internal_state["hearth"] = {"engine_id": engine_id, "dp_rank": dp_rank}
-            return output
-
-        SchedulerInternalStateController.get_internal_state = get_state_with_id
+        Patches(SGLANG_ENGINE_ID, Patch(SchedulerInternalStateController, "get_internal_state", get_state_with_id))

@@ -7,9 +7,8 @@ may also write to the tensors directly. The checksums of the parameters show tha
 
 import logging
 import time
-import traceback
 from collections.abc import Callable
-from functools import partial, update_wrapper
+from functools import partial
 from typing import Any, Self
 from weakref import WeakSet
 
@@ -18,11 +17,13 @@ from sglang.srt.runtime_context import get_context, get_disagg, get_exec, get_lo
 
 from ...engine.identity.identity import EngineIdentity
 from ...engine.identity.weight_versions import WeightVersions
-from ...engine.interface import Guard, InterfaceError, find_caller, require_members, require_parameters
+from ...engine.interface import Guard, InterfaceError, find_caller, require_members
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.settings import EngineSettings
 from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
+from ...patches.table import SGLANG_WEIGHT_CHANGES
+from ...patches.wrapping import Patch, Patches
 from ..nan_check import NanCheck
 from .parameters import EngineChecksums, ReportBoard
 
@@ -69,7 +70,7 @@ MESSAGE_FIELDS = {
     "UpdateWeightsFromTensorReqOutput": ("success",),
 }
 """The requests and replies that this module examines, with the fields that it reads. They are checked at the start,
-because an error in the dispatcher would end the engine, and a renamed `success` would hide a failed update."""
+because a renamed class or `success` would hide a failed update."""
 FILE_FORMATS = frozenset(
     "auto bitsandbytes fastsafetensors gguf instanttensor layered mistral npcache pt runai_streamer safetensors "
     "sharded_state".split()
@@ -106,7 +107,17 @@ class WeightChanges:
         `pool` is the host pool of the storage backend, or the allocator of the device's pool for the linker. SGLang calls the
         pool's `clear` whenever it flushes its caches. That method is wrapped here, to notice when no old pages remain.
         """
+        # Imported late, because the scheduler's module imports the cache.
+        from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
+
         _require_messages()
+        # SGLang does not pass the scheduler to the backend or the linker that it creates.
+        scheduler = find_caller(Scheduler)
+        if scheduler is None:
+            raise InterfaceError("no Scheduler creates the cache")
+        # In a running engine, a request attaches the backend.
+        is_engine_running = find_caller(TypeBasedDispatcher) is not None
+
         model = get_model()
         features = get_exec().features
         # A release of memory then loses the weights, and a trainer has to load them again.
@@ -140,29 +151,20 @@ class WeightChanges:
         self._adapter_ids = tuple(lora.lora_id for lora in get_lora().lora_paths or ())
 
         self.nan_check = NanCheck()
-        clear = pool.clear
-        is_engine_running = _observe_dispatcher()
-        scheduler = _running_scheduler()
         self._checksums = EngineChecksums(scheduler, ReportBoard.of_engine(type(pool).__name__), is_running=is_engine_running)
-        self._checksum_guard = Guard("SGLang")
+        # After an error, a change may have been missed, so no page is transferred any more.
+        self._guard = Guard("SGLang")
         # Updates before this moment were not observed, so neither the weights nor the cached pages can be trusted.
         if is_engine_running:
             self._pending_change = "Hearth was attached to a running engine, whose weights may have been replaced"
             self._cache.stale.add_unknown()
+        Patches(
+            SGLANG_WEIGHT_CHANGES,
+            Patch(TypeBasedDispatcher, "__call__", _dispatch),
+            Patch(scheduler, "run_batch", self._run_batch),
+            Patch(pool, "clear", self._clear_pool),
+        )
         _observers.add(self)
-
-        def clear_and_record(*args: Any, **kwargs: Any) -> None:
-            # SGLang has emptied its tree and stopped the threads that call the backend.
-            clear(*args, **kwargs)
-            with self._lock:
-                self._checksums.invalidate()
-            self.identity.record_emptied()
-            self.nan_check.record_emptied()
-            self._problems.set_problem("own cache", None)
-            self._problems.set_problem("NaN", None)
-
-        pool.clear = clear_and_record
-        scheduler.run_batch = update_wrapper(partial(self._run_batch, scheduler.run_batch), scheduler.run_batch)
 
     @classmethod
     def for_pool(cls, pool: Any, settings: EngineSettings, problems: ProblemReporter) -> Self:
@@ -172,9 +174,11 @@ class WeightChanges:
         """
         if not hasattr(pool, "hearth_weight_changes"):
             pool.hearth_weight_changes = cls(pool, settings, problems)
-        pool.hearth_weight_changes._problems = problems
-        pool.hearth_weight_changes._checksum_guard.report_to(problems)
-        return pool.hearth_weight_changes
+        changes: Self = pool.hearth_weight_changes
+        changes._problems = problems
+        changes._guard.report_to(problems)
+        changes.nan_check.guard.report_to(problems)
+        return changes
 
     def may_transfer(self, *, is_save: bool = False) -> bool:
         """Refreshes the identity, and returns whether pages may be loaded now, or saved if `is_save`. Thread-safe.
@@ -214,12 +218,31 @@ class WeightChanges:
         This runs on the scheduler's thread for every message to the scheduler, including control messages.
         """
         kind = type(request).__name__
-        if kind == "FlushCacheReqInput":
+        began_ns = time.time_ns()
+        is_update = False
+        with self._guard:
+            is_update = self._before_request(kind, request)
+
+        has_succeeded = False
+        try:
             reply = handle()
-            # Some ranks may have refused the flush, so only its request is certain to reach all of them.
-            with self._lock, self._checksum_guard:
-                self._checksums.start_generation()
-            return reply
+            # Some replies lack this field, such as that to a new version. Their requests fail only by raising an error.
+            has_succeeded = getattr(reply, "success", True)
+        finally:
+            # A failed update counts as a change too, because it may have replaced some tensors.
+            if is_update:
+                with self._guard:
+                    self._end_update(kind, request, began_ns, has_succeeded=has_succeeded)
+
+        with self._guard:
+            self._after_request(kind, reply)
+        return reply
+
+    def _before_request(self, kind: str, request: Any) -> bool:
+        """Records a request of the class `kind` that SGLang is about to handle. Returns whether it may change the weights.
+
+        No page is transferred during such a request, and the pages in SGLang's caches count as old from now on.
+        """
         if kind == "ContinueGenerationReqInput":
             self._expect_new_parameters()
         if kind in COMPUTING_REQUESTS:
@@ -230,21 +253,28 @@ class WeightChanges:
                 self.identity.refresh()
                 self._cache.current.add_unknown()
             self._separate_extra_keys(request)
-            return handle()
-        if kind == "ClearHiCacheReqInput":
-            reply = handle()
+            return False
+        if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
+            return False
+
+        with self._lock:
+            self._expect_new_parameters()
+            # This request only names the weights of the last update. It is no further change, so the cached pages stay valid.
+            if kind == "UpdateWeightVersionReqInput" and self._awaits_version:
+                self._set_version(request.new_version)
+                return False
+            self._is_updating = True
+            self.identity.make_cache_stale()
+        return True
+
+    def _after_request(self, kind: str, reply: Any) -> None:
+        if kind == "FlushCacheReqInput":
+            # Some ranks may have refused the flush, so only its request is certain to reach all of them.
+            with self._lock:
+                self._checksums.start_generation()
+        elif kind == "ClearHiCacheReqInput":
             # SGLang ignores that the backend has refused, and would report an erasure although Hearth keeps all pages.
             reply.success = False
-            return reply
-        if kind in PASSIVE_REQUESTS or self._is_harmless(kind, request):
-            return handle()
-        # This request only names the weights of the last update. It is no further change, so the cached pages stay valid.
-        if kind == "UpdateWeightVersionReqInput" and self._awaits_version:
-            with self._lock:
-                self._set_version(request.new_version)
-                self._expect_new_parameters()
-            return handle()
-        return self._observe_update(kind, request, handle)
 
     def _check_foreign_pages(self) -> bool:
         """Records whether the caches may have pages that depend on results of another engine, and returns that."""
@@ -262,6 +292,17 @@ class WeightChanges:
                 self._update_checksums()
         return run_batch(*args, **kwargs)
 
+    def _clear_pool(self, clear: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """The hook for the pool's `clear`. SGLang has emptied its tree, and stopped the threads that call the backend."""
+        clear(*args, **kwargs)
+        with self._guard:
+            with self._lock:
+                self._checksums.invalidate()
+            self.identity.record_emptied()
+            self.nan_check.record_emptied()
+            self._problems.set_problem("own cache", None)
+            self._problems.set_problem("NaN", None)
+
     def _expect_new_parameters(self) -> None:
         """Records a request after which every rank computes its checksums again."""
         with self._lock:
@@ -271,13 +312,13 @@ class WeightChanges:
     def _update_checksums(self) -> None:
         """Reads this rank's parameters if they may have changed, unless an update is incomplete. The caller holds the lock."""
         if not self._is_in_session:
-            with self._checksum_guard:
+            with self._guard:
                 self._checksums.update()
             self._poll_checksums()
 
     def _poll_checksums(self) -> None:
         """Applies the checksums of the engine if the last rank has just reported its own. The caller holds the lock."""
-        with self._checksum_guard:
+        with self._guard:
             if checksums := self._checksums.poll():
                 self._apply_pending_update()
                 self.identity.record_checksums(*checksums)
@@ -286,7 +327,7 @@ class WeightChanges:
     def _are_checksums_known(self, *, is_save: bool) -> bool:
         """Returns whether enough is known of the parameters for a load, or for a save. The caller holds the lock."""
         self._poll_checksums()
-        if self._checksum_guard.has_failed:
+        if self._guard.has_failed:
             return False
         if is_save and not self._checksums.is_complete:
             self._problems.set_problem("checksums", SILENT_RANKS)
@@ -307,27 +348,6 @@ class WeightChanges:
             imitates_adapter = request.lora_id is None and str(request.extra_key).endswith(self._adapter_ids)
             if imitates_adapter:
                 request.extra_key += " without adapter"
-
-    def _observe_update(self, kind: str, request: Any, handle: Callable[[], Any]) -> Any:
-        """Calls `handle`, the handler of a request of the class `kind` that may change the weights, and returns its reply.
-
-        No page is transferred meanwhile, and the pages in SGLang's caches count as old from now on. A failed update counts as a
-        change too, because it may have replaced some tensors.
-        """
-        with self._lock:
-            self._is_updating = True
-            self._expect_new_parameters()
-            self.identity.make_cache_stale()
-
-        began_ns = time.time_ns()
-        has_succeeded = False
-        try:
-            reply = handle()
-            # Some replies lack this field, such as that to a new version. Their requests fail only by raising an error.
-            has_succeeded = getattr(reply, "success", True)
-            return reply
-        finally:
-            self._end_update(kind, request, began_ns, has_succeeded=has_succeeded)
 
     def _is_harmless(self, kind: str, request: Any) -> bool:
         """Returns whether a request leaves the weights unchanged, according to its arguments and the setting `harmless`.
@@ -369,7 +389,7 @@ class WeightChanges:
 
         with self._lock:
             if is_checkpoint:
-                with self._checksum_guard:
+                with self._guard:
                     self._checksums.record_checkpoint()
             else:
                 self._pending_change = f"the weights may have been changed by {kind}"
@@ -460,51 +480,9 @@ def _require_messages() -> None:
         require_members(getattr(io_struct, kind), *names)
 
 
-def _running_scheduler() -> Any:
-    """Returns the scheduler that is creating the backend or the linker, which SGLang does not pass to them.
-
-    Raises:
-        InterfaceError: There is none, or it lacks a name that is needed between its steps.
-    """
-    from sglang.srt.managers.scheduler import Scheduler
-    from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
-
-    require_members(Scheduler, "run_batch")
-    require_members(SchedulerWeightUpdaterManager, "offload_tags")
-    scheduler = find_caller(Scheduler)
-    if scheduler is None:
-        raise InterfaceError("no Scheduler creates the cache")
-    return scheduler
-
-
-def _observe_dispatcher() -> bool:
-    """Wraps the dispatcher through which SGLang's scheduler handles every request, so that all `WeightChanges` observe them.
-
-    The dispatcher is wrapped once in a process. Returns whether the engine was already running, in which case its weights may
-    have changed unobserved.
-    """
-    # Imported late, because the scheduler's module imports the cache.
-    from sglang.srt.managers.scheduler import TypeBasedDispatcher
-
-    # `hasattr` would always be true, because a class is itself callable.
-    if "__call__" not in vars(TypeBasedDispatcher):
-        raise InterfaceError("TypeBasedDispatcher.__call__ is missing")
-    require_parameters("TypeBasedDispatcher.__call__", TypeBasedDispatcher.__call__, _dispatch)
-    if not hasattr(TypeBasedDispatcher, "hearth_dispatch"):
-        TypeBasedDispatcher.hearth_dispatch = TypeBasedDispatcher.__call__
-        TypeBasedDispatcher.__call__ = _dispatch
-
-    # In a running engine, a request attaches the backend, so SGLang's own dispatcher is among the callers.
-    dispatcher_code = TypeBasedDispatcher.hearth_dispatch.__code__
-    return any(frame.f_code is dispatcher_code for frame, _ in traceback.walk_stack(None))
-
-
-def _dispatch(self: Any, obj: Any) -> Any:
-    """Handles the request `obj` with SGLang's original dispatcher, within `observe` of each `WeightChanges`. Returns the reply.
-
-    This replaces `TypeBasedDispatcher.__call__`, and therefore has the names of its parameters.
-    """
-    handle = partial(self.hearth_dispatch, obj)
+def _dispatch(dispatch: Callable[..., Any], self: Any, obj: Any) -> Any:
+    """The hook for the scheduler's dispatcher. It handles the request `obj` within `observe` of each `WeightChanges`."""
+    handle = partial(dispatch, self, obj)
     # Each observer wraps the handler of the previous one, so SGLang handles the request once.
     for observer in list(_observers):
         handle = partial(observer.observe, obj, handle)
