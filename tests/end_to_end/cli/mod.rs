@@ -344,7 +344,7 @@ async fn engine_config_prints_roles_and_training_runs() {
     {
         connector["kv_role"] = hearth_role.into();
         let expected = serde_json::json!({
-            "kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_load_failure_policy": "recompute",
+            "kv_connector": "MultiConnector", "kv_role": hearth_role, "kv_load_failure_policy": "recompute",
             "kv_connector_extra_config": { "connectors": [
                 { "kv_connector": "NixlConnector", "kv_role": nixl_role, "kv_load_failure_policy": "recompute" },
                 connector,

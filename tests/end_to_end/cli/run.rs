@@ -165,6 +165,32 @@ fn a_connector_for_prefill_and_decode_stays_the_first_member() {
 }
 
 #[test]
+fn any_other_connector_stays_before_that_of_hearth() {
+    let names = |variables: &[(&str, &str)], arguments: &str| {
+        let transfer = flag(&dry_run(variables, arguments), TRANSFER);
+        let members = transfer["kv_connector_extra_config"]["connectors"].as_array().expect("a list");
+        let names = members.iter().map(|member| member["kv_connector"].as_str().expect("a name"));
+        names.collect::<Vec<_>>().join(" ")
+    };
+    let own = format!("-- vllm serve m {TRANSFER}.kv_connector");
+    let offloading = "-- vllm serve m --kv-offloading-size 1";
+    for (arguments, neighbours) in [
+        (format!("{own} Own"), "Own"),
+        (format!("--role decode {own} MooncakePullConnector"), "MooncakePullConnector"),
+        (format!("--role decode {own} HiSparseConnector"), "NixlConnector HiSparseConnector"),
+        (format!("--role decode {own} Own {TRANSFER}.kv_connector_module_path own"), "Own"),
+        (format!("{offloading} --kv-offloading-backend lmcache"), "LMCacheMPConnector"),
+    ] {
+        assert_eq!(names(&[], &arguments), format!("{neighbours} HearthConnector"), "{arguments}");
+    }
+    let simple = names(&[("VLLM_USE_SIMPLE_KV_OFFLOAD", "1")], offloading);
+    assert_eq!(simple, "SimpleCPUOffloadConnector HearthConnector");
+
+    let checked = dry_run(&[], &format!("{own} NixlConnector {TRANSFER}.enable_kv_checksum true"));
+    assert_eq!(flag(&checked, TRANSFER)["enable_kv_checksum"], true);
+}
+
+#[test]
 fn hearth_becomes_the_last_tier_of_the_offloading_of_vllm() {
     let expected = flag(&dry_run(&[], "--host-memory 1GiB -- vllm serve m"), TRANSFER);
     let short_form = dry_run(&[], "-- vllm serve m --kv-offloading-size 1 --kv-offloading-backend native");
@@ -291,8 +317,10 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("-- sglang serve m --disable-radix", "write its name in full"),
         ("-- sglang serve m --enable-flexkv", "SGLang has one store"),
         ("-- lmcache server", "starts no engine"),
-        ("-- vllm serve m --kv-transfer-config.kv_connector LMCacheMPConnector", "runs only beside"),
-        ("-- vllm serve m --kv-offloading-size 8 --kv-offloading-backend lmcache", "native backend"),
+        (
+            "-- vllm serve m --kv-offloading-size 8 --kv-offloading-backend other",
+            "neither native nor lmcache",
+        ),
         ("--enable-kv-events -- vllm serve m", "cannot be used with vLLM;"),
         (
             r#"-- vllm serve m --kv-transfer-config.kv_connector OffloadingConnector --kv-transfer-config.kv_connector_extra_config {"secondary_tiers":[{"type":"HearthTier"}]}"#,
@@ -313,7 +341,6 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("-- vllm serve m --prefix-caching-hash-algo=xxhash", "set it to sha256_cbor"),
         ("-- vllm serve m --kv-transfer-config {kv_connector:x}", "write a JSON object"),
         ("-- vllm serve m --kv-transfer-config", "it has no value"),
-        ("-- vllm serve m --kv-transfer-config.kv_connector MooncakeStoreConnector", "runs only beside"),
         ("-- vllm serve m --kv-transfer-config.kv_connector MultiConnector", "no list of connectors"),
         ("-- vllm serve m --kv-transfer-config.kv_load_failure_policy fail", "set it to \"recompute\""),
         ("-- vllm serve m --kv-transfer {}", "write its name in full"),

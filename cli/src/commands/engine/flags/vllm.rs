@@ -1,8 +1,9 @@
 //! The flags of vLLM, and of Dynamo's workers for vLLM.
 //!
 //! vLLM has one `--kv-transfer-config`, so the user's connectors and that of Hearth become members of a `MultiConnector`.
+//! The adapter decides whether Hearth can run beside them, because it knows the model and can report to the cluster.
 //!
-//! *Source*: `KVTransferConfig`, `MultiConnector` and `OffloadingConnector` of vLLM 0.32.
+//! *Source*: `KVTransferConfig`, `MultiConnector` and `OffloadingConnector` of vLLM 0.32 and 0.36.
 
 use serde_json::{Map, Value, json};
 
@@ -15,8 +16,14 @@ const PACKAGE: &str = "hearth.vllm";
 /// The key of a connector's own options.
 const OPTIONS: &str = "kv_connector_extra_config";
 /// The connectors that only pass a request from a prefill engine to a decode engine. The adapter has the same list.
-const PREFILL_CONNECTORS: [&str; 5] =
-    ["NixlConnector", "NixlPullConnector", "NixlPushConnector", "MooncakeConnector", "MoRIIOConnector"];
+const PREFILL_CONNECTORS: [&str; 6] = [
+    "NixlConnector",
+    "NixlPullConnector",
+    "NixlPushConnector",
+    "MooncakeConnector",
+    "MooncakePullConnector",
+    "MoRIIOConnector",
+];
 const OFFLOADING_CONNECTOR: &str = "OffloadingConnector";
 
 /// Adds the flags with which `vllm serve` uses Hearth.
@@ -58,8 +65,8 @@ fn add_flags_for_role(
     command: &mut CommandLine,
 ) -> Result<(), FlagError> {
     let mut connectors = Connectors::take_from(command)?;
-    if let Some(bytes) = take_offloading_bytes(command)? {
-        connectors.add(offloading_connector(bytes))?;
+    if let Some(connector) = take_offloading_connector(command)? {
+        connectors.add(connector)?;
     }
     if let Some(bytes) = settings.host_memory {
         connectors.add(offloading_connector(bytes))?;
@@ -81,20 +88,30 @@ fn add_flags_for_role(
     Ok(())
 }
 
-/// Removes vLLM's short form of an `OffloadingConnector`, which would replace any other connector. Returns its size.
-fn take_offloading_bytes(command: &mut CommandLine) -> Result<Option<u64>, FlagError> {
+/// Removes `--kv-offloading-size`, which would replace any other connector. Returns the connector for which it stands.
+fn take_offloading_connector(command: &mut CommandLine) -> Result<Option<Value>, FlagError> {
     const SIZE_FLAG: &str = "kv-offloading-size";
+    const BACKEND_FLAG: &str = "kv-offloading-backend";
     let Some(size) = command.take(SIZE_FLAG)? else { return Ok(None) };
-    if let Some(backend) = command.take("kv-offloading-backend")?
-        && backend != "native"
-    {
-        let fix =
-            format!("Hearth is a tier only of the native backend; remove the flag, or also --{SIZE_FLAG}");
-        return Err(FlagError::contradiction(format!("--kv-offloading-backend {backend}"), fix));
-    }
-    match size.parse::<f64>() {
-        Ok(gib) if gib > 0.0 => Ok(Some((gib * f64::from(1_u32 << 30)) as u64)),
-        _ => Err(FlagError::Invalid { flag: SIZE_FLAG, problem: format!("{size:?} is not a number of GiB") }),
+    let bytes = match size.parse::<f64>() {
+        Ok(gib) if gib > 0.0 => (gib * f64::from(1_u32 << 30)) as u64,
+        _ => {
+            let problem = format!("{size:?} is not a number of GiB");
+            return Err(FlagError::Invalid { flag: SIZE_FLAG, problem });
+        }
+    };
+    let is_simple = std::env::var("VLLM_USE_SIMPLE_KV_OFFLOAD").is_ok_and(|value| value == "1");
+    match command.take(BACKEND_FLAG)?.as_deref().unwrap_or("native") {
+        "native" if is_simple => {
+            Ok(Some(connector("SimpleCPUOffloadConnector", json!({ "cpu_bytes_to_use": bytes }))))
+        }
+        "native" => Ok(Some(offloading_connector(bytes))),
+        // LMCache's server has its own size.
+        "lmcache" => Ok(Some(connector("LMCacheMPConnector", json!({})))),
+        other => {
+            let problem = format!("{other:?} is neither native nor lmcache");
+            Err(FlagError::Invalid { flag: BACKEND_FLAG, problem })
+        }
     }
 }
 
@@ -103,9 +120,8 @@ fn take_offloading_bytes(command: &mut CommandLine) -> Result<Option<u64>, FlagE
 struct Connectors {
     /// The configuration of the user's own `MultiConnector`.
     multi: Option<Value>,
-    /// The connectors between prefill and decode engines. They come first, because vLLM loads from the first member that has
-    /// a prompt.
-    prefill: Vec<Value>,
+    /// The connectors beside which Hearth runs. They come first, because vLLM loads from the first member that has a prompt.
+    neighbours: Vec<Value>,
     /// The connector of vLLM's cache in host memory, of which Hearth becomes a tier.
     offloading: Option<Value>,
 }
@@ -151,16 +167,9 @@ impl Connectors {
             let fix = "a prefill engine would share blocks that it got from an engine of unknown settings; remove the key";
             return Err(contradiction("bidirectional_kv_xfer", fix));
         }
-        if PREFILL_CONNECTORS.contains(&name) {
-            self.prefill.push(connector);
+        if name != OFFLOADING_CONNECTOR || !is_builtin(&connector) {
+            self.neighbours.push(connector);
             return Ok(());
-        }
-
-        let is_builtin = connector["kv_connector_module_path"].is_null();
-        if name != OFFLOADING_CONNECTOR || !is_builtin {
-            let known = PREFILL_CONNECTORS.join(", ");
-            let fix = format!("Hearth runs only beside {known} and {OFFLOADING_CONNECTOR}; remove it");
-            return Err(contradiction(name, &fix));
         }
         if self.offloading.is_some() {
             let fix = "Hearth goes below one cache; keep one of that connector, --kv-offloading-size and --host-memory";
@@ -183,15 +192,15 @@ impl Connectors {
     ) -> Result<Value, FlagError> {
         if let Some(role) = role {
             let other_role = if role == EngineRole::Prefill { "kv_consumer" } else { "kv_producer" };
-            if self.prefill.iter().any(|connector| connector["kv_role"] == other_role) {
+            if self.has_prefill_connector(other_role) {
                 return Err(contradiction(other_role, "the engine has the other role; change one of them"));
             }
-            if self.prefill.is_empty() {
-                self.prefill.push(nixl_connector(role));
+            // A connector from another package may pass requests too.
+            if self.neighbours.iter().all(|connector| is_builtin(connector) && !passes_requests(connector)) {
+                self.neighbours.insert(0, nixl_connector(role));
             }
         }
-        let is_decode = role == Some(EngineRole::Decode)
-            || self.prefill.iter().any(|connector| connector["kv_role"] == "kv_consumer");
+        let is_decode = role == Some(EngineRole::Decode) || self.has_prefill_connector("kv_consumer");
 
         let mut store = match self.offloading {
             Some(offloading) => with_hearth_tier(offloading, options)?,
@@ -199,14 +208,14 @@ impl Connectors {
         };
         // vLLM then computes the blocks of a failed load, so that the request does not fail.
         store["kv_load_failure_policy"] = json!("recompute");
-        if self.multi.is_none() && self.prefill.is_empty() {
+        if self.multi.is_none() && self.neighbours.is_empty() {
             return Ok(store);
         }
 
-        let mut multi = self.multi.unwrap_or_else(|| connector("MultiConnector", json!({})));
-        multi["kv_load_failure_policy"] = json!("recompute");
-        let mut members = self.prefill;
+        let mut members = self.neighbours;
         members.push(store);
+        let mut multi = self.multi.unwrap_or_else(|| multi_connector_for(&members));
+        multi["kv_load_failure_policy"] = json!("recompute");
         // vLLM passes the id of the `MultiConnector` to each member, and fails if a member has its own.
         for member in members.iter_mut().filter_map(Value::as_object_mut) {
             if let Some(engine_id) = member.remove("engine_id") {
@@ -216,6 +225,31 @@ impl Connectors {
         multi[OPTIONS]["connectors"] = Value::Array(members);
         Ok(multi)
     }
+
+    fn has_prefill_connector(&self, kv_role: &str) -> bool {
+        self.neighbours.iter().any(|connector| passes_requests(connector) && connector["kv_role"] == kv_role)
+    }
+}
+
+fn passes_requests(connector: &Value) -> bool {
+    PREFILL_CONNECTORS.iter().any(|name| connector["kv_connector"] == *name)
+}
+
+fn is_builtin(connector: &Value) -> bool {
+    connector["kv_connector_module_path"].is_null()
+}
+
+/// Returns a `MultiConnector` without members. It has those settings of `members` that vLLM reads only from the outermost
+/// connector.
+fn multi_connector_for(members: &[Value]) -> Value {
+    let mut multi = connector("MultiConnector", json!({}));
+    if members.iter().all(|member| member["kv_role"] == "kv_consumer") {
+        multi["kv_role"] = json!("kv_consumer");
+    }
+    if members.iter().any(|member| is_true(&member["enable_kv_checksum"])) {
+        multi["enable_kv_checksum"] = json!(true);
+    }
+    multi
 }
 
 fn connector(name: &str, options: Value) -> Value {
