@@ -15,6 +15,12 @@ VLLM_RESETS = Entry(
     patches=(Name(f"{_CORE}.reset_prefix_cache"),),
 )
 
+VLLM_STARTUP = Entry(
+    Reason.REPORTS,
+    "An engine in which Hearth cannot run starts without its connector, and reports the cause.",
+    patches=(Name("vllm.engine.arg_utils:EngineArgs.create_engine_config"),),
+)
+
 # SGLang
 
 _MANAGERS = "sglang.srt.managers"

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import join_logger
+from .fallback.startup import watch_configuration
 from .requests.embeddings import hide_hearth_from_embedding_inputs
 from .requests.kv_events import bind_events_port
 from .settings import Settings, TierSettings
@@ -40,7 +41,10 @@ def install_plugin() -> None:
     vLLM calls this entry point in each of its processes when it loads its plugins. It creates connectors too late for both: the
     connector must take its GPU memory before vLLM measures how much is left for the KV cache, and the kernel that counts has to
     be compiled during vLLM's warm-up. Engines without Hearth are not affected.
+
+    The plugin also removes Hearth from the configuration of an engine in which it cannot run.
     """
+    watch_configuration()
     hide_hearth_from_embedding_inputs()
     with Guard("vLLM", consequence=WITHOUT_RESERVATION):
         # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
@@ -83,6 +87,14 @@ def _reserve(wrapper: Any) -> None:
     reservation.reserve_transports(wrapper.vllm_config, device)
 
 
+def load_class(name: str) -> Any:
+    """Returns one of `CLASSES`. Raises an error if this release of vLLM lacks something that it or its tier needs."""
+    if name == "OffloadingConnector":
+        # Without the connector, vLLM also does not use a tier that it could not call.
+        _checked_class("HearthTier")
+    return _checked_class(name)
+
+
 def _checked_class(name: str) -> Any:
     """Imports one of `CLASSES`. Raises an error if this release of vLLM lacks something that the class needs."""
     module = import_module(CLASSES[name], __name__)
@@ -109,15 +121,12 @@ def __getattr__(name: str) -> Any:
     bind_events_port()
     guard = Guard("vLLM")
     with guard:
-        if name == "OffloadingConnector":
-            # Without the connector, vLLM also does not use a tier that it could not call.
-            _checked_class("HearthTier")
-        return _checked_class(name)
+        return load_class(name)
 
     # The guard has logged and suppressed an error. The substitute reports it, because only its instances get a node's address.
     if name == "HearthTier":
         substitute = import_module(".tier.idle_tier", __name__).NoTier
     else:
-        substitute = import_module(".no_connector", __name__).NoConnector
+        substitute = import_module(".fallback.no_connector", __name__).NoConnector
     substitute.problem = guard.problem
     return substitute

@@ -109,6 +109,13 @@ class Engine:
         self._process.wait()
 
 
+@pytest.fixture(autouse=True)
+def _restore_engine_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Removes the plugin's check of configurations after each test, because it would hide the connector from later ones."""
+    if module := sys.modules.get("vllm.engine.arg_utils"):
+        monkeypatch.setattr(module.EngineArgs, "create_engine_config", module.EngineArgs.create_engine_config)
+
+
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Three nodes with the hearthd binary at the path in `HEARTHD`."""

@@ -25,6 +25,7 @@ from ...engine.interface import Guard, UnsupportedError, require_members, requir
 from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
+from ..fallback.neighbours import check_neighbours, connectors_of
 from ..internals.caches import stores_states
 from ..internals.configuration import check_release
 from ..internals.owners import running_core, running_worker
@@ -83,6 +84,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker: Worker | None = None
         # The requests that wait for a load and are in no plan yet.
         self._unplanned_loads: set[str] = set()
+        # The requests that wait for pages, into which another connector fetches their prompts from a prefill engine.
+        self._remote_requests: set[str] = set()
         self._plan = TransferPlan(loads=[], saves=[])
         with self._guard:
             check_supported(vllm_config, kv_cache_config)
@@ -95,7 +98,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 engine_config = core.vllm_config if core else vllm_config
                 transfer = engine_config.kv_transfer_config
                 check_transfer_config(transfer)
+                # The name identifies a subclass, which has another module.
+                check_neighbours(each for each in connectors_of(transfer) if each["kv_connector"] != type(self).__name__)
                 self._is_in_multi_connector = transfer.kv_connector == "MultiConnector"
+                self._only_decodes = self._is_in_multi_connector and not vllm_config.kv_transfer_config.is_kv_producer
+                self._has_states = kv_cache_config.has_mamba_layers
                 self._scheduler = Scheduler(
                     vllm_config, kv_cache_config, settings, in_multi_connector=self._is_in_multi_connector
                 )
@@ -125,6 +132,16 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         A lost save is only a later miss.
         """
         return False
+
+    @property
+    def supports_divergent_local_hybrid_hits(self) -> bool:
+        """Whether vLLM may reuse cached attention for which it has no state, because the state arrives with a load.
+
+        A decode engine then fetches only the new tokens of a conversation. vLLM asks before each lookup in its cache, and a
+        `MultiConnector` agrees only if all members do. Hearth cannot continue such a hit, so it loads nothing for a model with
+        states while this is true: always on a decode engine, and on other engines while a request waits for a remote prompt.
+        """
+        return self._scheduler is None or self._only_decodes or bool(self._remote_requests)
 
     @property
     def supports_transfer_polling(self) -> bool:
@@ -170,6 +187,13 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler:
             self._scheduler.cache_manager = kv_cache_manager
 
+    def on_new_request(self, request: "Request") -> None:
+        """Records whether a prefill engine has the prompt of a request. vLLM calls this when it adds the request."""
+        if self._scheduler:
+            with self._guard:
+                if self._is_in_multi_connector and has_remote_prefill(request):
+                    self._remote_requests.add(request.request_id)
+
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """Returns how many tokens of a request Hearth can load, and whether the load is asynchronous.
 
@@ -182,7 +206,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 # With disaggregated prefill, another connector fetches the whole prompt from the engine that has computed it.
                 # That engine keeps its blocks until they are fetched, so Hearth must not load them instead.
                 is_remote = self._is_in_multi_connector and has_remote_prefill(request)
-                tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
+                may_lack_state = self._has_states and self.supports_divergent_local_hybrid_hits
+                tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not (is_remote or may_lack_state))
                 # Every load is asynchronous: its request waits while others run.
                 is_asynchronous = bool(tokens)
                 return tokens, is_asynchronous
@@ -194,6 +219,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM calls this after it has allocated pages for a waiting request. It calls it again, without external tokens, when the
         request starts after its load.
         """
+        self._remote_requests.discard(request.request_id)
         # vLLM now waits for this load even if the scheduler part fails. `build_connector_meta` then reports the load as failed.
         if num_external_tokens:
             self._unplanned_loads.add(request.request_id)
@@ -245,6 +271,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
         The result is whether vLLM must keep the pages for a running save, and parameters to add to the request's answer.
         """
+        self._remote_requests.discard(request.request_id)
         if self._scheduler:
             with self._guard:
                 self._scheduler.forget(request)

@@ -17,15 +17,14 @@ from vllm.v1.request import Request
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...engine.segments import count_segment_blocks
+from ..fallback.neighbours import PREFILL_CONNECTORS, check_neighbours, connectors_of
+from ..fallback.startup import without_hearth_tiers
 from ..internals.caches import begins_with_full_attention
 from ..internals.owners import running_core, running_worker
 from ..layout import export_engine_id
 from ..names import names_of
 from ..requests.kv_events import record_host_events
 from ..requests.nan_counts import enable_nan_counts
-
-PREFILL_CONNECTORS = {"MoRIIOConnector", "MooncakeConnector", "NixlConnector", "NixlPullConnector", "NixlPushConnector"}
-"""The connectors that only pass prompts from prefill engines to decode engines. Any other connector counts as a store."""
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -85,26 +84,22 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         require_overrides(OffloadingConnector)
 
 
-def without_hearth_tiers(options: dict[str, Any]) -> dict[str, Any]:
-    """Returns a copy of the connector's options in which `secondary_tiers` has no `HearthTier`."""
-    tiers = [tier for tier in options.get("secondary_tiers", ()) if tier.get("type") != "HearthTier"]
-    return options | {"secondary_tiers": tiers}
-
-
 def has_other_stores(config: VllmConfig, options: Mapping[str, Any]) -> bool:
     """Returns whether the engine can load blocks from a further secondary tier, or from another store in a `MultiConnector`.
 
     `options` are those of the `OffloadingConnector`. The caller must be the constructor of a tier.
+
+    Raises:
+        UnsupportedError: Hearth cannot run beside one of the connectors.
     """
-    if len(options.get("secondary_tiers", ())) > 1:
-        return True
     # In a `MultiConnector`, `config` is a copy with only the part of this connector.
     core = running_core()
     engine_config = core.vllm_config if core else config
-    connectors = engine_config.kv_transfer_config.kv_connector_extra_config.get("connectors", ())
+    connectors = connectors_of(engine_config.kv_transfer_config)
+    check_neighbours(connectors)
     stores = [connector for connector in connectors if connector.get("kv_connector") not in PREFILL_CONNECTORS]
-    # One of them is the connector of this tier.
-    return len(stores) > 1
+    # One of the stores is the connector of this tier, and one of the tiers is this one.
+    return len(stores) > 1 or len(options.get("secondary_tiers", ())) > 1
 
 
 def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:

@@ -39,7 +39,11 @@ def served(model: Path | None = None, role: str = "kv_both", **flags: Any) -> Vl
         kv_connector="HearthConnector", kv_connector_module_path="hearth.vllm", kv_role=role, kv_load_failure_policy="recompute"
     )
     defaults = {"skip_tokenizer_init": True, "enforce_eager": True, "dtype": "bfloat16", "kv_transfer_config": transfer}
-    arguments = EngineArgs(model=str(model or write_model("tiny")), **defaults | flags)
+    return configure(EngineArgs(model=str(model or write_model("tiny")), **defaults | flags))
+
+
+def configure(arguments: EngineArgs) -> VllmConfig:
+    """Returns the configuration that vLLM creates from the flags of an engine."""
     # Newer releases refuse a CPU without Triton, which only a running model needs.
     if HAS_GROUP_MANAGERS:
         with patch("vllm.triton_utils.HAS_TRITON", new=True):

@@ -36,7 +36,7 @@ __all__ = ["engine"]
 
 ADAPTER = PACKAGE / "vllm"
 TIER_FILES = set(ADAPTER.glob("tier/*.py"))
-CONNECTOR_FILES = set(ADAPTER.rglob("*.py")) - TIER_FILES - {ADAPTER / "no_connector.py"}
+CONNECTOR_FILES = set(ADAPTER.rglob("*.py")) - TIER_FILES - set(ADAPTER.glob("fallback/*.py"))
 HOOKS = {"collective_rpc", "reset_prefix_cache", "schedule", "set_weight_version", "load_weights", "driver_worker"}
 HOOK_PARAMETERS = {"reset_connector", "weight_version", "lora_int_id", "load_inplace"}
 OTHER_OWNERS = torch.Tensor, torch.Stream, np.ndarray, select.poll()
@@ -50,7 +50,7 @@ ARGUMENT_CLASSES = {
 UNUSED_HOOKS = {
     "The base class implements these for all connectors.": "clear_connector_metadata has_connector_metadata role",
     "Other hooks give the connector the same events and objects.": """bind_gpu_block_pool finish_forward get_finished
-        on_kv_cache_ready on_new_request""",
+        on_kv_cache_ready""",
     "A load restores all groups that vLLM caches, and all workers report it. That is the default.": """get_finished_count
         get_loaded_kv_cache_group_ids get_loaded_kv_cache_group_ids_for_prefix""",
     "Keys are vLLM's hashes, and any order of the cache works.": "get_required_kvcache_layout supports_lookahead_block_hashes",
@@ -69,8 +69,7 @@ UNUSED_HOOKS = {
     "One prompt is not divided among several connectors.": """get_loadable_window_group_ids load_range_alignment
         supports_load_range update_state_after_alloc_for_range""",
     "Hearth's own metrics have the sources of loads.": "get_external_cache_hit_sources",
-    "These could start a load sooner or shorten it. The gain is not measured.": """may_load_async
-        supports_divergent_local_hybrid_hits""",
+    "This could start a load sooner. The gain is not measured.": "may_load_async",
 }
 """The members of vLLM's interface that `HearthConnector` does not override, by the reason."""
 WARNING = f"does not work with vLLM {vllm.__version__}, so this engine serves without the store"

@@ -1,14 +1,17 @@
-"""The substitute for Hearth's connectors in a release of vLLM with which they do not work."""
+"""The substitute for Hearth's connectors in a release of vLLM with which they do not work.
 
+It imports nothing else of vLLM than its base class, and nothing of the adapter that needs vLLM or PyTorch.
+"""
+
+import sys
 from copy import copy
 from typing import Any, ClassVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
-from ..engine.device.reserve import discard_reserved
-from ..engine.reports.causes import EngineProblem
-from ..engine.reports.problem_reporter import ProblemReporter
-from .names import names_of
+from ...engine.reports.causes import EngineProblem
+from ...engine.reports.problem_reporter import ProblemReporter
+from ..names import names_of
 
 
 class NoConnector(MultiConnector):
@@ -34,7 +37,19 @@ class NoConnector(MultiConnector):
         self._all_support_hma = True
         self._problems = ProblemReporter(lambda: names_of(vllm_config))
         self._problems.set_problem("adapter", self.problem)
-        discard_reserved()
+        # The import of that module may be what has failed. Nothing is reserved then.
+        if reserve := sys.modules.get("hearth.engine.device.reserve"):
+            reserve.discard_reserved()
+
+    @property
+    def supports_divergent_local_hybrid_hits(self) -> bool:
+        """True, because a `MultiConnector` has a capability only if all of its members have it."""
+        return True
+
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """True, for the same reason."""
+        return True
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:

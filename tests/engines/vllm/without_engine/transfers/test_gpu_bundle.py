@@ -11,7 +11,7 @@ from fake_gpu import LIBRARY
 
 from hearth_testkit import Node
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 
 
 @pytest.mark.parametrize("has_unused_nic", [False, True])
