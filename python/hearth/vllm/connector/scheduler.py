@@ -30,7 +30,7 @@ from ..control_calls import ControlCalls
 from ..internals.caches import computed_tokens_min, hash_tokens, match_tokens, stops_at_pages_after_partial_hits
 from ..internals.configuration import dropped_blocks, returns_routed_experts
 from ..internals.pages import CachedPageNumbers, LazyPageNumbers, cached_pages, is_cached_page
-from ..internals.requests import hints_of, is_loading, keep_checkpoint, kept_checkpoint, must_skip_store
+from ..internals.requests import hints_of, keep_checkpoint, kept_checkpoint, must_skip_store
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.held_saves import HeldSaves
@@ -200,9 +200,7 @@ class Scheduler:
         self._control_calls = ControlCalls(self._forget_load)
         self._held_saves = HeldSaves()
         self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests, self._held_saves)
-        # The requests whose loads have ended before the answer to their claims was read.
-        self._loaded_early: list[TrackedRequest] = []
-        self._step_outputs = StepOutputs(self.finish_step, self._settle_claims)
+        self._step_outputs = StepOutputs(self.finish_step)
 
     @property
     def has_loads(self) -> bool:
@@ -287,15 +285,6 @@ class Scheduler:
         """Returns the result of `loadable_tokens` for a request that is allowed to load."""
         request = tracked.request
         first = tracked.cached_tokens
-        if tracked.turn and self._has_earlier_load(tracked):
-            # Only the claim is open. A further lookup is needed only if another engine stores blocks meanwhile.
-            if tracked.turn.job:
-                self._wait_for(tracked.turn.job, is_new=False)
-            if not self._shared_prefill.may_start(tracked.turn, time.monotonic()):
-                return None
-            if tracked.turn.stored == 0:
-                return 0
-
         # An engine that saves also checks whether Hearth lacks the blocks from vLLM's own cache, to save them later: other
         # engines cannot load the new blocks without them. A request with a save queue has run before, and does not check again.
         if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
@@ -311,13 +300,6 @@ class Scheduler:
             tracked.causes = [("not_allowed", request.num_tokens)]
             return 0
         return self._decide_load(tracked, first, last)
-
-    def _has_earlier_load(self, tracked: TrackedRequest) -> bool:
-        """Returns whether vLLM's own cache still has all that a request loaded before its claim, and the request has not run."""
-        if not tracked.earlier_load or tracked.save_queue is not None:
-            return False
-        end = tracked.earlier_load.stop
-        return self._own_hit_end(tracked.request, tracked.cached_tokens, end) >= end
 
     def _follow_weight_changes(self, tracked: TrackedRequest) -> None:
         """Updates what a waiting request knows about its weights: the id of its LoRA adapter, and whether it is stale.
@@ -402,12 +384,9 @@ class Scheduler:
             lookup = self._begin_lookup(tracked, first, last)
             tracked.lookup = lookup
             is_new = True
-        # vLLM asks again in every step while the request waits for pages or for another load. The first choice stays valid,
-        # unless it was an early load that is no longer needed, or whose claim has an answer now.
+        # vLLM asks again in every step while the request waits for pages or for another load. The first choice stays valid.
         if lookup.chosen_end is not None:
-            is_early_load = first < lookup.chosen_end and self._may_load_early(tracked)
-            if is_early_load or not tracked.has_open_claim:
-                return lookup.chosen_end
+            return lookup.chosen_end
 
         is_finished = self._advance_lookup(tracked, lookup, is_new=is_new)
         now = time.monotonic()
@@ -441,16 +420,12 @@ class Scheduler:
             tracked.branch = stored_end - self._dropped_tokens
 
         # Only an engine that saves may claim blocks, because other engines then wait for it to store them.
-        may_compute = True
-        if self._may_save(tracked):
-            may_compute = self._advance_turn(tracked, stored_end // self._geometry.segment_tokens, loadable_end, last)
-        if not may_compute and not (ends and self._may_load_early(tracked)):
+        missing_segment = stored_end // self._geometry.segment_tokens
+        if self._may_save(tracked) and not self._advance_turn(tracked, missing_segment, loadable_end, last):
             return None
         # Load only as much as saves time.
         runs = lookup.tiers(loadable_end) if ends else []
         best_end = self._cost.choose_load_end(own_end, runs, ends, time.monotonic())
-        if not may_compute and not self._is_early_load_useful(tracked, max(first, own_end), min(best_end, last)):
-            return None
         lookup.chosen_end = best_end if best_end > own_end else lookup.first
         tracked.own_hit_end = own_end
         tracked.causes = [
@@ -459,37 +434,6 @@ class Scheduler:
             ("late_or_failed", last) if lookup.has_failed() else ("unusable", min(stored_end, last)),
         ]
         return lookup.chosen_end
-
-    def _may_load_early(self, tracked: TrackedRequest) -> bool:
-        """Returns whether a request may load the stored blocks while its first claim is still unanswered.
-
-        `_settle_claims` takes its pages again if it then has to wait for another engine.
-        """
-        turn = tracked.turn
-        if turn is None or turn.job is None or turn.is_waiting or tracked.earlier_load:
-            return False
-        return not turn.job.done() and self._step_outputs.can_requeue
-
-    def _is_early_load_useful(self, tracked: TrackedRequest, first: int, end: int) -> bool:
-        """Returns whether a load from `first` to `end` has tokens, which vLLM's own cache can keep if the request has to wait."""
-        return first < end and self._shared_loads.can_keep(tracked, end)
-
-    def _settle_claims(self) -> None:
-        """Reads the claims of the requests that have loaded early. One that may not compute yet waits without pages."""
-        while self._loaded_early:
-            tracked = self._loaded_early.pop()
-            request = tracked.request
-            if tracked.turn is None or not is_loading(request):
-                continue
-            may_compute = self._shared_prefill.may_start(tracked.turn, time.monotonic())
-            # After a failed load, the request computes its prompt without a second deadline.
-            if tracked.has_failed or (may_compute and tracked.turn.stored == 0):
-                continue
-            if self._groups.needs_checkpoints:
-                keep_checkpoint(request, tracked.loaded_end_token)
-            if self._step_outputs.requeue(request):
-                self._admission.remove(request.request_id)
-                tracked.earlier_load = range(max(tracked.cached_tokens, tracked.own_hit_end), tracked.loaded_end_token)
 
     def _own_hit_end(self, request: "Request", first: int, last: int) -> int:
         """Returns where a request would continue without a load. vLLM reports that as `first`, rounded down to a block."""
@@ -918,8 +862,6 @@ class Scheduler:
             return
         load = tracked.load
         tracked.load = None
-        if tracked.has_open_claim:
-            self._loaded_early.append(tracked)
         # The flag makes `loadable_tokens` compute this request, and the requests that have waited for its load.
         if has_failed:
             tracked.has_failed = True

@@ -57,12 +57,12 @@ def requeue_loaded_requests(scheduler: Any) -> list[Request]:
             # As after a failed load, the next call then adds none of the pages to vLLM's cache.
             scheduler.failed_recving_kv_req_ids.add(request.request_id)
             request.num_computed_tokens = 0
-        if requeue_loaded_request(scheduler, request):
+        if _requeue_loaded_request(scheduler, request):
             requeued.append(request)
     return requeued
 
 
-def requeue_loaded_request(scheduler: Any, request: Request) -> bool:
+def _requeue_loaded_request(scheduler: Any, request: Request) -> bool:
     """Adds the pages of a request to vLLM's cache, frees them, and lets the request wait as it did before its load.
 
     The request must not run yet. Returns false, and changes nothing, if its load has not ended.

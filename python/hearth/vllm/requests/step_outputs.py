@@ -9,20 +9,17 @@ from functools import partial, update_wrapper
 from typing import Any
 
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.request import Request
 
 from ...engine.interface import Guard, require_parameters
 from ..internals.owners import creating_scheduler
-from ..internals.queues import requeue_loaded_request
 
 
 class StepOutputs:
     """Observes the scheduler that is creating its connector, if there is one."""
 
-    def __init__(self, on_output: Callable[[SchedulerOutput], None], on_processed: Callable[[], None]) -> None:
-        """`on_output` is called before vLLM processes the output of a step, and `on_processed` afterwards."""
+    def __init__(self, on_output: Callable[[SchedulerOutput], None]) -> None:
+        """`on_output` is called before vLLM processes the output of a step."""
         self._on_output = on_output
-        self._on_processed = on_processed
         self._guard = Guard("vLLM", consequence="may compute prompts that another engine computes too")
         self._scheduler = creating_scheduler()
         if self._scheduler is not None:
@@ -30,18 +27,6 @@ class StepOutputs:
             hook = partial(self._observe, update)
             require_parameters("Scheduler.update_from_output", update, hook)
             self._scheduler.update_from_output = update_wrapper(hook, update)
-
-    @property
-    def can_requeue(self) -> bool:
-        """Whether `requeue` works with this scheduler."""
-        return self._scheduler is not None and not self._guard.has_failed
-
-    def requeue(self, request: Request) -> bool:
-        """Moves the pages that a request has just loaded to vLLM's own cache, and lets the request wait without them.
-
-        Returns whether that was possible. Call this from `on_processed`.
-        """
-        return requeue_loaded_request(self._scheduler, request)
 
     def close(self) -> None:
         """Removes the wrapper, so that no reference from this object keeps the engine's memory allocated."""
@@ -55,7 +40,4 @@ class StepOutputs:
         """The hook for `update_from_output`. `update` is the original."""
         with self._guard:
             self._on_output(scheduler_output)
-        outputs = update(scheduler_output, model_runner_output, *args, **kwargs)
-        with self._guard:
-            self._on_processed()
-        return outputs
+        return update(scheduler_output, model_runner_output, *args, **kwargs)

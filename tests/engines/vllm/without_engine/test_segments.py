@@ -2,6 +2,7 @@
 identify the token, the layer and the shard, and verifies all pages that a model would read (INV-SAME).
 """
 
+import itertools
 import json
 import os
 import random
@@ -541,7 +542,7 @@ def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_compute
 
 
 @pytest.mark.parametrize("model", ["two KV heads", "states"])
-def test_a_claim_does_not_delay_the_stored_prefix_and_its_loser_holds_no_pages(engine, monkeypatch, model: str):
+def test_the_loser_of_a_claim_holds_no_pages_while_it_waits(engine, monkeypatch, model: str):
     monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", ANSWER_SECONDS_MAX)
     first, second = (engine(model, lookup_timeout_ms=1_000 * ANSWER_SECONDS_MAX) for _ in range(2))
     make_claims_synchronous(first)
@@ -554,10 +555,9 @@ def test_a_claim_does_not_delay_the_stored_prefix_and_its_loser_holds_no_pages(e
     # The first engine has the claim and takes no further step, so the claim of the second one gets no answer.
     waiting = second.add(asked)
     tracked = second.scheduler.connector._scheduler._tracked(waiting)
-    until(lambda: second.step() or tracked.earlier_load)
+    until(lambda: second.step() or tracked.turn)
     for _ in range(10):
         second.step()
-    assert second.counters["loaded_blocks"] > 0
     assert (second.used_pages, second.computed_tokens) == (0, 0)
 
     until(lambda: first.step() or computing.is_finished())
@@ -584,7 +584,7 @@ def test_a_hit_makes_two_lookups_and_one_for_each_rank(engine, cluster: list[Nod
 
 
 @pytest.mark.parametrize("model", ["a head for each rank", "sliding window", "states"])
-def test_a_claim_that_is_won_after_the_load_costs_no_lookup(engine, cluster: list[Node], monkeypatch, model: str):
+def test_a_claim_that_is_won_in_a_later_step_costs_no_lookup(engine, cluster: list[Node], monkeypatch, model: str):
     monkeypatch.setattr(FinishedHints, "demote_superseded", Mock())
     monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", ANSWER_SECONDS_MAX)
     first, second = (engine(model, lookup_timeout_ms=1_000 * ANSWER_SECONDS_MAX) for _ in range(2))
@@ -596,15 +596,12 @@ def test_a_claim_that_is_won_after_the_load_costs_no_lookup(engine, cluster: lis
 
     def claim_slowly(*arguments: Any) -> Mock:
         job = submit_claim(*arguments)
-        return Mock(wraps=job, done=lambda: bool(tracked.earlier_load) and job.done())
+        polls = itertools.count()
+        return Mock(wraps=job, done=lambda: next(polls) >= 3 and job.done())
 
     scheduler._shared_prefill._claim = claim_slowly
     lookup_count = cluster[0].count_lookups()
-    request = second.add(asked)
-    tracked = scheduler._tracked(request)
-    until(lambda: second.step() or request.is_finished())
-    second.finish_saves()
-    assert tracked.earlier_load and tracked.first_token == tracked.earlier_load.stop
+    assert second.serve(asked) == 688
     assert cluster[0].count_lookups() - lookup_count <= 2 + RANKS
     assert first.serve(asked) >= 2_000 - 2 * PAGE_TOKENS, "the new blocks are saved"
 

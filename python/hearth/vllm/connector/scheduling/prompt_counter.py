@@ -30,10 +30,6 @@ class PromptCounter:
         first_token = tracked.first_token
         own_tokens = max(tracked.cached_tokens, tracked.own_hit_end)
         loaded_end_token = min(first_token, tracked.loaded_end_token)
-        if tracked.earlier_load:
-            # vLLM now finds these tokens in its own cache, but they have come from Hearth.
-            own_tokens = min(own_tokens, tracked.earlier_load.start)
-            loaded_end_token = max(loaded_end_token, min(first_token, tracked.earlier_load.stop))
         loaded_tokens = max(0, loaded_end_token - own_tokens)
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
         causes = with_media_cause(tracked.causes, tracked.request)

@@ -210,8 +210,6 @@ class TrackedRequest:
     """When its load was first deferred for lack of pages."""
     loaded_end_token: int = 0
     """End of the tokens that were loaded."""
-    earlier_load: range = range(0)
-    """The tokens that it has loaded before it had to wait for the claim of another engine."""
     load: RequestLoad | None = None
     causes: CauseEnds = ()
     """Why it computes tokens that may be stored."""
@@ -239,8 +237,3 @@ class TrackedRequest:
     """For a model with states: the position at which its prompt leaves the engine's own cache, or 0."""
     awaited_load: SharedLoad | None = None
     """The load of another request for which it has waited last."""
-
-    @property
-    def has_open_claim(self) -> bool:
-        """Whether the request has sent a claim whose answer it has not read."""
-        return self.turn is not None and self.turn.job is not None

@@ -69,7 +69,7 @@ class SharedLoads:
         if self._places.groups.needs_checkpoints:
             keep_checkpoint(load.owner.request, load.end)
 
-    def can_keep(self, owner: TrackedRequest, end: int) -> bool:
+    def _can_keep(self, owner: TrackedRequest, end: int) -> bool:
         """Returns whether vLLM's own cache can keep all that a request has loaded up to `end`."""
         if not self._places.groups.needs_checkpoints:
             return True
@@ -99,7 +99,7 @@ class SharedLoads:
         """
         if self._places.groups.needs_checkpoints:
             # The load has windows and states only for its own end.
-            return self.can_keep(load.owner, load.end) and load.end <= end and self._have_same_prefix(load, tracked, load.end)
+            return self._can_keep(load.owner, load.end) and load.end <= end and self._have_same_prefix(load, tracked, load.end)
         # The two requests must have one segment's length of the load in common, or all blocks of the shorter load.
         needed_end = min(load.first + self._geometry.segment_tokens, load.end, end)
         return self._have_same_prefix(load, tracked, needed_end)

@@ -151,10 +151,6 @@ class SharedPrefill:
         The block after them is claimed now, so that the claim exists before other engines find the blocks of this step. Returns
         whether other engines may be waiting for these blocks, which is the case if the request held the claim.
         """
-        if turn.job and turn.job.done():
-            # The request has not waited for its claim, because its early load has failed.
-            turn.is_claimant = "claimed" in turn.job.result().statuses
-            turn.job = None
         if not turn.is_claimant:
             return False
         next_index = max(0, end - turn.first)
