@@ -16,9 +16,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from hearth.engine.hints import Hints
-from hearth.vllm.connector.caches import LayerGroups
-from hearth.vllm.connector.geometry import BlockGeometry, round_down
-from hearth.vllm.connector.scheduling.checkpoints import CheckpointPlaces, count_due_tokens
+from hearth.vllm.connector.geometry import BlockGeometry, LayerGroups, round_down
+from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointPlaces, count_due_tokens
 
 TRACE_HASH_TOKENS = 64
 IDLE_SECONDS = 900

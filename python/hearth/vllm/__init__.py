@@ -22,13 +22,13 @@ from .requests.kv_events import bind_events_port
 from .settings import Settings, TierSettings
 
 if TYPE_CHECKING:
-    from .connector import HearthConnector
+    from .connector.connector import HearthConnector
     from .tier.offloading import OffloadingConnector
     from .tier.tier import HearthTier
 
 __all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings", "TierSettings"]
 
-CLASSES = {"HearthConnector": ".connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
+CLASSES = {"HearthConnector": ".connector.connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
 """The module of each class."""
 WITHOUT_RESERVATION = "reserves no GPU memory for Hearth's transport"
 
@@ -101,7 +101,7 @@ def _checked_class(name: str) -> Any:
     adapter = getattr(module, name)
     adapter._check_interface()
     # vLLM's frontend looks up the connector's class too, while it checks its configuration.
-    import_module(".requests.media", __name__).observe_frontend()
+    import_module(".requests.frontend_media", __name__).observe_frontend()
     return adapter
 
 

@@ -7,7 +7,3 @@ each step, and they answer with a `WorkerReport` in its output.
 vLLM divides a model's layers into *groups* with the same kind of cache. A request has one list of page numbers for each group. A
 *block* is the shortest run of tokens that has whole pages in every group.
 """
-
-from .connector import HearthConnector
-
-__all__ = ["HearthConnector"]

@@ -185,7 +185,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """
         super().bind_kv_cache_manager(kv_cache_manager)
         if self._scheduler:
-            self._scheduler.cache_manager = kv_cache_manager
+            self._scheduler.own_cache.manager = kv_cache_manager
 
     def on_new_request(self, request: "Request") -> None:
         """Records whether a prefill engine has the prompt of a request. vLLM calls this when it adds the request."""
@@ -248,7 +248,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     def has_pending_push_work(self) -> bool:
         """Returns whether a load is running or a save is held. Until that is false, vLLM runs steps and completes no pause."""
-        return self._scheduler is not None and (self._scheduler.has_loads or self._scheduler.has_held_saves)
+        return self._scheduler is not None and self._scheduler.has_pending_work
 
     def reset_cache(self) -> bool:
         """Records that a caller has reset the engine's external caches, which may mean that the weights have changed.

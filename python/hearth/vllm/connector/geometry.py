@@ -1,12 +1,81 @@
-"""The relation between vLLM's hashes, its blocks and Hearth's segments."""
+"""The relation between vLLM's hashes, pages and blocks, and Hearth's segments. Pure."""
 
 from dataclasses import dataclass
+from math import ceil, lcm
 from typing import TYPE_CHECKING
 
+from ...engine.segments import Window
 from ..requests.media import shared_tokens
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
+
+
+@dataclass(frozen=True)
+class LayerGroups:
+    """The groups of layers that a request needs to continue a prompt, by vLLM's numbers. The scheduler and all workers derive
+    the same groups.
+    """
+
+    in_segments: list[int]
+    """The groups that attend to the most tokens, which usually is all of them."""
+    windows: dict[int, Window]
+    """The groups with a shorter window. They are stored in checkpoints."""
+    states: list[int]
+    """The groups with a state, such as Mamba's. They are stored in checkpoints."""
+    page_tokens: dict[int, int]
+    """The number of tokens in a page of each group."""
+    draft_windows: list[int]
+    """The groups among `windows` that have pages only for the last tokens of each step."""
+
+    @property
+    def block_tokens(self) -> int:
+        """Length of a block: the shortest run of tokens that has whole pages in every group."""
+        return lcm(*self.page_tokens.values())
+
+    @property
+    def needs_checkpoints(self) -> bool:
+        """Whether a prompt can be continued only at a checkpoint."""
+        return bool(self.windows or self.states)
+
+    def pages_per_block(self, group: int) -> int:
+        """Returns the number of a group's pages in one block."""
+        return self.block_tokens // self.page_tokens[group]
+
+    def window_pages(self, group: int, end: int) -> range:
+        """Returns which pages of a group with a window a request needs to continue after `end` tokens.
+
+        The result has positions in the request's list of pages, and is never empty.
+        """
+        end_page = ceil(end / self.page_tokens[group])
+        first_token = self.windows[group].first_token(end)
+        first_page = first_token // self.page_tokens[group]
+        # At the start of a chunk, the window has no tokens. The last page is included anyway, because a checkpoint is found only
+        # if all of its parts are stored.
+        return range(min(first_page, end_page - 1), end_page)
+
+    def checkpoint_pages_max(self, group: int) -> int:
+        """Returns the greatest number of pages that a checkpoint has of a group with a window or a state."""
+        if group not in self.windows:
+            # A state has one page.
+            return 1
+        return ceil(self.windows[group].tokens / self.page_tokens[group])
+
+
+@dataclass(frozen=True)
+class CacheShape:
+    """What is known about an engine's cache before its workers have reported their layouts."""
+
+    groups: LayerGroups
+    hash_tokens: int
+    match_tokens: int
+    """The engine can continue a prompt at the multiples of this length."""
+    dropped_tokens: int = 0
+    """The tokens at the end of a prefix that the engine computes again because of speculative decoding."""
+    computed_tokens_min: int = 1
+    """The tokens at the end of a prompt that the engine has to compute."""
+    requests_states: bool = False
+    """Whether the model has states, and the connector may choose where vLLM keeps them."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +108,11 @@ class BlockGeometry:
     def matches(self, first: int, last: int) -> range:
         """Returns the positions after `first` and up to `last` at which the engine can continue."""
         return range(round_down(first, self.match_tokens) + self.match_tokens, last + 1, self.match_tokens)
+
+    def matches_in_segment(self, first: int, last: int) -> range:
+        """Returns those of `matches` that lie within the segment of token `first`."""
+        segment_end = round_down(first, self.segment_tokens) + self.segment_tokens
+        return self.matches(first, min(segment_end - 1, last))
 
     def hash_before(self, request: "Request", end: int) -> bytes:
         """Returns the hash of a request's first `end` tokens."""

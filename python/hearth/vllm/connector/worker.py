@@ -22,7 +22,8 @@ from ..internals.caches import has_all_pages, window_of
 from ..layout import WorkerRegistration, worker_registration
 from ..names import engine_id_of
 from ..settings import Settings
-from .caches import LayerGroups, divide_layers
+from .caches import divide_layers, layer_groups_of
+from .geometry import LayerGroups
 from .metrics import HearthStats
 from .plan import LoadMeasurement, TransferPlan, WorkerReport
 from .replicas import count_replicas
@@ -64,7 +65,7 @@ class Worker:
             UnsupportedError: The model has no attention, or a layer is too large.
             ConfigError: The staging memory is too small.
         """
-        groups = LayerGroups.of_cache(self._config, self._cache)
+        groups = layer_groups_of(self._config, self._cache)
         all_groups = [*groups.in_segments, *groups.windows, *groups.states]
         tensors = {group: self._pages_of(group, layers) for group in all_groups}
         caches = divide_layers(groups, tensors)

@@ -76,7 +76,8 @@ def patch_hearth() -> None:
 
     Scheduler._worker_count = property(lambda _: 1, do_nothing)
     replace(
-        "hearth.vllm.connector.scheduling.load_cost.ComputeSpeed.seconds", lambda _, first, last: TOKEN_SECONDS * (last - first)
+        "hearth.vllm.connector.scheduling.machines.load_cost.ComputeSpeed.seconds",
+        lambda _, first, last: TOKEN_SECONDS * (last - first),
     )
     # The child would lack these patches. The worker still runs the self-test in its own process.
     replace("hearth.engine.device.self_test.check_in_child", lambda *_: SelfTestResult())

@@ -9,7 +9,7 @@ from typing import Any
 
 from hearth import Client, Job
 from hearth.vllm import HearthConnector
-from hearth.vllm.connector.scheduling import steps
+from hearth.vllm.connector.scheduling.machines import steps
 
 # With a long wait, the loads of requests that arrive together start in the same step.
 steps.IDLE_SECONDS = float(os.environ.get("IDLE_SECONDS", steps.IDLE_SECONDS))

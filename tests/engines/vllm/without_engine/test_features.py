@@ -40,6 +40,7 @@ from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.identity.weight_versions import STILL_READING
 from hearth.vllm import install_plugin
 from hearth.vllm.connector.connector import StepFailures
+from hearth.vllm.connector.scheduling.calls.lookups import Lookups
 from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth.vllm.requests.media import HASHED, HEADER, NAMED
 from hearth.vllm.weights.changes import HARMLESS_METHODS, PARAMETERS
@@ -440,7 +441,7 @@ def test_tensor_parallel_sizes_share_only_equal_shards(
     assert engine(model, ranks=loading_ranks).serve(tokens) == loaded
 
 
-def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engine: Engines):
+def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engine: Engines, monkeypatch):
     stored, early = prompt(513), prompt(513)
     other = engine(ranks=1)
     other.serve(stored)
@@ -454,7 +455,7 @@ def test_an_engine_serves_while_its_weights_are_read_and_shares_afterwards(engin
         ours.step()
     assert not reporter._problems
     # These steps take no time, so a request could otherwise end before the lookup of its start.
-    ours.scheduler.connector._scheduler._wait_for = lambda job, is_new: job.wait()
+    monkeypatch.setattr(Lookups, "wait_for", lambda _, job, is_new: job.wait())
     waiting = ours.add(prompt(10))
     until(lambda: ours.step() or (running.is_finished() and waiting.is_finished()))
     assert ours.serve(stored) == 512

@@ -27,7 +27,7 @@ from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.kv_offload.base import LookupResult, make_offload_key
 from vllm.v1.request import Request
 
-from hearth.vllm.connector import HearthConnector
+from hearth.vllm.connector.connector import HearthConnector
 from hearth.vllm.connector.worker import Worker
 from hearth.vllm.tier.tier import HearthTier
 from hearth_testkit import Node, until

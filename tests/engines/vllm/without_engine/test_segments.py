@@ -288,8 +288,8 @@ class Engine:
         """Returns a client for the segments of a prompt, and their keys."""
         request, ours = self.add(tokens), self.scheduler.connector._scheduler
         self.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
-        client = ours._format.client_for(ours._client, ours._identity.origin, is_checkpoint=False, part=part)
-        return client, ours._geometry.segment_hashes(request, 0, len(tokens))
+        client = ours._sharing.store.format.client_for(ours._client, ours._identity.origin, is_checkpoint=False, part=part)
+        return client, ours._sharing.store.geometry.segment_hashes(request, 0, len(tokens))
 
 
 @pytest.fixture
@@ -358,7 +358,7 @@ def test_a_block_with_a_late_hash_is_saved_after_its_request_unless_its_page_is_
         patch.setattr(BlockGeometry, "hashed_tokens", lambda _, request: (request.num_tokens - 1) // PAGE_TOKENS * PAGE_TOKENS)
         ours.answer(tokens)
     # Without a lookup, the next request starts in the next step.
-    monkeypatch.setattr(ours.scheduler.connector._scheduler, "_is_loading_disabled", True)
+    monkeypatch.setattr(ours.scheduler.connector._scheduler, "_decide_load", lambda _: 0)
     ours.serve(prompt(next_prompt_tokens))
     assert engine().serve(tokens + prompt(50)) == stored_tokens
 
@@ -505,7 +505,7 @@ def make_claims_synchronous(ours: Engine) -> None:
     """Makes an engine wait for each of its claims. Its steps take no time, so their saves could otherwise overtake a claim."""
     # The scheduler creates its `SharedPrefill` after the first step.
     ours.serve([3])
-    claims = ours.scheduler.connector._scheduler._shared_prefill
+    claims = ours.scheduler.connector._scheduler._sharing.claims._shared_prefill
     submit_claim = claims._claim
 
     def claim_and_wait(*arguments: Any) -> hearth.Job:
@@ -529,7 +529,7 @@ def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_compute
     computing = first.add(asked)
     until(lambda: first.step() or computing.num_computed_tokens)
     waiting = second.add(asked)
-    until(lambda: second.step() or second.scheduler.connector._scheduler._tracked(waiting).turn)
+    until(lambda: second.step() or second.scheduler.connector._scheduler._tracked(waiting).calls.turn)
     while not computing.is_finished():
         # The second engine has this time to start too early.
         step_end = time.monotonic() + 0.15
@@ -555,7 +555,7 @@ def test_the_loser_of_a_claim_holds_no_pages_while_it_waits(engine, monkeypatch,
     # The first engine has the claim and takes no further step, so the claim of the second one gets no answer.
     waiting = second.add(asked)
     tracked = second.scheduler.connector._scheduler._tracked(waiting)
-    until(lambda: second.step() or tracked.turn)
+    until(lambda: second.step() or tracked.calls.turn)
     for _ in range(10):
         second.step()
     assert (second.used_pages, second.computed_tokens) == (0, 0)
@@ -592,14 +592,14 @@ def test_a_claim_that_is_won_in_a_later_step_costs_no_lookup(engine, cluster: li
     first.serve(asked[:700])
     second.serve([3])
     scheduler = second.scheduler.connector._scheduler
-    submit_claim = scheduler._shared_prefill._claim
+    submit_claim = scheduler._sharing.claims._shared_prefill._claim
 
     def claim_slowly(*arguments: Any) -> Mock:
         job = submit_claim(*arguments)
         polls = itertools.count()
         return Mock(wraps=job, done=lambda: next(polls) >= 3 and job.done())
 
-    scheduler._shared_prefill._claim = claim_slowly
+    scheduler._sharing.claims._shared_prefill._claim = claim_slowly
     lookup_count = cluster[0].count_lookups()
     assert second.serve(asked) == 688
     assert cluster[0].count_lookups() - lookup_count <= 2 + RANKS

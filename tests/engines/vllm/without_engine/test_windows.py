@@ -17,8 +17,9 @@ from hearth.engine.device.loader import SegmentLoader
 from hearth.engine.device.worker_transfers import StagingSizes
 from hearth.engine.settings import DeviceSettings
 from hearth.vllm.connector import caches
-from hearth.vllm.connector.scheduling import steps
-from hearth.vllm.connector.scheduling.checkpoints import CheckpointQueue, is_branch
+from hearth.vllm.connector.scheduling.machines import steps
+from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointQueue, is_branch
+from hearth.vllm.connector.scheduling.machines.load_states import WaitingForOtherLoad
 from hearth.vllm.internals.caches import KNOWN_KINDS, SLIDING_KINDS
 from hearth_testkit import until
 
@@ -53,8 +54,8 @@ def remove(ours: Engine, tokens: list[int], *, segment: int | None = None, check
         keys = keys[segment : segment + 1]
     else:
         request = ours.add(tokens)
-        client = scheduler._checkpoints
-        keys = scheduler._transfers.checkpoint_keys(scheduler._tracked(request), [checkpoint_tokens])
+        client = scheduler._sharing.store.checkpoints
+        keys = scheduler._sharing.store.transfers.checkpoint_keys(scheduler._tracked(request), [checkpoint_tokens])
         ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     assert client.remove(keys, deadline_ms=10_000) == [True]
     until(lambda: not any(client.exists(keys)))
@@ -129,10 +130,10 @@ def test_an_engine_saves_what_the_store_has_lost_from_its_own_cache(engine: Make
     first, tokens = engine("sliding window"), prompt(900)
     first.serve(tokens)
     remove(first, tokens, **lost)
-    first.scheduler.connector._scheduler._recent_saves.clear()
+    first.scheduler.connector._scheduler._sharing.saves.transfers.recent.clear()
     request = first.add(tokens, new_tokens=8)
     until(lambda: first.scheduler.connector._scheduler.loadable_tokens(request, 896) == 0)
-    until(first.scheduler.connector._scheduler._tracked(request).cached_lookup.is_finished)
+    until(first.scheduler.connector._scheduler._tracked(request).calls.cached_lookup.result)
     finish(first, [request])
     first.finish_saves()
     assert engine("sliding window").serve(tokens) == 896
@@ -142,14 +143,14 @@ def test_a_released_page_costs_only_its_segment(engine: MakeEngine):
     ours, tokens = engine(step_tokens=1_100), prompt(1_100)
     ours.serve([3])
     scheduler = ours.scheduler.connector._scheduler
-    pages_of = scheduler._pages_of
+    pages_of = scheduler.own_cache.pages_of
 
     def without_one_page(request: str) -> list[list[int]]:
         pages = pages_of(request)[0][:]
         pages[20] = 0
         return [pages]
 
-    scheduler._pages_of = without_one_page
+    scheduler.own_cache.pages_of = without_one_page
     ours.serve(tokens)
     client, keys = ours.stored_segments(tokens)
     until(lambda: client.exists(keys) == [True, False, True, True])
@@ -294,7 +295,9 @@ def test_the_other_requests_wait_for_no_second_load_if_the_first_one_is_aborted(
     # No step runs, so the first load does not end before the others wait for it.
     others = [ours.add(tokens) for _ in range(3)]
     for other in others:
-        until(lambda other=other: scheduler.loadable_tokens(other, 0) is None and scheduler._tracked(other).awaited_load)
+        load = scheduler._tracked(other).load
+        until(lambda other=other, load=load: scheduler.loadable_tokens(other, 0) or isinstance(load.state, WaitingForOtherLoad))
+        assert isinstance(load.state, WaitingForOtherLoad)
     ours.scheduler.finish_requests(first.request_id, RequestStatus.FINISHED_ABORTED)
     finish(ours, others)
     until(lambda: ours.step() or not ours.used_pages)

@@ -4,9 +4,9 @@ from collections import deque
 
 from ....engine.reports.reporter import EngineReporter
 from ...requests.media import with_media_cause
-from .load_cost import STEP_TOKENS_MIN, ComputeSpeed
+from .machines.load_cost import STEP_TOKENS_MIN, ComputeSpeed
+from .machines.steps import Step
 from .request_state import TrackedRequest
-from .steps import Step
 
 UNESTIMATED_LOADS_MAX = 1_024
 """Limit of the loads that wait for the first measurement of the engine's speed."""
@@ -28,11 +28,12 @@ class PromptCounter:
         only the tokens up to it count as loaded. Computed tokens to which none of its `causes` applies count as not stored.
         """
         first_token = tracked.first_token
-        own_tokens = max(tracked.cached_tokens, tracked.own_hit_end)
-        loaded_end_token = min(first_token, tracked.loaded_end_token)
+        summary = tracked.load.summary
+        own_tokens = max(summary.cached_tokens, summary.own_hit_end)
+        loaded_end_token = min(first_token, tracked.load.loaded_end)
         loaded_tokens = max(0, loaded_end_token - own_tokens)
         computed_tokens = max(0, tracked.request.num_prompt_tokens - first_token)
-        causes = with_media_cause(tracked.causes, tracked.request)
+        causes = with_media_cause(summary.causes, tracked.request)
         self._reporter.count_prompt(
             engine=first_token - loaded_tokens, hearth=loaded_tokens, computed=computed_tokens, causes=causes
         )

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from .... import Job
 from ....client import DEADLINE_MS_MAX, KEYS_MAX, AdapterClient
 from ....engine.device.transfer import SETTLE_SECONDS
-from .load_cost import Backoff, LoadCost
+from .machines.load_cost import Backoff, LoadCost
 
 SHARED_SECONDS_MIN = 0.2
 """Prompts that take less time to compute are not shared, because a claim takes some milliseconds."""
@@ -63,6 +63,8 @@ class PrefillTurn:
     load_by: float = 0
     """Until this time, the request repeats a lookup that finds fewer than `stored` blocks. A claim sees only the first part of
     a block, and other workers store their parts a little later."""
+    checkpoint_end: int = 0
+    """The position of the checkpoint whose key is the last of `keys`; 0 if the turn has no checkpoint."""
 
 
 class SharedPrefill:

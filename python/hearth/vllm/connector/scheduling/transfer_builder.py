@@ -8,8 +8,7 @@ from math import ceil
 from ....engine.device.transfer import CacheId, SegmentTransfer
 from ....engine.identity.origin import BlockOrigin
 from ...internals.pages import PageNumbers
-from ..caches import LayerGroups
-from ..geometry import BlockGeometry
+from ..geometry import BlockGeometry, LayerGroups
 from ..segment_format import CHECKPOINT_PREFIX
 from .request_state import TrackedRequest
 

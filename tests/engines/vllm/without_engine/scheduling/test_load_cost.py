@@ -5,7 +5,7 @@ from itertools import groupby
 import pytest
 
 from hearth.engine.device.load_deadline import SLACK_SECONDS_MIN, LoadDeadline
-from hearth.vllm.connector.scheduling.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs
+from hearth.vllm.connector.scheduling.machines.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs
 
 BLOCK_TOKENS, BLOCKS = 16, 200
 TOKENS = BLOCKS * BLOCK_TOKENS

@@ -15,7 +15,8 @@ from vllm.v1.kv_offload.base import LookupResult
 from vllm.v1.request import Request
 
 from hearth.vllm.requests import media
-from hearth.vllm.requests.media import ALL_TOKENS, MANY_NAMES, CallerNames, FrontendMedia, record_media, shared_tokens
+from hearth.vllm.requests.frontend_media import FrontendMedia
+from hearth.vllm.requests.media import ALL_TOKENS, MANY_NAMES, CallerNames, record_media, shared_tokens
 
 __all__ = ["memory"]
 

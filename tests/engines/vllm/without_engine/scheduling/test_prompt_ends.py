@@ -14,7 +14,7 @@ from vllm.v1.request import RequestStatus
 
 import hearth
 from hearth.vllm.connector import caches
-from hearth.vllm.connector.scheduling.checkpoints import CheckpointPlaces
+from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointPlaces
 from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, until
 
@@ -38,7 +38,7 @@ SAMPLED_TOKEN = 5
 def checkpoint_keys(ours: Engine, tokens: list[int], ends: list[int]) -> list[bytes]:
     scheduler = ours.scheduler.connector._scheduler
     request = ours.add(tokens)
-    keys = scheduler._transfers.checkpoint_keys(scheduler._tracked(request), ends)
+    keys = scheduler._sharing.store.transfers.checkpoint_keys(scheduler._tracked(request), ends)
     ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     return keys
 
@@ -113,7 +113,7 @@ def test_any_part_that_vanishes_before_its_load_is_computed(engine: MakeEngine, 
     monkeypatch.setattr(caches, "SEGMENT_BYTES_MAX", 1)
     ours = engine(model, ranks=2, match_tokens=match_tokens)
     ours.serve([3])
-    segment_format = ours.scheduler.connector._scheduler._format
+    segment_format = ours.scheduler.connector._scheduler._sharing.store.format
     lost_parts = [(segment, part) for segment in (0, -1) for part in range(segment_format.segment_parts)]
     lost_parts += [(None, part) for part in range(segment_format.checkpoint_parts)]
     for segment, part in lost_parts:
@@ -166,10 +166,10 @@ def test_an_engine_saves_a_lost_end_from_its_own_cache(engine: MakeEngine, model
     ours.serve(tokens)
     remove(ours, tokens, checkpoint_tokens=592)
     scheduler = ours.scheduler.connector._scheduler
-    scheduler._recent_saves.clear()
+    scheduler._sharing.saves.transfers.recent.clear()
     request = ours.add(tokens)
     assert scheduler.loadable_tokens(request, 592) == 0
-    until(scheduler._tracked(request).cached_lookup.is_finished)
+    until(scheduler._tracked(request).calls.cached_lookup.result)
     finish(ours, [request])
     ours.finish_saves()
     assert serve_without_own_cache(ours, tokens) == 592
@@ -198,8 +198,8 @@ def test_a_snapshot_is_due_once_the_new_segments_outweigh_it(engine: MakeEngine,
     ours = engine("long states", ranks=1, match_tokens=32)
     ours.serve([3])
     scheduler = ours.scheduler.connector._scheduler
-    assert scheduler._places.due_tokens > 384
-    scheduler._places = replace(scheduler._places, due_tokens=900)
+    assert scheduler._sharing.store.places.due_tokens > 384
+    scheduler._sharing.store.places = replace(scheduler._sharing.store.places, due_tokens=900)
     kinds = {}
     kind_of = CheckpointPlaces.kind_of
     monkeypatch.setattr(CheckpointPlaces, "kind_of", lambda *arguments: kinds.setdefault(arguments[2], kind_of(*arguments)))

@@ -26,7 +26,8 @@ from hearth.engine.jobs.lookup import ATTEMPTS_MAX
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
 from hearth.vllm.connector.plan import LoadMeasurement, WorkerReport
-from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
+from hearth.vllm.connector.scheduler import Scheduler
+from hearth.vllm.connector.scheduling.saves.staging import RETRIED_BYTES_MIN
 from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.layout import WorkerRegistration
 from hearth.vllm.requests.adapters import adapter_of, add_adapter, forget_unknown_adapters
@@ -78,7 +79,7 @@ def make_scheduler(
     options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms}
     scheduler = CreatingScheduler(lambda: Scheduler(config, make_cache(config, **cache), Settings.read(options))).created
     blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
-    scheduler.cache_manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
+    scheduler.own_cache.manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
     if is_registered:
         report(scheduler, registrations=REGISTRATIONS)
     return scheduler
@@ -151,7 +152,7 @@ def test_loads_belong_to_the_trace_of_their_request(cluster, scheduler, asked):
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS
     scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
-    assert [load.transfers[0].traceparent for load in scheduler._loads] == [asked.trace_headers["traceparent"]]
+    assert [load.transfers[0].traceparent for load in scheduler._sharing.loads._planned] == [asked.trace_headers["traceparent"]]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +166,7 @@ def test_the_priority_of_a_request_applies_to_its_loads(cluster, scheduler, aske
     asked.kv_transfer_params = {"kv_hints": {"actions": [action]}} if hint else None
     assert loadable(scheduler, asked) == BLOCKS
     scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
-    assert {load.urgency for load in scheduler._loads} == {urgency}
+    assert {load.urgency for load in scheduler._sharing.loads._planned} == {urgency}
 
 
 def test_hints_under_dynamos_name_apply(cluster, scheduler, asked):
@@ -174,7 +175,7 @@ def test_hints_under_dynamos_name_apply(cluster, scheduler, asked):
     asked.kv_transfer_params = {"kv_hint": {"actions": [action]}}
     assert loadable(scheduler, asked) == BLOCKS
     scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
-    assert {load.urgency for load in scheduler._loads} == {"urgent"}
+    assert {load.urgency for load in scheduler._sharing.loads._planned} == {"urgent"}
 
 
 def test_after_a_reset_nothing_older_is_loaded(cluster, scheduler, asked):
@@ -213,7 +214,7 @@ def test_a_consumer_loads_but_neither_claims_nor_saves(cluster, asked):
     scheduler = make_scheduler(cluster[0], 10_000, served(role="kv_consumer"))
     assert loadable(scheduler, asked) == 0
     assert step(scheduler, asked, 0, len(PROMPT)) == []
-    assert scheduler._requests[asked.request_id].turn is None
+    assert scheduler._requests[asked.request_id].calls.turn is None
     scheduler.forget(asked)
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS
@@ -256,7 +257,7 @@ def test_cached_blocks_that_the_store_lacks_are_saved_once(cluster, scheduler, a
     cached = BLOCKS * BLOCK_TOKENS
     for request in (asked, other):
         assert loadable(scheduler, request, cached) == 0
-        until(scheduler._requests[request.request_id].cached_lookup.is_finished)
+        until(scheduler._requests[request.request_id].calls.cached_lookup.result)
     saves = step(scheduler, asked, cached, 1) + step(scheduler, other, cached, 1)
     assert [(move.request, move.keys) for move in saves] == [("request", asked.block_hashes[:BATCH])]
 
@@ -327,7 +328,7 @@ class Busy:
 
 
 def test_a_prompt_longer_than_one_call_is_loaded_whole(scheduler):
-    scheduler._segments, blocks = Busy(), 2 * KEYS_MAX + 5
+    scheduler._sharing.store.segments, blocks = Busy(), 2 * KEYS_MAX + 5
     keys = [os.urandom(32) for _ in range(blocks)]
     tokens = [7] * (blocks * BLOCK_TOKENS + 1)
     request = Request("request", tokens, SamplingParams(), None, block_hasher=lambda _: keys)
@@ -338,7 +339,8 @@ def test_a_prompt_longer_than_one_call_is_loaded_whole(scheduler):
 def test_a_refused_lookup_is_retried_until_its_deadline(scheduler, asked, monkeypatch, refuses, found):
     timeout_ms = 400
     client = Busy(refuses)
-    scheduler._segments, scheduler._settings = client, replace(scheduler._settings, lookup_timeout_ms=timeout_ms)
+    scheduler._sharing.store.segments = client
+    scheduler._sharing.lookups._timeout_ms = timeout_ms
     now_ms = 0
     monkeypatch.setattr("hearth.engine.jobs.lookup.time", SimpleNamespace(monotonic=lambda: now_ms / 1_000))
     while scheduler.loadable_tokens(asked, 0) is None:

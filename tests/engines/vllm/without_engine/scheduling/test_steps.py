@@ -8,9 +8,16 @@ from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from hearth.vllm.connector.scheduler import Scheduler
-from hearth.vllm.connector.scheduling import steps as limits
-from hearth.vllm.connector.scheduling.load_cost import STEP_TOKENS_MIN
-from hearth.vllm.connector.scheduling.steps import IDLE_SECONDS, OVERLAP_SHARE, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
+from hearth.vllm.connector.scheduling.machines import steps as limits
+from hearth.vllm.connector.scheduling.machines.load_cost import STEP_TOKENS_MIN
+from hearth.vllm.connector.scheduling.machines.steps import (
+    IDLE_SECONDS,
+    OVERLAP_SHARE,
+    WAIT_SECONDS_MAX,
+    WAIT_SHARE,
+    EngineSteps,
+    Step,
+)
 from hearth_testkit import Node
 
 __all__ = ["asked"]

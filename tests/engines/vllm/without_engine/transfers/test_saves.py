@@ -20,7 +20,7 @@ from hearth.engine.identity.origin import BlockOrigin
 from hearth.vllm import HearthConnector
 from hearth.vllm.connector.connector import StepFailures
 from hearth.vllm.connector.plan import TransferPlan, WorkerReport
-from hearth.vllm.connector.scheduling.save_queue import SaveQueue
+from hearth.vllm.connector.scheduling.machines.save_queue import SaveQueue
 from hearth.vllm.connector.segment_format import SegmentFormat
 from hearth.vllm.connector.worker import Worker
 from hearth.vllm.layout import WorkerRegistration

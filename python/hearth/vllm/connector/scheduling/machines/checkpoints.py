@@ -11,10 +11,9 @@ from dataclasses import dataclass
 from math import ceil, inf, lcm
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....engine.device.transfer import BlockKind
-from ....engine.hints import Hints
-from ..caches import LayerGroups
-from ..geometry import BlockGeometry, round_down
+from .....engine.device.transfer import BlockKind
+from .....engine.hints import Hints
+from ...geometry import BlockGeometry, LayerGroups, round_down
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

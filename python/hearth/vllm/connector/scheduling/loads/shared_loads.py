@@ -5,13 +5,23 @@ and load the same blocks. So it waits for the first load, and then finds the pre
 Positions count tokens.
 """
 
-from ....engine.device.transfer import SHARED_LENGTH_FACTOR
-from ....engine.hints import Urgency
-from ...internals.requests import is_loading, keep_checkpoint
-from .checkpoints import CheckpointPlaces
-from .request_state import SharedLoad, TrackedRequest
+from typing import NamedTuple
+
+from .....engine.device.transfer import SHARED_LENGTH_FACTOR
+from .....engine.hints import Urgency
+from ....internals.requests import is_loading, keep_checkpoint
+from ..machines.checkpoints import CheckpointPlaces
+from ..request_state import TrackedRequest
 
 MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")
+
+
+class SharedLoad(NamedTuple):
+    """A load for which other requests may wait."""
+
+    owner: TrackedRequest
+    first: int
+    end: int
 
 
 class SharedLoads:
@@ -23,6 +33,8 @@ class SharedLoads:
         # The loads by the hash of their first block, and then by their request.
         self._loads: dict[bytes, dict[str, SharedLoad]] = {}
         self._first_hashes: dict[str, bytes] = {}
+        # The load for which each request has waited last.
+        self._awaited: dict[str, SharedLoad] = {}
 
     def add(self, owner: TrackedRequest, first: int, end: int) -> None:
         """Records that a request loads the tokens from `first` to `end`."""
@@ -61,13 +73,18 @@ class SharedLoads:
                 return load
         return None
 
-    def share(self, load: SharedLoad) -> None:
-        """Makes sure that vLLM's own cache can serve a waiting request once `load` has ended.
+    def wait_for(self, load: SharedLoad, tracked: TrackedRequest) -> None:
+        """Records that a request waits for `load`, and makes sure that vLLM's own cache can serve it afterwards.
 
         vLLM caches loaded pages by itself, but keeps the windows and states at the end of the load only if it is asked to.
         """
+        self._awaited[tracked.name] = load
         if self._places.groups.needs_checkpoints:
             keep_checkpoint(load.owner.request, load.end)
+
+    def end_wait(self, tracked: TrackedRequest) -> None:
+        """Forgets for which load a request has waited."""
+        self._awaited.pop(tracked.name, None)
 
     def _can_keep(self, owner: TrackedRequest, end: int) -> bool:
         """Returns whether vLLM's own cache can keep all that a request has loaded up to `end`."""
@@ -76,11 +93,10 @@ class SharedLoads:
         # Within a block, vLLM keeps windows and states only if that is the end of the prompt.
         return end % self._geometry.block_tokens == 0 or end == self._places.prompt_end(owner.request)
 
-    def has_missed(self, load: SharedLoad, tracked: TrackedRequest, first: int) -> bool:
-        """Returns whether another request's `load` has failed, and should have delivered the token `first` that `tracked`
-        needs.
-        """
-        if not load.owner.has_failed or first >= load.end:
+    def has_missed(self, tracked: TrackedRequest, first: int) -> bool:
+        """Returns whether a request has waited for a load that has failed, and that should have delivered its token `first`."""
+        load = self._awaited.get(tracked.name)
+        if load is None or not load.owner.load.has_failed or first >= load.end:
             return False
         return self._have_same_prefix(load, tracked, first + self._geometry.match_tokens)
 
@@ -90,7 +106,7 @@ class SharedLoads:
         `first` is the first token that the request still lacks. Such a request does not wait again, because all loads would then
         run one after the other.
         """
-        awaited = tracked.awaited_load
+        awaited = self._awaited.get(tracked.name)
         return awaited is not None and not is_loading(awaited.owner.request) and first <= awaited.first
 
     def _is_useful(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:

@@ -12,7 +12,7 @@ from math import ceil
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from ...internals.caches import has_state, page_tokens, request_pages_max
+from ....internals.caches import has_state, page_tokens, request_pages_max
 
 
 @dataclass(frozen=True)

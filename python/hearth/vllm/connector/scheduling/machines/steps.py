@@ -1,11 +1,18 @@
-"""The steps of the engine: their durations, and the time for which its scheduler may wait in each. Pure.
+"""The steps of the engine: their requests, their durations, and the time for which its scheduler may wait in each. Pure.
 
 A request whose lookup or claim has no result yet misses the step that is being planned. Both usually take much less time
 than a step, so the scheduler waits briefly for them (ADR 29).
 """
 
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import compress, repeat
+from operator import add, ge, mul
+from typing import TYPE_CHECKING, Self
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
 
 STEPS_MAX = 8
 """Limit of steps without an output, and of remembered durations. An engine plans two steps at a time."""
@@ -27,6 +34,51 @@ class Step:
     tokens: int
     pairs: int
     requests: int = 1
+
+
+@dataclass(frozen=True)
+class ScheduledRequests:
+    """The tokens that one step computes. The lists have one element for each request.
+
+    The methods iterate with built-in functions, because a loop over the hundreds of requests would take a millisecond.
+    """
+
+    names: list[str]
+    first_tokens: list[int]
+    token_counts: list[int]
+    end_tokens: list[int]
+
+    @classmethod
+    def of_step(cls, output: "SchedulerOutput") -> Self:
+        """Lists the running requests of a step, and then the new ones."""
+        running = output.scheduled_cached_reqs
+        names = list(running.req_ids)
+        first_tokens = list(running.num_computed_tokens)
+        for request in output.scheduled_new_reqs:
+            names.append(request.req_id)
+            first_tokens.append(request.num_computed_tokens)
+        token_counts = list(map(output.num_scheduled_tokens.__getitem__, names))
+        end_tokens = list(map(add, first_tokens, token_counts))
+        return cls(names, first_tokens, token_counts, end_tokens)
+
+    def count_pairs(self, step_tokens: int) -> int:
+        """Returns the attention work of the step: the number of pairs of a computed token and a token that it attends to.
+
+        This is the sum of `load_cost.count_pairs`, `count * (first + end + 1) // 2`, over all requests. `step_tokens` is the sum
+        of their counts.
+        """
+        firsts_plus_ends = map(add, self.first_tokens, self.end_tokens)
+        products = map(mul, self.token_counts, firsts_plus_ends)
+        return (sum(products) + step_tokens) // 2
+
+    def indices_reaching(self, token_by_name: dict[str, float]) -> Iterator[int]:
+        """Returns the indices of the requests that reach a certain token in this step, and so need the connector's attention.
+
+        `token_by_name` has that token for each request. A request without an entry is always included.
+        """
+        thresholds = map(token_by_name.get, self.names, repeat(0))
+        has_reached = map(ge, self.end_tokens, thresholds)
+        return compress(range(len(self.names)), has_reached)
 
 
 class EngineSteps:

@@ -1,0 +1,1 @@
+"""The calls of the scheduler part to the cluster: lookups and claims."""

@@ -1,0 +1,76 @@
+"""Translates between the prompts of requests and the keys that `SharedPrefill` claims. Positions count tokens."""
+
+import time
+
+from ..machines.load_actions import Claim, ClaimResult
+from ..request_state import TrackedRequest
+from ..shared_prefill import PrefillTurn, SharedPrefill
+from ..store import EngineStore
+from .lookups import Lookups
+
+
+class Claims:
+    """The claims of one engine. A request has one turn, from before its load until it has computed its prompt."""
+
+    def __init__(self, store: EngineStore, lookups: Lookups, shared_prefill: SharedPrefill) -> None:
+        self._store = store
+        self._lookups = lookups
+        self._shared_prefill = shared_prefill
+
+    def poll(self, tracked: TrackedRequest, claim: Claim) -> ClaimResult | None:
+        """Begins or advances the turn of a request. The result is `None` without an answer, and while another engine computes."""
+        is_new = tracked.calls.turn is None
+        turn = tracked.calls.turn or self._begin(tracked, claim)
+        tracked.calls.turn = turn
+        if turn.job:
+            self._lookups.wait_for(turn.job, is_new=is_new)
+        if not self._shared_prefill.may_start(turn, time.monotonic()):
+            return None
+
+        stored_segments = turn.stored
+        checkpoint_end = 0
+        if self._store.shape.groups.needs_checkpoints:
+            # The last key of the turn is that of the checkpoint.
+            stored_segments = min(turn.stored, len(turn.keys) - 1)
+            if turn.stored == len(turn.keys):
+                checkpoint_end = turn.checkpoint_end
+        stored_end = (turn.first + stored_segments) * self._store.geometry.segment_tokens
+        return ClaimResult(stored_end, checkpoint_end, turn.load_by)
+
+    def move(self, tracked: TrackedRequest, end: int) -> bool:
+        """Moves the claim of a request to the first segment after a step that ends at `end`, if the request holds a claim.
+
+        Returns whether other engines may be waiting for the segments of this step.
+        """
+        turn = tracked.calls.turn
+        if turn is None:
+            return False
+        computed_keys = end // self._store.geometry.segment_tokens
+        # The key of the checkpoint follows those of the segments in a turn, so a computed checkpoint counts as one more key.
+        if 0 < turn.checkpoint_end <= end:
+            computed_keys += 1
+        return self._shared_prefill.compute(turn, computed_keys)
+
+    def end(self, tracked: TrackedRequest) -> None:
+        """Ends the turn of a request, if it has one."""
+        if tracked.calls.turn:
+            self._shared_prefill.end(tracked.calls.turn)
+        tracked.calls.turn = None
+
+    def _begin(self, tracked: TrackedRequest, claim: Claim) -> PrefillTurn:
+        """Starts to claim the segments that Hearth lacks for a request, and then its last checkpoint if the model needs one."""
+        store = self._store
+        first_segment = claim.stored_end // store.geometry.segment_tokens
+        keys = store.transfers.segment_keys(tracked, first_segment, claim.last // store.geometry.segment_tokens)
+        checkpoint_end = 0
+        if store.shape.groups.needs_checkpoints:
+            checkpoint_end = min(claim.last, store.places.prompt_end(tracked.request))
+            if checkpoint_end > claim.loadable_end:
+                keys = keys + store.transfers.checkpoint_keys(tracked, [checkpoint_end])
+            else:
+                # The request loads its last checkpoint, so there is nothing that another engine could compute for it.
+                checkpoint_end = 0
+                keys = []
+        turn = self._shared_prefill.begin(store.first_parts, tracked.name, keys, first_segment, time.monotonic())
+        turn.checkpoint_end = checkpoint_end
+        return turn

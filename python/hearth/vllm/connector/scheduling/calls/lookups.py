@@ -1,0 +1,102 @@
+"""Starts and polls the lookups of requests. Positions count tokens."""
+
+import time
+from collections.abc import Sequence
+from math import ceil
+
+from ..... import Job
+from .....client import AdapterClient, LookupChain
+from .....engine.jobs.lookup import ChainLookup, LookupRound
+from ..machines.steps import EngineSteps
+from ..machines.stored_prompt import StoredPrompt
+from ..request_calls import RequestLookup
+from ..request_state import TrackedRequest
+from ..store import EngineStore
+
+
+class Lookups:
+    """The lookups of one engine. A request makes at most two calls, because its lookups share their rounds."""
+
+    def __init__(self, store: EngineStore, steps: EngineSteps, timeout_ms: int) -> None:
+        self._store = store
+        self._steps = steps
+        self._timeout_ms = timeout_ms
+
+    def begin_for_load(self, tracked: TrackedRequest, first: int, last: int) -> None:
+        """Prepares the lookup of the segments that overlap the tokens from `first` to `last`, and of checkpoints among them."""
+        store = self._store
+        lookup = self._look_up_segments(tracked, first, last, ceil(last / store.geometry.segment_tokens))
+        tracked.calls.lookup = lookup
+        if store.shape.groups.needs_checkpoints:
+            # Few positions have a checkpoint, and each has many parts, so only the first part is looked up at first.
+            self._look_up_checkpoints(tracked, lookup, store.first_parts, store.geometry.matches(first, last))
+        elif store.geometry.has_tails:
+            # Only a checkpoint in the first missing segment adds tokens. With this guess, a miss needs no second round.
+            self._look_up_checkpoints(tracked, lookup, store.checkpoints, store.geometry.matches_in_segment(first, last))
+
+    def begin_second_round(self, tracked: TrackedRequest, ends: Sequence[int]) -> None:
+        """Prepares the lookup of all parts of the checkpoints at `ends`, after the first round of `begin_for_load`."""
+        assert tracked.calls.lookup is not None, "the first round has ended"
+        self._look_up_checkpoints(tracked, tracked.calls.lookup, self._store.checkpoints, ends)
+
+    def begin_for_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
+        """Prepares to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
+
+        The request later saves those that Hearth lacks, because no other engine can load a later segment without them. The check
+        follows the first round of the lookup for a load, which it would delay.
+        """
+        store = self._store
+        end = min(end, store.geometry.hashed_tokens(tracked.request))
+        if end == 0:
+            return
+        lookup = self._look_up_segments(tracked, 0, end, end // store.geometry.segment_tokens)
+        tracked.calls.cached_lookup = lookup
+
+        prompt_end = store.places.prompt_end(tracked.request)
+        if prompt_end <= end and store.places.is_useful(prompt_end):
+            # The engine has cached the whole prompt, so the request saves its checkpoint only if the store lacks it.
+            self._look_up_checkpoints(tracked, lookup, store.checkpoints, [prompt_end], is_use=True)
+
+    def poll(self, lookup: RequestLookup, *, is_new: bool) -> StoredPrompt | None:
+        """Starts the calls of a lookup, waits briefly as `wait_for` does, and returns the result if there is one."""
+        for call in lookup.calls():
+            self.wait_for(call.job, is_new=is_new)
+        return lookup.result()
+
+    def wait_for(self, job: Job, *, is_new: bool) -> None:
+        """Blocks briefly for a lookup or a claim, so that its request need not miss the step that is being planned.
+
+        `is_new` is whether this step has started the job. For an older job, only an engine without running requests waits,
+        because each wait delays these requests.
+        """
+        if is_new or self._steps.is_idle:
+            job.wait(self._steps.wait_seconds(time.monotonic()))
+
+    def _look_up_segments(self, tracked: TrackedRequest, first: int, last: int, end_segment: int) -> RequestLookup:
+        """Prepares a lookup for the tokens from `first` to `last`, with the segments before `end_segment`."""
+        store = self._store
+        keys = store.transfers.segment_keys(tracked, first // store.geometry.segment_tokens, end_segment)
+        segments = _add_chain(LookupRound(self._timeout_ms), store.segments, keys, tracked, is_use=True)
+        return RequestLookup(first, last, store.places, segments)
+
+    def _look_up_checkpoints(
+        self, tracked: TrackedRequest, lookup: RequestLookup, client: AdapterClient, ends: Sequence[int], *, is_use: bool = False
+    ) -> None:
+        """Prepares to look up the checkpoints at `ends`, in place of those that `lookup` has.
+
+        A search is no use of the checkpoints, which would keep those of all earlier turns from being evicted (ADR 52).
+        """
+        # A round that has not started takes the checkpoints along.
+        rounds = [each.segments.round for each in (lookup, tracked.calls.cached_lookup) if each]
+        lookup_round = next((each for each in rounds if not each.has_started), LookupRound(self._timeout_ms))
+        keys = self._store.transfers.checkpoint_keys(tracked, ends)
+        lookup.checkpoints = _add_chain(lookup_round, client, keys, tracked, is_use=is_use)
+        lookup.checkpoint_ends = ends
+        lookup.has_further_parts = client.parts < self._store.checkpoints.parts
+
+
+def _add_chain(
+    lookup_round: LookupRound, client: AdapterClient, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool
+) -> ChainLookup:
+    """Adds a chain to a round of lookups, under the trace of its request."""
+    return lookup_round.add(LookupChain(client.with_trace(tracked.traceparent), keys, is_use))

@@ -1,0 +1,1 @@
+"""The loads of an engine, as the `LoadMachine` of each request decides them."""

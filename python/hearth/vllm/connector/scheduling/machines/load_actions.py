@@ -1,0 +1,82 @@
+"""What `LoadMachine` asks its caller to do, and the results that it receives. Positions count tokens."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from .stored_prompt import StoredPrompt
+
+if TYPE_CHECKING:
+    pass
+
+
+class Need(NamedTuple):
+    """What a request lacks when vLLM asks about it: the tokens from `first` to `last`."""
+
+    first: int
+    last: int
+    may_claim: bool
+    """Only an engine that will save the blocks may claim them, because other engines then wait for it."""
+
+
+@dataclass(frozen=True)
+class StartLookup:
+    """Look up the tokens of the `Need`, and call `record_lookup`."""
+
+
+@dataclass(frozen=True)
+class StartSecondRound:
+    """Look up all parts of the checkpoints at `ends`, and call `record_lookup`."""
+
+    ends: Sequence[int]
+
+
+@dataclass(frozen=True)
+class PollLookup:
+    """Call `record_lookup` for the running lookup."""
+
+
+@dataclass(frozen=True)
+class Claim:
+    """Claim the blocks from `stored_end` to `last` unless that has happened, and call `record_claim`."""
+
+    stored_end: int
+    loadable_end: int
+    """The request can load the tokens before this position."""
+    last: int
+
+
+@dataclass(frozen=True)
+class CheckObstacles:
+    """Find out whether a load up to `end` has to wait, and call `record_obstacles`."""
+
+    end: int
+
+
+@dataclass(frozen=True)
+class Answer:
+    """Tell vLLM to load this many tokens, or with `None` to ask again in a later step."""
+
+    tokens: int | None
+
+
+Action = StartLookup | StartSecondRound | PollLookup | Claim | CheckObstacles | Answer
+WAIT = Answer(None)
+COMPUTE = Answer(0)
+
+
+class LookupResult(NamedTuple):
+    """What the store has of a prompt, and where the request would continue without a load."""
+
+    found: StoredPrompt
+    own_end: int
+
+
+class ClaimResult(NamedTuple):
+    """What other engines have stored by the time at which a request may start."""
+
+    stored_end: int
+    checkpoint_end: int
+    """The position of the claimed checkpoint if it is stored, and otherwise 0."""
+    load_by: float
+    """A claim sees only the first part of a block. The others may never arrive, so lookups are repeated only until this time."""

@@ -1,0 +1,1 @@
+"""The saves of an engine, as the `SaveMachine` of each request decides them."""
