@@ -17,6 +17,7 @@ from typing import Any
 from ..errors import ConfigError
 from .reports.causes import EngineProblem
 from .reports.problem_reporter import ProblemReporter
+from .reports.reporter import EngineReporter
 
 log = logging.getLogger("hearth")
 
@@ -48,7 +49,7 @@ class Guard:
         """
         self.problem: EngineProblem | None = None
         """The description of the first error."""
-        self._reporter: ProblemReporter | None = None
+        self._reporter: ProblemReporter | EngineReporter | None = None
         self._engine = engine
         self._on_failure = on_failure
         self._consequence = consequence
@@ -58,7 +59,12 @@ class Guard:
         """Whether the guard has suppressed an error."""
         return self.problem is not None
 
-    def report_to(self, reporter: ProblemReporter) -> None:
+    @property
+    def topic(self) -> str:
+        """The name under which the problem is reported."""
+        return self._consequence or "adapter"
+
+    def report_to(self, reporter: ProblemReporter | EngineReporter) -> None:
         """Passes the first error to `reporter`, whether it has occurred already or occurs later."""
         self._reporter = reporter
         self._report()
@@ -103,7 +109,7 @@ class Guard:
 
     def _report(self) -> None:
         if self._reporter and self.problem:
-            self._reporter.set_problem(self._consequence or "adapter", self.problem)
+            self._reporter.set_problem(self.topic, self.problem)
 
 
 def require_members(owner: type, *names: str) -> None:

@@ -8,11 +8,127 @@ from .entry import Entry, Name, Reason
 # vLLM
 
 _CORE = "vllm.v1.engine.core:EngineCore"
+_VLLM_SCHEDULER = "vllm.v1.core.sched.scheduler:Scheduler"
+_FIRST_RUNNER = "vllm.v1.worker.gpu_model_runner"
+_PREFETCH = "vllm.model_executor.offloader.prefetch"
+_EVENT_PUBLISHER = "vllm.distributed.kv_events:ZmqEventPublisher"
+_AUX_OUTPUT = "vllm.distributed.aux_output_connector.connector:AuxOutputSchedulerConnector"
+_EMBEDDING_INPUTS = "vllm.config:VllmConfig._resolve_mm_embedding_inputs"
 
+VLLM_WEIGHT_CHANGES = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The adapter observes updates of the weights and resets, and computes the checksums of the parameters before a step.",
+    patches=(
+        Name("vllm.v1.executor.abstract:Executor.collective_rpc"),
+        Name(f"{_CORE}.reset_prefix_cache"),
+        Name(f"{_CORE}.set_weight_version"),
+        Name(f"{_VLLM_SCHEDULER}.schedule"),
+        # The class of each model has a method of this name, and they have no common base.
+        Name("vllm.model_executor.models.utils:AutoWeightsLoader.load_weights"),
+    ),
+    # vLLM does not pass its core to a connector, so the adapter takes it from the call stack.
+    names=(Name(f"{_CORE}.model_executor"), Name("vllm.v1.executor.abstract:Executor.sleeping_tags")),
+)
+VLLM_OFFLOADED_WEIGHTS = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The checksums leave out the buffers through which offloaded layers pass.",
+    names=(Name(f"{_PREFETCH}:_ModuleOffloader._param_offloaders"), Name(f"{_PREFETCH}:_BaseParamOffloader._param")),
+)
+VLLM_CPU_WEIGHTS = Entry(
+    Reason.CORRECT_OUTPUT,
+    "On a CPU, the adapter identifies the kernel of a linear layer, and reads its weights before they move there.",
+    patches=(Name("vllm.model_executor.layers.utils:dispatch_cpu_unquantized_gemm"),),
+    names=(Name("torch.cpu:_is_amx_tile_supported"),),
+)
+VLLM_FIRST_RUNNER_NAN = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The first model runner counts NaN in the logits of each request.",
+    patches=(Name(f"{_FIRST_RUNNER}:GPUModelRunner.sample_tokens", "before 0.34", only_with=f"{_FIRST_RUNNER}:GPUModelRunner"),),
+    names=(
+        Name(
+            f"{_FIRST_RUNNER}:AsyncGPUModelRunnerOutput._num_nans_cpu", "before 0.34", only_with=f"{_FIRST_RUNNER}:GPUModelRunner"
+        ),
+    ),
+)
+VLLM_SECOND_RUNNER_NAN = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The second model runner counts NaN in the logits of each request.",
+    patches=(Name("vllm.v1.worker.gpu.model_runner:GPUModelRunner.sample"),),
+    names=(Name("vllm.v1.worker.gpu.sample.sampler:Sampler.compute_nans"),),
+)
+VLLM_STEP_OUTPUTS = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The saves of a step are stored only after its output has shown no NaN.",
+    patches=(Name(f"{_VLLM_SCHEDULER}.update_from_output"),),
+    names=(Name("vllm.v1.outputs:ModelRunnerOutput.num_nans_in_logits"), Name(f"{_VLLM_SCHEDULER}.requests")),
+)
+VLLM_MEDIA = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The frontend marks the media that a caller has named, which are not shared.",
+    patches=(
+        Name("vllm.renderers.base:BaseRenderer._process_multimodal"),
+        Name("vllm.v1.engine.input_processor:InputProcessor.process_inputs"),
+    ),
+)
+VLLM_EMBEDDING_INPUTS = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The connector does not turn `--enable-mm-embeds` on.",
+    patches=(Name(_EMBEDDING_INPUTS, only_with=_EMBEDDING_INPUTS),),
+)
+VLLM_ROUTED_EXPERTS = Entry(
+    Reason.PROMISED_REUSE,
+    "An engine that returns routed experts loads only as much as vLLM accepts.",
+    names=(
+        Name(f"{_VLLM_SCHEDULER}.aux_output_connector", "since 0.36", only_with=f"{_AUX_OUTPUT}.cap_external_hit"),
+        Name(f"{_AUX_OUTPUT}.max_cache_hit", "since 0.36", only_with=f"{_AUX_OUTPUT}.cap_external_hit"),
+    ),
+)
+VLLM_CHECKPOINTS = Entry(
+    Reason.PROMISED_REUSE,
+    "vLLM keeps windows and states where the connector saves a checkpoint, and the connector finds their pages.",
+    names=(
+        Name("vllm.v1.request:Request.shared_prefix_boundary"),
+        Name("vllm.v1.core.block_pool:BlockPool.cached_block_hash_to_block"),
+    ),
+)
+VLLM_FINAL_STEPS = Entry(
+    Reason.PROMISED_REUSE,
+    "An engine in its caller's process stores the blocks of its last step.",
+    patches=(Name(f"{_CORE}.post_step"),),
+)
 VLLM_RESETS = Entry(
     Reason.CONTROL_CALLS,
-    "A reset first ends the loads, and takes their pages.",
-    patches=(Name(f"{_CORE}.reset_prefix_cache"),),
+    "A reset first ends the loads in empty steps, and returns their requests to the queue.",
+    # `step_fn` is replaced only until the engine's loop has received the outputs of the empty steps.
+    patches=(Name(f"{_CORE}.reset_prefix_cache"), Name(f"{_CORE}.step_fn")),
+    names=(
+        Name(f"{_VLLM_SCHEDULER}.waiting"),
+        Name(f"{_VLLM_SCHEDULER}.kv_holding_waiting"),
+        Name(f"{_VLLM_SCHEDULER}.finished_recving_kv_req_ids"),
+        Name(f"{_VLLM_SCHEDULER}.failed_recving_kv_req_ids"),
+        Name(f"{_VLLM_SCHEDULER}.sched_step_seq"),
+        Name(f"{_VLLM_SCHEDULER}.processed_step_seq"),
+        Name(f"{_VLLM_SCHEDULER}._handle_blocked_waiting_request"),
+        Name(f"{_VLLM_SCHEDULER}._free_request_blocks"),
+        Name(f"{_VLLM_SCHEDULER}._inflight_prefills"),
+        Name(f"{_VLLM_SCHEDULER}._set_kv_fetch_stage", "since 0.32", only_with=f"{_VLLM_SCHEDULER}._kv_fetch_stages"),
+        Name(f"{_VLLM_SCHEDULER}._unreserve_parked", "since 0.36", only_with=f"{_VLLM_SCHEDULER}._parked_reservations"),
+    ),
+)
+VLLM_WORKER_START = Entry(
+    Reason.GPU_RESERVATION,
+    "A worker takes its GPU memory before vLLM sizes its cache.",
+    patches=(Name("vllm.v1.worker.worker_base:WorkerWrapperBase.init_device"),),
+)
+VLLM_EVENT_FORWARDING = Entry(
+    Reason.REPORTS,
+    "The scheduler records KV events, which the adapter forwards to the router.",
+    names=(Name(f"{_VLLM_SCHEDULER}.kv_events_config"), Name(f"{_VLLM_SCHEDULER}.enable_kv_cache_events")),
+)
+VLLM_EVENTS_PORT = Entry(
+    Reason.REPORTS,
+    "The publisher of `--kv-events-port` listens on 127.0.0.1.",
+    patches=(Name(f"{_EVENT_PUBLISHER}.__init__"), Name(f"{_EVENT_PUBLISHER}._is_bind_endpoint")),
 )
 
 VLLM_STARTUP = Entry(

@@ -11,12 +11,16 @@ be loaded with `"kv_connector_module_path": "hearth.vllm"`, and its `secondary_t
 `Settings` documents the keys of `kv_connector_extra_config`, and `TierSettings` those of the tier.
 """
 
+from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import join_logger
 from .fallback.startup import watch_configuration
+from ..patches.table import VLLM_WORKER_START
+from ..patches.wrapping import Patch, Patches
+from .requests import process_guards
 from .requests.embeddings import hide_hearth_from_embedding_inputs
 from .requests.kv_events import bind_events_port
 from .settings import Settings, TierSettings
@@ -30,7 +34,6 @@ __all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings", "
 
 CLASSES = {"HearthConnector": ".connector.connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
 """The module of each class."""
-WITHOUT_RESERVATION = "reserves no GPU memory for Hearth's transport"
 
 join_logger("vllm")
 
@@ -46,22 +49,19 @@ def install_plugin() -> None:
     """
     watch_configuration()
     hide_hearth_from_embedding_inputs()
-    with Guard("vLLM", consequence=WITHOUT_RESERVATION):
+    with process_guards.RESERVATION:
         # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
         wrapper_class = import_module(".internals.owners", __name__).worker_wrapper_class()
-        init_device = wrapper_class.init_device
-        if init_device.__module__ == __name__:
-            # vLLM may load its plugins several times.
-            return
+        Patches(VLLM_WORKER_START, Patch(wrapper_class, "init_device", _init_device))
 
-        def init_device_for_hearth(wrapper: Any, *args: Any, **kwargs: Any) -> Any:
-            result = init_device(wrapper, *args, **kwargs)
-            with Guard("vLLM", consequence=WITHOUT_RESERVATION):
-                _enable_nan_counts(wrapper)
-                _reserve(wrapper)
-            return result
 
-        wrapper_class.init_device = init_device_for_hearth
+def _init_device(init_device: Callable[..., Any], self: Any, *args: Any, **kwargs: Any) -> Any:
+    """The hook for `init_device`, which is the original. `self` is vLLM's `WorkerWrapperBase`."""
+    result = init_device(self, *args, **kwargs)
+    with process_guards.RESERVATION:
+        _enable_nan_counts(self)
+        _reserve(self)
+    return result
 
 
 def _enable_nan_counts(wrapper: Any) -> None:

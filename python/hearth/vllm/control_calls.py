@@ -8,12 +8,14 @@ by requests that wait for a load, and by steps in flight. This module releases b
 
 import time
 from collections.abc import Callable
-from functools import partial, update_wrapper
 from typing import Any
 
 from vllm.v1.request import Request
 
 from ..engine.interface import Guard
+from ..engine.reports.reporter import EngineReporter
+from ..patches.table import VLLM_RESETS
+from ..patches.wrapping import Patch, Patches
 from .internals.owners import running_core
 from .internals.queues import EmptySteps, holds_pages_for_connector, requeue_loaded_requests
 
@@ -24,14 +26,15 @@ DRAIN_SECONDS_MAX = 30
 class ControlCalls:
     """Observes the pauses of the engine that is being constructed, and prepares its resets."""
 
-    def __init__(self, on_requeue: Callable[[Request], None] | None = None) -> None:
+    def __init__(self, reporter: EngineReporter, on_requeue: Callable[[Request], None] | None = None) -> None:
         """`on_requeue` is called for each request from which a reset has taken the pages of its load."""
         self._on_requeue = on_requeue
         self._guard = Guard("vLLM", consequence="may refuse to reset its cache while it has requests")
+        self._guard.report_to(reporter)
         self._core = running_core()
+        self._patches: Patches | None = None
         if self._core is not None:
-            reset = self._core.reset_prefix_cache
-            self._core.reset_prefix_cache = update_wrapper(partial(self._release_and_reset, reset), reset)
+            self._patches = Patches(VLLM_RESETS, Patch(self._core, "reset_prefix_cache", self._release_and_reset))
 
     @property
     def is_paused(self) -> bool:
@@ -39,10 +42,10 @@ class ControlCalls:
         return self._core is not None and bool(self._core.is_scheduler_paused())
 
     def close(self) -> None:
-        """Removes the wrapper, so that no reference from this object keeps the engine's memory allocated."""
-        if self._core is not None:
-            vars(self._core).pop("reset_prefix_cache", None)
-            self._core = None
+        """Removes the patch, so that no reference from this object keeps the engine's memory allocated."""
+        if self._patches:
+            self._patches.remove()
+        self._core = None
 
     def _release_and_reset(
         self,

@@ -34,6 +34,7 @@ from ..internals.workers import have_experts_failed, ignores_failed_experts
 from ..layout import export_engine_id
 from ..names import names_of
 from ..requests.nan_counts import enable_nan_counts
+from ..requests.process_guards import report_process_problems
 from ..settings import Settings
 from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
 from .plan import TransferPlan, WorkerReport
@@ -104,12 +105,13 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._only_decodes = self._is_in_multi_connector and not vllm_config.kv_transfer_config.is_kv_producer
                 self._has_states = kv_cache_config.has_mamba_layers
                 self._scheduler = Scheduler(
-                    vllm_config, kv_cache_config, settings, in_multi_connector=self._is_in_multi_connector
+                    vllm_config, kv_cache_config, settings, self._guard, in_multi_connector=self._is_in_multi_connector
                 )
             else:
                 enable_nan_counts(running_worker())
                 self._failures = StepFailures(vllm_config)
                 self._worker = Worker(vllm_config, kv_cache_config, settings)
+        report_process_problems(self._problems)
 
     @staticmethod
     def _check_interface() -> None:

@@ -11,6 +11,7 @@
 
 import logging
 import time
+from contextlib import ExitStack, closing
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -25,18 +26,21 @@ from ...engine.hints import Hints
 from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin
+from ...engine.interface import Guard
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.layouts import EngineLayout
 from ...engine.traces import traceparent_of
+from ...patches.table import VLLM_CHECKPOINTS
 from ..control_calls import ControlCalls
 from ..internals.configuration import returns_routed_experts
 from ..internals.requests import hints_of, keep_checkpoint, kept_checkpoint, must_skip_store
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
+from ..requests.final_steps import FinalSteps
 from ..requests.held_saves import HeldSaves
 from ..requests.media import record_media
 from ..requests.nan_reports import IsAffected, NanReports
-from ..requests.step_outputs import StepOutputs
+from ..requests.step_outputs import observe_step_outputs
 from ..settings import Settings
 from ..weights.changes import EngineWeights
 from .caches import shape_of
@@ -84,8 +88,15 @@ class Sharing(NamedTuple):
 class Scheduler:
     """Plans the transfers of all workers."""
 
-    def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings, *, in_multi_connector: bool = False) -> None:
-        """`in_multi_connector` is whether the connector is in a `MultiConnector`, whose other members may deliver blocks."""
+    def __init__(
+        self, config: VllmConfig, cache: KVCacheConfig, settings: Settings, guard: Guard, *, in_multi_connector: bool = False
+    ) -> None:
+        """Patches the engine that is being constructed. After an error, the engine is unchanged.
+
+        `guard` receives the errors of `finish_step`. `in_multi_connector` is whether the connector is in a `MultiConnector`,
+        whose other members may deliver blocks.
+        """
+        VLLM_CHECKPOINTS.check()
         self._config = config
         self._settings = settings
         self._is_in_multi_connector = in_multi_connector
@@ -94,7 +105,6 @@ class Scheduler:
         if self._is_loading_disabled:
             log.warning("this engine loads nothing from Hearth, which lacks the routed experts of stored tokens")
         self._shape = shape_of(config, cache)
-        self._client = AdapterClient(settings.addr, tls_dir=settings.tls_dir)
 
         parallel = config.parallel_config
         self._worker_count = (
@@ -119,16 +129,20 @@ class Scheduler:
         self._held_saves = HeldSaves()
         self._stats = HearthStats()
 
-        self._weights = EngineWeights(config, settings, self._make_requests_stale)
-        self._identity = self._weights.identity
+        with ExitStack() as parts:
+            self._client = parts.enter_context(AdapterClient(settings.addr, tls_dir=settings.tls_dir))
+            self._weights = parts.enter_context(closing(EngineWeights(config, settings, self._make_requests_stale)))
+            self._identity = self._weights.identity
+            self._identity.attach(EpochWatcher(self._client), self._use_origin)
+            self._reporter = parts.enter_context(closing(start_reports(self._client, config, settings)))
+            self._identity.report_to(self._reporter, self._describe_layout)
+            self._control_calls = parts.enter_context(closing(ControlCalls(self._reporter, self._restart_load)))
+            parts.enter_context(closing(FinalSteps(self._held_saves, self._reporter)))
+            parts.callback(observe_step_outputs(self.finish_step, guard).remove)
+            self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests)
+            self._parts = parts.pop_all()
         self.own_cache = OwnCache(self._shape, self._identity)
-        self._identity.attach(EpochWatcher(self._client), self._use_origin)
-        self._reporter = start_reports(self._client, config, settings)
-        self._identity.report_to(self._reporter, self._describe_layout)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
-        self._control_calls = ControlCalls(self._restart_load)
-        self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests, self._held_saves)
-        self._step_outputs = StepOutputs(self.finish_step)
 
     @property
     def has_pending_work(self) -> bool:
@@ -401,9 +415,14 @@ class Scheduler:
 
     # 4. Its step ends.
 
-    def finish_step(self, output: SchedulerOutput) -> None:
-        """Records that the step which vLLM has scheduled as `output` has ended. Its duration shows the speed of the engine."""
+    def finish_step(self, output: SchedulerOutput, nan_counts: dict[str, int]) -> None:
+        """Records that the step which vLLM has scheduled as `output` has ended, with these counts of NaN for its requests.
+
+        This decides which of its saves are stored. Its duration shows the speed of the engine.
+        """
         self._held_saves.reject(was_adapter_replaced)
+        self._nan_reports.check(output, nan_counts)
+        self._held_saves.finish(output, is_checked=self._nan_reports.is_checking)
         # Steps without tokens are not measured, and must not end the measurement of a step that was planned later.
         if output.total_num_scheduled_tokens == 0:
             return
@@ -511,7 +530,7 @@ class Scheduler:
         staging = StagingBudget(store, self._stats, self._reporter)
         loads = LoadPlanner(store, lookups, claims, self.own_cache, self._admission, self._identity)
         saves = SavePlanner(store, lookups, claims, self.own_cache, staging, self._identity)
-        finished_requests = FinishedRequests(store, self._settings.save_timeout_ms)
+        finished_requests = self._parts.enter_context(closing(FinishedRequests(store, self._settings.save_timeout_ms)))
         self._sharing = Sharing(store, lookups, claims, loads, saves, staging, finished_requests)
 
         self._reporter.set_problem("workers", None)
@@ -544,12 +563,4 @@ class Scheduler:
 
     def close(self) -> None:
         """Removes the patches, and closes the connections."""
-        self._step_outputs.close()
-        self._nan_reports.close()
-        self._control_calls.close()
-        self._weights.close()
-        if self._sharing:
-            self._sharing.finished_requests.close()
-        # The reporter sends its last report through the client, so the client is closed after it.
-        self._reporter.close()
-        self._client.close()
+        self._parts.close()

@@ -1,9 +1,8 @@
 """The objects, classes and modules of vLLM whose functions the adapter wraps."""
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-from ...engine.interface import InterfaceError, find_caller, require_members
+from ...engine.interface import find_caller
 
 if TYPE_CHECKING:
     pass
@@ -41,53 +40,12 @@ def creating_scheduler() -> Any:
     return find_caller(SchedulerInterface)
 
 
-def observable_scheduler() -> Any:
-    """Returns the scheduler that is creating its connector. Raises `InterfaceError` unless it receives counts of NaN."""
-    from vllm.v1.outputs import ModelRunnerOutput
-
-    require_members(ModelRunnerOutput, "num_nans_in_logits")
-    scheduler = creating_scheduler()
-    if scheduler is None:
-        raise InterfaceError("no SchedulerInterface creates the connector")
-    return scheduler
-
-
-class EngineMethod(NamedTuple):
-    """A method of one of the engine's objects."""
-
-    owner: Any
-    name: str
-
-
-@dataclass(frozen=True)
-class WeightMethods:
-    """The methods through which the weights or the caches of an engine change."""
-
-    call_workers: EngineMethod
-    reset_prefix_cache: EngineMethod
-    set_version: EngineMethod
-    schedule: EngineMethod
-    """It starts each step, before which the changes have to be known."""
-    load_weights: EngineMethod | None
-    """Trainers that have the engine in their own process call its model directly."""
-
-
-def weight_methods_of(core: Any) -> WeightMethods:
-    """Returns the methods of an `EngineCore` and its members whose calls reveal a change of the weights, for wrapping."""
+def model_in_process(core: Any) -> Any:
+    """Returns the model of an `EngineCore` if a trainer in the engine's process can call it directly; otherwise `None`."""
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
     executor = core.model_executor
-    load_weights = None
-    # Only this executor has the model in the engine's own process, where a trainer can call it directly.
-    if isinstance(executor, UniProcExecutor):
-        load_weights = EngineMethod(executor.driver_worker.get_model(), "load_weights")
-    return WeightMethods(
-        call_workers=EngineMethod(executor, "collective_rpc"),
-        reset_prefix_cache=EngineMethod(core, "reset_prefix_cache"),
-        set_version=EngineMethod(core, "set_weight_version"),
-        schedule=EngineMethod(creating_scheduler(), "schedule"),
-        load_weights=load_weights,
-    )
+    return executor.driver_worker.get_model() if isinstance(executor, UniProcExecutor) else None
 
 
 def cpu_linear_module() -> Any:

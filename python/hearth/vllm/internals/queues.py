@@ -1,4 +1,4 @@
-"""The queues of vLLM's scheduler, and the steps of its core."""
+"""The queues of vLLM's scheduler, and the steps of its core. Only a control call may move a request between the queues."""
 
 import time
 from functools import partial
@@ -74,7 +74,9 @@ def _requeue_loaded_request(scheduler: Any, request: Request) -> bool:
     request.num_computed_tokens = 0
     scheduler.kv_holding_waiting.remove_request(request)
     scheduler.waiting.prepend_request(request)
-    scheduler._set_kv_fetch_stage(request, None)
+    # The start has checked that a release without one of the two optional methods also lacks their records (`VLLM_RESETS`).
+    if hasattr(scheduler, "_set_kv_fetch_stage"):
+        scheduler._set_kv_fetch_stage(request, None)
     # The pages that vLLM has reserved for the rest of the prompt could block the request's next load. Newer releases record
     # them in a second place.
     scheduler._inflight_prefills.discard(request)

@@ -10,6 +10,7 @@ from vllm.distributed.parallel_state import get_ep_group, get_pcp_group, get_pp_
 from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 
 from ...engine.interface import require_members
+from ...patches.table import VLLM_OFFLOADED_WEIGHTS
 
 if TYPE_CHECKING:
     pass
@@ -94,6 +95,7 @@ def offloaded_parameters() -> list[torch.Tensor]:
     """Returns the parameters of this worker that are in host memory, and that vLLM prefetches during each step."""
     from vllm.model_executor.offloader import PrefetchOffloader, get_offloader
 
+    VLLM_OFFLOADED_WEIGHTS.check()
     offloader = get_offloader()
     if not isinstance(offloader, PrefetchOffloader):
         return []

@@ -6,33 +6,34 @@ client could then end the engine with an embedding of the wrong shape. Hearth ne
 *Source*: `VllmConfig._resolve_mm_embedding_inputs` of vLLM 0.32 and 0.36.
 """
 
+from collections.abc import Callable
 from typing import Any
 
-from ...engine.interface import Guard
+from ...patches.table import VLLM_EMBEDDING_INPUTS
+from ...patches.wrapping import Patch, Patches
+from .process_guards import EMBEDDING_INPUTS
 
 
 def hide_hearth_from_embedding_inputs() -> None:
     """Wraps the method in which vLLM decides whether it accepts embeddings, once in a process."""
-    guard = Guard("vLLM", consequence="may accept embeddings of images without --enable-mm-embeds")
-    with guard:
+    with EMBEDDING_INPUTS:
         from vllm.config import VllmConfig
 
         # A release without this method does not turn the flag on there.
-        resolve = getattr(VllmConfig, "_resolve_mm_embedding_inputs", None)
-        if resolve is None or resolve.__module__ == __name__:
-            return
+        if hasattr(VllmConfig, "_resolve_mm_embedding_inputs"):
+            Patches(VLLM_EMBEDDING_INPUTS, Patch(VllmConfig, "_resolve_mm_embedding_inputs", _resolve_without_hearth))
 
-        def resolve_without_hearth(config: Any) -> None:
-            transfer = config.kv_transfer_config
-            with guard:
-                if transfer is not None and is_only_consumer(transfer):
-                    config.kv_transfer_config = None
-            try:
-                resolve(config)
-            finally:
-                config.kv_transfer_config = transfer
 
-        VllmConfig._resolve_mm_embedding_inputs = resolve_without_hearth
+def _resolve_without_hearth(resolve: Callable[[Any], None], self: Any) -> None:
+    """The hook for that method. `resolve` is the original, and `self` the `VllmConfig`."""
+    transfer = self.kv_transfer_config
+    with EMBEDDING_INPUTS:
+        if transfer is not None and is_only_consumer(transfer):
+            self.kv_transfer_config = None
+    try:
+        resolve(self)
+    finally:
+        self.kv_transfer_config = transfer
 
 
 def is_only_consumer(transfer: Any) -> bool:

@@ -5,10 +5,12 @@ Only the plan of a later step releases a save. An engine in its own process runs
 """
 
 from collections.abc import Callable
-from functools import partial, update_wrapper
 from typing import Any
 
 from ...engine.interface import Guard
+from ...engine.reports.reporter import EngineReporter
+from ...patches.table import VLLM_FINAL_STEPS
+from ...patches.wrapping import Patch, Patches
 from ..internals.owners import is_stepped_by_caller, running_core
 from ..internals.queues import EmptySteps
 from .held_saves import HeldSaves
@@ -17,21 +19,23 @@ from .held_saves import HeldSaves
 class FinalSteps:
     """Runs empty steps after the last request of the engine that is being constructed, until no save is held."""
 
-    def __init__(self, held_saves: HeldSaves) -> None:
+    def __init__(self, held_saves: HeldSaves, reporter: EngineReporter) -> None:
         self._held_saves = held_saves
         self._guard = Guard("vLLM", consequence="stores the blocks of its last step only with its next request")
+        self._guard.report_to(reporter)
         self._core: Any = None
+        self._patches: Patches | None = None
         core = running_core()
         # Data-parallel ranks run their steps together, so one of them must not add any.
         if core is not None and is_stepped_by_caller(core) and core.vllm_config.parallel_config.data_parallel_size == 1:
-            core.post_step = update_wrapper(partial(self._release_when_idle, core.post_step), core.post_step)
+            self._patches = Patches(VLLM_FINAL_STEPS, Patch(core, "post_step", self._release_when_idle))
             self._core = core
 
     def close(self) -> None:
-        """Removes the wrapper, so that no reference from this object keeps the engine's memory allocated."""
-        if self._core is not None:
-            vars(self._core).pop("post_step", None)
-            self._core = None
+        """Removes the patch, so that no reference from this object keeps the engine's memory allocated."""
+        if self._patches:
+            self._patches.remove()
+        self._core = None
 
     def _release_when_idle(self, post_step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """The hook for `post_step`, which is the original. vLLM calls it after each step."""

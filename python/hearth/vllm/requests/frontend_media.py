@@ -1,13 +1,15 @@
 """The part of `media` in vLLM's frontend, which reports to the scheduler where the identifier of each item comes from."""
 
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ...engine.interface import Guard, require_parameters
+from ...patches.table import VLLM_MEDIA
+from ...patches.wrapping import Patch, Patches
 from ..internals.configuration import numbers_media
 from ..internals.owners import frontend_classes
 from .media import HASHED, HEADER, NAMED, CallerNames
+from .process_guards import MEDIA
 
 RECENT_HASHES_MAX = 1 << 15
 """Limit of the items between their hashing and the start of their requests. Older ones count as named."""
@@ -55,37 +57,41 @@ class FrontendMedia:
         request.trace_headers = {**(request.trace_headers or {}), HEADER: kinds}
 
 
+_media = FrontendMedia()
+
+
 def observe_frontend() -> None:
     """Wraps the methods in which vLLM's frontend identifies media and builds requests, once in a process."""
-    guard = Guard("vLLM", consequence="shares prompts only up to their first image")
-    with guard:
+    with MEDIA:
         renderer_class, processor_class = frontend_classes()
-        process_media = renderer_class._process_multimodal
-        build_request = processor_class.process_inputs
-        if build_request.__module__ == __name__:
-            return
-        media = FrontendMedia()
+        Patches(
+            VLLM_MEDIA,
+            Patch(renderer_class, "_process_multimodal", _process_and_record),
+            Patch(processor_class, "process_inputs", _build_with_header),
+        )
 
-        def process_and_record(self: Any, prompt: Any, mm_data: Any, mm_uuids: Any, *args: Any, **kwargs: Any) -> Any:
-            with guard:
-                media.record_names(mm_uuids or {})
-            inputs = process_media(self, prompt, mm_data, mm_uuids, *args, **kwargs)
-            with guard:
-                if not numbers_media(self.config):
-                    media.record_hashes(mm_uuids or {}, inputs["mm_hashes"])
-            return inputs
 
-        def build_with_header(*args: Any, **kwargs: Any) -> Any:
-            request = build_request(*args, **kwargs)
-            # After an error, a name may be unrecorded.
-            if not guard.has_failed:
-                with guard:
-                    media.add_header(request)
-            return request
+def _process_and_record(
+    process: Callable[..., Any], self: Any, prompt: Any, mm_data: Any, mm_uuids: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """The hook for the method that identifies the media of a prompt. `process` is the original, and `self` the renderer."""
+    with MEDIA:
+        _media.record_names(mm_uuids or {})
+    inputs = process(self, prompt, mm_data, mm_uuids, *args, **kwargs)
+    with MEDIA:
+        if not numbers_media(self.config):
+            _media.record_hashes(mm_uuids or {}, inputs["mm_hashes"])
+    return inputs
 
-        require_parameters("BaseRenderer._process_multimodal", process_media, process_and_record)
-        renderer_class._process_multimodal = process_and_record
-        processor_class.process_inputs = build_with_header
+
+def _build_with_header(build: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """The hook for the method that builds a request. `build` is the original."""
+    request = build(*args, **kwargs)
+    # After an error, a name may be unrecorded.
+    if not MEDIA.has_failed:
+        with MEDIA:
+            _media.add_header(request)
+    return request
 
 
 def _as_list(names: str | Sequence[str | None] | None) -> Sequence[str | None]:

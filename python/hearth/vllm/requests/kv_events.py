@@ -5,14 +5,15 @@ vLLM's names are imported within guards, because an engine that cannot forward i
 
 import uuid
 from collections.abc import Callable, Mapping
-from functools import wraps
 from typing import Any
 
-from ...engine.interface import Guard, InterfaceError, require_members
+from ...engine.interface import Guard
 from ...engine.reports.events import ForwardingPublisher
 from ...engine.reports.reporter import EngineReporter
+from ...patches.table import VLLM_EVENT_FORWARDING, VLLM_EVENTS_PORT
+from ...patches.wrapping import Patch, Patches
+from .process_guards import EVENTS_PORT, HOST_EVENTS
 
-WITHOUT_EVENTS = "does not show its own cache to the router"
 REPLAY_PORT_OFFSET = 16
 """Distance from the port of `hearth run --kv-events-port` to that of its replay."""
 
@@ -23,15 +24,15 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
     The scheduler creates its publisher and its cache after the connector. A publisher in the engine's configuration receives the
     events too. An error becomes a problem of the engine.
     """
-    guard: Guard = Guard("vLLM", lambda: reporter.set_problem("events", guard.problem), WITHOUT_EVENTS)
+    guard = Guard("vLLM", consequence="does not show its own cache to the router")
+    guard.report_to(reporter)
     with guard:
         from msgspec import msgpack
         from vllm.config import KVEventsConfig
         from vllm.distributed.kv_events import EventPublisherFactory
 
+        VLLM_EVENT_FORWARDING.check()
         own_config = scheduler.kv_events_config
-        if "enable_kv_cache_events" not in vars(scheduler):
-            raise InterfaceError("Scheduler.enable_kv_cache_events is missing")
         create_publisher = EventPublisherFactory.create
 
         def forward(batch: Any) -> None:
@@ -55,7 +56,7 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
 
 def record_host_events(config: Any) -> None:
     """Makes the `OffloadingConnector` that is created from `config` record the KV events of its cache in host memory."""
-    with Guard("vLLM", consequence="does not show its cache in host memory to the router"):
+    with HOST_EVENTS:
         from vllm.config import KVEventsConfig
 
         if config.kv_events_config is None or not config.kv_events_config.enable_kv_cache_events:
@@ -68,22 +69,18 @@ def bind_events_port() -> None:
     vLLM listens only on all interfaces, and connects to an endpoint with an address such as 127.0.0.1. It keeps doing so for the
     endpoints in a user's own configuration.
     """
-    with Guard("vLLM", consequence="cannot listen at the address of --kv-events-port"):
+    with EVENTS_PORT:
         from vllm.distributed.kv_events import ZmqEventPublisher
 
-        require_members(ZmqEventPublisher, "_is_bind_endpoint")
-        initialize = ZmqEventPublisher.__init__
-        # vLLM looks up the connector's class many times.
-        if initialize.__code__.co_filename == __file__:
-            return
+        Patches(VLLM_EVENTS_PORT, Patch(ZmqEventPublisher, "__init__", _initialize_and_bind))
 
-        @wraps(initialize)
-        def initialize_and_bind(publisher: Any, *args: Any, **kwargs: Any) -> None:
-            if _is_events_port(kwargs):
-                publisher._is_bind_endpoint = lambda _: True
-            initialize(publisher, *args, **kwargs)
 
-        ZmqEventPublisher.__init__ = initialize_and_bind
+def _initialize_and_bind(initialize: Callable[..., None], self: Any, *args: Any, **kwargs: Any) -> None:
+    """The hook for the constructor of the publisher `self`. `initialize` is the original."""
+    with EVENTS_PORT:
+        if _is_events_port(kwargs):
+            Patches(VLLM_EVENTS_PORT, Patch(self, "_is_bind_endpoint", lambda *_: True))
+    initialize(self, *args, **kwargs)
 
 
 def _is_events_port(arguments: Mapping[str, Any]) -> bool:

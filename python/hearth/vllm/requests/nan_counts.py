@@ -9,44 +9,35 @@ if they are missing.
 """
 
 from collections.abc import Callable
-from functools import partial, update_wrapper
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
 import torch
 from torch.nn.functional import pad
 
-from ...engine.interface import Guard, require_parameters
+from ...patches.table import VLLM_FIRST_RUNNER_NAN, VLLM_SECOND_RUNNER_NAN
+from ...patches.wrapping import Patch, Patches
 from ..internals.configuration import model_runner
-
-WITHOUT_COUNTS = "cannot check its blocks for NaN"
+from .process_guards import NAN_COUNTS
 
 _counting_runners: WeakSet[Any] = WeakSet()
 
 
 def enable_nan_counts(worker: Any) -> None:
     """Makes a worker of vLLM count NaN in all later steps. Does nothing if it counts already, or if `worker` is `None`."""
-    guard = Guard("vLLM", consequence=WITHOUT_COUNTS)
-    with guard:
+    with NAN_COUNTS:
         if worker is None or worker.model_runner in _counting_runners:
             return
         runner = worker.model_runner
         _counting_runners.add(runner)
         if model_runner(worker.vllm_config) == 1:
-            runner.sample_tokens = _hook(_sample_in_first_runner, guard, runner, runner.sample_tokens)
+            Patches(VLLM_FIRST_RUNNER_NAN, Patch(runner, "sample_tokens", partial(_sample_in_first_runner, runner)))
         else:
-            runner.sample = _hook(_sample_in_second_runner, guard, runner, runner.sample)
-
-
-def _hook(function: Callable[..., Any], guard: Guard, runner: Any, original: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function` as a replacement for the method `original` of a model runner."""
-    hook = partial(function, guard, runner, original)
-    require_parameters("the sampling method of the model runner", original, hook)
-    return update_wrapper(hook, original)
+            Patches(VLLM_SECOND_RUNNER_NAN, Patch(runner, "sample", partial(_sample_in_second_runner, runner)))
 
 
 def _sample_in_second_runner(
-    guard: Guard,
     runner: Any,
     sample: Callable[..., Any],
     hidden_states: torch.Tensor,
@@ -55,11 +46,11 @@ def _sample_in_second_runner(
     **kwargs: Any,
 ) -> Any:
     """The hook for `sample`, which is the original. The runner's samplers count for each row of logits."""
-    with guard:
+    with NAN_COUNTS:
         # The runner creates its sampler when it loads the model, which may be after `enable_nan_counts`.
         runner.sampler.compute_nans = True
     result = sample(hidden_states, input_batch, *args, **kwargs)
-    with guard:
+    with NAN_COUNTS:
         output = result[0]
         row_counts = output.num_nans
         # Without draft tokens, and with batch-sharded sampling, there is already one count for each request.
@@ -70,10 +61,10 @@ def _sample_in_second_runner(
     return result
 
 
-def _sample_in_first_runner(guard: Guard, runner: Any, sample_tokens: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _sample_in_first_runner(runner: Any, sample_tokens: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """The hook for `sample_tokens`, which is the original. This runner has no switch besides the variable, so the hook counts."""
     counts = None
-    with guard:
+    with NAN_COUNTS:
         # Only the last pipeline stage has logits.
         if runner.execute_model_state is not None:
             counts = _count_rows_with_nan(runner.execute_model_state)
@@ -81,7 +72,7 @@ def _sample_in_first_runner(guard: Guard, runner: Any, sample_tokens: Callable[.
                 # vLLM reads the output after an event that follows this copy.
                 counts = counts.to("cpu", non_blocking=True)
     output = sample_tokens(*args, **kwargs)
-    with guard:
+    with NAN_COUNTS:
         if counts is not None and runner.use_async_scheduling:
             output._num_nans_cpu = counts
         elif counts is not None:

@@ -1,26 +1,20 @@
 """The scheduler's reaction to NaN in the logits of a request, which the workers count with `nan_counts` (ADR 59).
 
-vLLM keeps the blocks of such a request in its own cache, so its prompt becomes stale. Connectors do not receive the counts,
-and this module therefore wraps the method that passes the output of a step to vLLM's scheduler.
+vLLM keeps the blocks of such a request in its own cache, so its prompt becomes stale.
 """
 
 import logging
+import weakref
 from collections.abc import Callable
-from functools import partial, update_wrapper
-from typing import Any
 
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
 from ...engine.identity.identity import EngineIdentity
 from ...engine.identity.own_cache import CachedPrompts
-from ...engine.interface import Guard, require_parameters
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.reporter import EngineReporter
-from ..internals.owners import observable_scheduler
-from .final_steps import FinalSteps
-from .held_saves import HeldSaves
-from .nan_counts import WITHOUT_COUNTS
+from ..internals.owners import creating_scheduler
 
 log = logging.getLogger("hearth")
 
@@ -32,7 +26,7 @@ COMPUTED_NAN = EngineProblem(
 NO_NAN_CHECK = EngineProblem(
     "sharing",
     "it saves nothing, because vLLM does not check its steps for NaN",
-    "look for a warning of Hearth in its log; pooling models, diffusion models and fused samplers have no such check",
+    "look for another finding of this engine; pooling models, diffusion models and fused samplers have no such check",
 )
 
 IsAffected = Callable[[Request], bool]
@@ -40,53 +34,23 @@ IsAffected = Callable[[Request], bool]
 
 
 class NanReports:
-    """Observes the steps of the engine that is being constructed."""
+    """Checks the steps of the engine that is being constructed."""
 
-    def __init__(
-        self,
-        identity: EngineIdentity,
-        reporter: EngineReporter,
-        on_nan: Callable[[IsAffected], None],
-        held_saves: HeldSaves | None = None,
-    ) -> None:
-        """`on_nan` is called for a step with NaN, before vLLM processes its output. `held_saves` then gets each step's result."""
+    def __init__(self, identity: EngineIdentity, reporter: EngineReporter, on_nan: Callable[[IsAffected], None]) -> None:
+        """`on_nan` is called for a step with NaN."""
         self.is_checking = True
         """Whether all steps so far had counts. Otherwise any cached block may have NaN, and the adapter must save nothing."""
         self._identity = identity
         self._reporter = reporter
         self._on_nan = on_nan
-        self._held_saves = held_saves
         self._has_problem = False
         # The requests in the last step with NaN. vLLM may have dropped them when the output of their next step arrives.
         self._last_names: set[str] = set()
-        self._guard = Guard("vLLM", self._stop_checking, consequence=WITHOUT_COUNTS)
-        self._final_steps = FinalSteps(held_saves) if held_saves else None
-        self._scheduler = observable_scheduler()
-        update = self._scheduler.update_from_output
-        hook = partial(self._check_and_update, update)
-        require_parameters("Scheduler.update_from_output", update, hook)
-        self._scheduler.update_from_output = update_wrapper(hook, update)
+        # A strong reference would keep the engine's memory allocated.
+        self._scheduler = weakref.proxy(creating_scheduler())
 
-    def close(self) -> None:
-        """Removes the wrappers, so that no reference from this object keeps the engine's memory allocated."""
-        if self._final_steps:
-            self._final_steps.close()
-        if self._scheduler is not None:
-            vars(self._scheduler).pop("update_from_output", None)
-            self._scheduler = None
-
-    def _check_and_update(
-        self, update: Callable[..., Any], scheduler_output: SchedulerOutput, model_runner_output: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        """The hook for `update_from_output`. `update` is the original."""
-        with self._guard:
-            self._check(scheduler_output, model_runner_output.num_nans_in_logits or {})
-        if self._held_saves:
-            self._held_saves.finish(scheduler_output, is_checked=self.is_checking)
-        return update(scheduler_output, model_runner_output, *args, **kwargs)
-
-    def _check(self, step: SchedulerOutput, counts: dict[str, int]) -> None:
-        """Processes the counts of NaN that the output of a step has for its requests."""
+    def check(self, step: SchedulerOutput, counts: dict[str, int]) -> None:
+        """Processes the counts of NaN that the output of a step has for its requests, before vLLM processes that output."""
         if self.is_checking and not step.num_scheduled_tokens.keys() <= counts.keys():
             self._stop_checking()
         if any(counts.values()):

@@ -3,6 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -28,7 +29,7 @@ from ...engine.hints import FinishedHints, Hints
 from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin, with_origin
-from ...engine.interface import UnsupportedError
+from ...engine.interface import Guard, UnsupportedError
 from ...engine.jobs.cutoff import SAVE_GRACE_SECONDS, TransferCutoff
 from ...engine.jobs.lookup import RetryingLookup
 from ...engine.reports.causes import CauseEnds, LostSaves
@@ -42,6 +43,7 @@ from ..names import engine_id_of
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
 from ..requests.nan_reports import IsAffected, NanReports
+from ..requests.step_outputs import observe_step_outputs
 from ..settings import TierSettings
 from ..weights.changes import EngineWeights
 from .kv_events import PublishedChunks
@@ -108,9 +110,9 @@ class ChunkStore:
     """
 
     def __init__(
-        self, offloading_spec: OffloadingSpec, chunks: memoryview, settings: TierSettings, locality: Locality | None
+        self, offloading_spec: OffloadingSpec, chunks: memoryview, settings: TierSettings, locality: Locality | None, guard: Guard
     ) -> None:
-        """`chunks` is vLLM's host memory. *Shape*: chunks, and the bytes of a chunk."""
+        """`chunks` is vLLM's host memory. *Shape*: chunks, and the bytes of a chunk. `guard` receives the errors of patches."""
         self._settings = settings
         self._chunks = np.asarray(chunks)
         self._chunk_bytes = self._chunks.strides[0]
@@ -136,7 +138,6 @@ class ChunkStore:
         self._requests: dict[str, TierRequest] = {}
         # The number of the engine's resets when the requests in progress last ran.
         self._resets = 0
-        self._finished_hints = FinishedHints(self._settings.save_timeout_ms)
 
         cache = offloading_spec.config.cache
         groups = offloading_spec.config.groups
@@ -158,17 +159,23 @@ class ChunkStore:
         self._requested_keys: dict[str, RequestedKeys] = {}
         model = config.model_config.served_model_name
         rank = offloading_spec.config.parallel.data_parallel_index
-        self._weights = EngineWeights(config, self._settings, self._make_requests_stale, has_host_cache=True)
-        self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
-        self._client.report_bandwidth(model, engine_id_of(config), rank)
-        self._reporter = start_reports(self._client, config, settings)
+        # After an error, the engine is unchanged.
+        with ExitStack() as parts:
+            self._client = parts.enter_context(AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir))
+            weights = EngineWeights(config, self._settings, self._make_requests_stale, has_host_cache=True)
+            self._weights = parts.enter_context(closing(weights))
+            self._identity = self._weights.identity
+            self._client.report_bandwidth(model, engine_id_of(config), rank)
+            self._reporter = parts.enter_context(closing(start_reports(self._client, config, settings)))
+            self._finished_hints = parts.enter_context(closing(FinishedHints(self._settings.save_timeout_ms)))
+            self._control_calls = parts.enter_context(closing(ControlCalls(self._reporter)))
+            # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
+            self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests)
+            parts.callback(observe_step_outputs(self._nan_reports.check, guard).remove)
+            self._identity.attach(EpochWatcher(self._client), self._use_origin)
+            self._identity.report_to(self._reporter, self._describe_layout)
+            self._parts = parts.pop_all()
         self._lost_saves = LostSaves(self._reporter.set_problem)
-        self._control_calls = ControlCalls()
-        # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
-        self._nan_reports = NanReports(self._weights.identity, self._reporter, self._reject_requests)
-        self._identity = self._weights.identity
-        self._identity.attach(EpochWatcher(self._client), self._use_origin)
-        self._identity.report_to(self._reporter, self._describe_layout)
 
     def add_request(self, req_context: ReqContext) -> None:
         """Records a new request with its hints and its LoRA adapter.
@@ -329,12 +336,7 @@ class ChunkStore:
         """Waits until no job uses the host memory, and closes the connections."""
         for job in self._transfers:
             job.wait()
-        self._nan_reports.close()
-        self._control_calls.close()
-        self._weights.close()
-        self._finished_hints.close()
-        self._reporter.close()
-        self._client.close()
+        self._parts.close()
         # vLLM frees the memory after this call.
         del self._chunks
 

@@ -25,6 +25,7 @@ from ..layout import export_engine_id
 from ..names import names_of
 from ..requests.kv_events import record_host_events
 from ..requests.nan_counts import enable_nan_counts
+from ..requests.process_guards import report_process_problems
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -57,6 +58,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
         # The constructor creates the tiers, which can read the configuration only from this context.
         with set_current_vllm_config(vllm_config):
             super().__init__(vllm_config, role, kv_cache_config)
+        report_process_problems(self._problems)
 
     def on_new_request(self, request: Request) -> None:
         """Lets `HearthTier` read a new request through `current_request`, while the base class notifies the tiers of it.

@@ -50,7 +50,7 @@ class HearthTier(IdleTier):
             if settings.locality not in (None, "LOCAL", "REMOTE"):
                 raise ConfigError(f'locality of HearthTier is {settings.locality!r}; use "LOCAL" or "REMOTE"')
             self.locality = Locality(settings.locality) if settings.locality else None
-            self._store = ChunkStore(self._offloading_spec, self._primary_kv_view, settings, self.locality)
+            self._store = ChunkStore(self._offloading_spec, self._primary_kv_view, settings, self.locality, self._guard)
 
     @staticmethod
     def _check_interface() -> None:

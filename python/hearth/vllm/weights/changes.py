@@ -10,7 +10,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial, update_wrapper
+from functools import partial
 from typing import Any
 
 import vllm
@@ -21,10 +21,12 @@ from vllm.v1.request import Request
 from ...engine.identity.checksums import Checksums, combine_ranks
 from ...engine.identity.identity import EngineIdentity
 from ...engine.identity.weight_versions import WeightVersions
-from ...engine.interface import InterfaceError, require_members, require_parameters
+from ...engine.interface import InterfaceError, require_members
 from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
+from ...patches.table import VLLM_WEIGHT_CHANGES
+from ...patches.wrapping import Patch, Patches
 from ..internals.configuration import has_draft_model
-from ..internals.owners import EngineMethod, running_core, weight_methods_of
+from ..internals.owners import creating_scheduler, model_in_process, running_core
 from ..requests.adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from ..settings import Settings
 from .parameters import checksum_worker
@@ -111,7 +113,7 @@ class EngineWeights:
         self.resets = 0
         """Number of times that all caches of the engine were emptied."""
 
-        self._wrapped: list[EngineMethod] = []
+        self._patches: Patches | None = None
         self._core = running_core()
         if self._core is None:
             log.warning("Hearth cannot watch this engine: after a change of its weights, reset its external caches")
@@ -162,10 +164,8 @@ class EngineWeights:
         """Removes the wrappers from the engine's methods, so that no reference from this object keeps the engine's memory
         allocated.
         """
-        for owner, name in self._wrapped:
-            # A wrapper is an attribute of the instance. Without it, the method of the class applies again.
-            vars(owner).pop(name, None)
-        self._wrapped = []
+        if self._patches:
+            self._patches.remove()
         self._core = None
 
     def _watch(self, core: Any) -> None:
@@ -175,26 +175,18 @@ class EngineWeights:
         """
         # The hooks read these names during the engine's own calls, which an error would abort.
         require_members(LoRARequest, "name", "path", "lora_int_id", "load_inplace")
-        methods = weight_methods_of(core)
-        require_members(type(methods.schedule.owner), "has_unfinished_requests")
-        hooks: list[tuple[EngineMethod, Callable[..., Any]]] = [
-            (methods.call_workers, self._call_workers),
-            (methods.reset_prefix_cache, self._reset_prefix_cache),
-            (methods.set_version, self._set_version),
-            (methods.schedule, self._schedule),
+        scheduler = creating_scheduler()
+        require_members(type(scheduler), "has_unfinished_requests")
+        patches = [
+            Patch(core.model_executor, "collective_rpc", self._call_workers),
+            Patch(core, "reset_prefix_cache", self._reset_prefix_cache),
+            Patch(core, "set_weight_version", self._set_version),
+            Patch(scheduler, "schedule", self._schedule),
         ]
-        if methods.load_weights:
-            hooks.append((methods.load_weights, self._load_weights))
-
-        # Check all methods first, so that an error leaves the engine unchanged.
-        for method, hook in hooks:
-            original = getattr(method.owner, method.name)
-            require_parameters(f"{type(method.owner).__name__}.{method.name}", original, partial(hook, original))
-        for method, hook in hooks:
-            original = getattr(method.owner, method.name)
-            replacement = update_wrapper(partial(hook, original), original)
-            setattr(method.owner, method.name, replacement)
-            self._wrapped.append(method)
+        model = model_in_process(core)
+        if model is not None:
+            patches.append(Patch(model, "load_weights", self._load_weights))
+        self._patches = Patches(VLLM_WEIGHT_CHANGES, *patches)
 
     def _schedule(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The hook for the scheduler's `schedule`, which plans a step. Applies new checksums before a request uses the store."""

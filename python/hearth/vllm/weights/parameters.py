@@ -1,7 +1,6 @@
 """The checksums of the parameters of one worker. The scheduler's process calls `checksum_worker` through vLLM's executor."""
 
-from collections.abc import Iterator
-from functools import cache, wraps
+from collections.abc import Callable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -9,8 +8,9 @@ import torch
 
 from ...engine.identity.checksums import RankChecksums
 from ...engine.identity.device_checksums import MovableExperts, NamedTensor, checksum_rank
-from ...engine.interface import require_parameters
 from ...engine.weights import digest_of
+from ...patches.table import VLLM_CPU_WEIGHTS
+from ...patches.wrapping import Patch, Patches
 from ..internals.owners import cpu_linear_module
 from ..internals.workers import balanced_experts, models_of_worker, offloaded_parameters, partitions_of
 
@@ -30,7 +30,7 @@ def checksum_worker(worker: Any) -> RankChecksums | str:
         if worker.device.type != "cpu":
             return checksums
 
-        _observe_packing()
+        Patches(VLLM_CPU_WEIGHTS, Patch(cpu_linear_module(), "dispatch_cpu_unquantized_gemm", _checksum_and_pack))
         packed = {name: _packed_weights[layer] for name, layer in models.named_modules() if layer in _packed_weights}
         return RankChecksums(digest_of([checksums.fixed, packed]), checksums.experts)
     except Exception as error:
@@ -47,19 +47,11 @@ def _parameters_of(models: torch.nn.Module) -> Iterator[NamedTensor]:
                 yield f"{name} {index}", tensor
 
 
-@cache
-def _observe_packing() -> None:
-    """Wraps the function with which vLLM for CPUs moves the weights of a linear layer into its kernel, once in a process.
+def _checksum_and_pack(pack: Callable[..., Any], layer: Any, remove_weight: bool, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001
+    """The hook for `pack`, with which vLLM for CPUs moves the weights of a linear layer into its kernel.
 
-    The kernel's copy cannot be read, so the wrapper computes the checksum beforehand.
+    The kernel's copy cannot be read, so this computes the checksum beforehand.
     """
-    module = cpu_linear_module()
-    pack = module.dispatch_cpu_unquantized_gemm
-
-    def checksum_and_pack(layer: Any, remove_weight: bool, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001
-        if remove_weight:
-            _packed_weights[layer] = checksum_rank(layer.named_parameters(), [], torch.device("cpu")).fixed
-        return pack(layer, remove_weight, *args, **kwargs)
-
-    require_parameters("dispatch_cpu_unquantized_gemm", pack, checksum_and_pack)
-    module.dispatch_cpu_unquantized_gemm = wraps(pack)(checksum_and_pack)
+    if remove_weight:
+        _packed_weights[layer] = checksum_rank(layer.named_parameters(), [], torch.device("cpu")).fixed
+    return pack(layer, remove_weight, *args, **kwargs)

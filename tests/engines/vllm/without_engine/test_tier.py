@@ -42,7 +42,7 @@ from vllm.v1.request import Request
 
 from hearth import Client
 from hearth.engine.hints import Retention
-from hearth.engine.interface import UnsupportedError
+from hearth.engine.interface import Guard, UnsupportedError
 from hearth.engine.jobs.cutoff import SAVE_GRACE_SECONDS
 from hearth.vllm import OffloadingConnector, TierSettings
 from hearth.vllm.control_calls import ControlCalls
@@ -252,7 +252,7 @@ def test_a_model_is_the_same_under_any_name(memory):
 def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, error, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
     with pytest.raises(error, match=reason):
-        ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None)
+        ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None, Guard("vLLM"))
 
 
 def test_the_connector_passes_the_configuration_to_tiers(monkeypatch):

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ import hearth
 from hearth.client import KEYS_MAX, LOOKUP_KEYS_MAX, AdapterClient
 from hearth.engine.device.transfer import CacheId, SegmentTransfer
 from hearth.engine.identity.epochs import EpochWatcher
+from hearth.engine.interface import Guard
 from hearth.engine.jobs.lookup import ATTEMPTS_MAX
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
@@ -77,7 +79,8 @@ def make_scheduler(
     config = config or served()
     config.scheduler_config.max_num_batched_tokens, config.parallel_config.tensor_parallel_size = STEP_TOKENS, 2
     options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms}
-    scheduler = CreatingScheduler(lambda: Scheduler(config, make_cache(config, **cache), Settings.read(options))).created
+    create = partial(Scheduler, config, make_cache(config, **cache), Settings.read(options), Guard("vLLM"))
+    scheduler = CreatingScheduler(create).created
     blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
     scheduler.own_cache.manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
     if is_registered:

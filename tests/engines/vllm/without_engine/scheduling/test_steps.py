@@ -41,7 +41,7 @@ def make_busy(scheduler: Scheduler) -> None:
 
 def finish(scheduler: Scheduler, tokens: int) -> None:
     """Ends a step of this many tokens."""
-    scheduler.finish_step(MagicMock(total_num_scheduled_tokens=tokens))
+    scheduler.finish_step(MagicMock(total_num_scheduled_tokens=tokens, num_scheduled_tokens={}), {})
 
 
 @pytest.mark.parametrize(
