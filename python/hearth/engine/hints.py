@@ -10,7 +10,7 @@ import logging
 import marshal
 import time
 from collections import OrderedDict
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import compress, count, groupby, islice
@@ -21,6 +21,7 @@ from typing import Any, Literal, NamedTuple, Protocol, get_args
 from .. import Job
 from ..client import PRIORITY_DEFAULT, AdapterClient, key_batches
 from ..errors import Error
+from .reports.causes import EngineProblem, problem_of_error
 
 log = logging.getLogger("hearth")
 
@@ -281,8 +282,9 @@ class ScheduledTask(NamedTuple):
 class FinishedHints:
     """Executes the hints of finished requests in the background, once their blocks are stored."""
 
-    def __init__(self, timeout_ms: int) -> None:
-        """`timeout_ms` is the longest time to store a block."""
+    def __init__(self, timeout_ms: int, set_problem: Callable[[str, EngineProblem], None]) -> None:
+        """`timeout_ms` is the longest time to store a block. `set_problem` receives the exceptions of the adapter's own code."""
+        self._set_problem = set_problem
         self._timeout_ms = timeout_ms
         self._changed = Condition()
         # A heap with the earliest task first.
@@ -392,6 +394,10 @@ class FinishedHints:
                 delay_seconds = next(task.steps, None)
             except Error as error:
                 _report(f"a hint was ignored: {error}")
+                continue
+            except Exception as error:
+                log.exception("a hint was ignored")
+                self._set_problem("hints", problem_of_error("a hint has failed within Hearth's adapter", error))
                 continue
             if delay_seconds is not None:
                 self._schedule(task.steps, delay_seconds)

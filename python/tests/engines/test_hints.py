@@ -79,7 +79,7 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
 
             return call
 
-    finished = FinishedHints(10_000)
+    finished = FinishedHints(10_000, print)
     for hint in (
         envelope("kv.retain", priority=80, duration_ms=60_000),
         envelope("kv.pin", duration_ms=5_000, token_end=2 * BLOCK_TOKENS),
@@ -101,7 +101,7 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
     finished.close()
 
     # A hint waits for a missing block until the timeout.
-    finished = FinishedHints(2_000)
+    finished = FinishedHints(2_000, print)
     finished.execute(Hints(envelope("kv.prefetch")), client, [bytes(32)], BLOCK_TOKENS)
     until(lambda: "no effect on some blocks: not_stored" in caplog.text)
     finished.close()
@@ -125,7 +125,7 @@ def test_blocks_that_the_next_request_lacks_are_demoted(client, blocks):
             demoted.append(keys)
             return client.submit_demote(keys, **options)
 
-    finished = FinishedHints(2_000)
+    finished = FinishedHints(2_000, print)
 
     def finish(keys: list[bytes], group: int = 0, **names: Any) -> None:
         finished.execute(Hints(envelope("kv.demote", **names)), Recording(), keys, BLOCK_TOKENS, group)

@@ -23,6 +23,7 @@ import torch
 
 from ... import Client, CompletionQueue, Job
 from ...client import KEYS_MAX, Load, LoadChain
+from ..reports.causes import EngineProblem, problem_of_error
 from ..traces import FailedLoads
 from .load_deadline import LoadDeadline, slack_seconds
 from .pages import CachePages
@@ -131,6 +132,8 @@ class SegmentLoader:
 
     def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
         """Starts the loader's thread. `timeout_ms` is the longest time for which a load waits without progress."""
+        self.problem: EngineProblem | None = None
+        """The last exception on the loader's thread."""
         self._caches = caches
         self._staging = staging
         self._stream = stream
@@ -191,7 +194,8 @@ class SegmentLoader:
                 with torch.inference_mode():
                     self._advance()
                     pause_seconds = self._pause_seconds()
-            except Exception:
+            except Exception as error:
+                self.problem = problem_of_error("loads have failed within Hearth's adapter", error)
                 # For example, the device has no memory left. Requests must not wait for ever.
                 log.exception("loads from Hearth failed, so the engine computes their blocks")
                 self._fail_all()

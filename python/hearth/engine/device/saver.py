@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from ... import Client, CompletionQueue, Job
-from ..reports.causes import SkippedSaves
+from ..reports.causes import EngineProblem, SkippedSaves, problem_of_error
 from .pages import CachePages
 from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
 from .transfer import SETTLE_SECONDS, CacheId, SegmentTransfer, WorkerPart
@@ -84,6 +84,8 @@ class SegmentSaver:
     """
 
     def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
+        self.problem: EngineProblem | None = None
+        """The last exception on the saver's thread."""
         self.skips = SkippedSaves()
         """The saver records only checkpoints here, because the adapter may retry skipped segments."""
         self._caches = caches
@@ -309,7 +311,13 @@ class SegmentSaver:
 
     def _start_sending(self, batches: list[CopiedBatch], client_for: ClientFor, accepted_requests: set[str]) -> None:
         sending = self._sender.submit(self._send, batches, client_for, accepted_requests)
-        sending.add_done_callback(_log_failure)
+        sending.add_done_callback(self._record_failure)
+
+    def _record_failure(self, sending: Future[None]) -> None:
+        """Records the exception of a call of `_send`, if it has raised one."""
+        if error := sending.exception():
+            log.error("blocks were not saved, and their staging memory stays in use", exc_info=error)
+            self.problem = problem_of_error("saves have failed within Hearth's adapter", error)
 
     def _send(self, batches: list[CopiedBatch], client_for: ClientFor, accepted_requests: set[str]) -> None:
         """Starts the puts of each batch as soon as the device has copied it to staging memory. Runs on the saver's thread.
@@ -391,12 +399,6 @@ def _split_into_puts(row_count: int, put_keys_max: int, *, is_first_awaited: boo
     for first_row in range(first_shared_row, row_count, put_keys_max):
         puts.append(slice(first_row, first_row + put_keys_max))
     return puts
-
-
-def _log_failure(sending: Future[None]) -> None:
-    """Logs the exception of a call of `SegmentSaver._send`, if it has raised one."""
-    if error := sending.exception():
-        log.error("blocks were not saved, and their staging memory stays in use", exc_info=error)
 
 
 def _pages_at(transfer: SegmentTransfer, positions: range) -> Sequence[Sequence[int]]:

@@ -143,6 +143,8 @@ class WorkerTransfers:
         reporter.set_problem("path", self.transport.problem)
         reporter.set_problem("pin", self._pin_problem)
         reporter.set_problem("staging", self.saver.skips.problem)
+        reporter.set_problem("loader", self.loader.problem)
+        reporter.set_problem("saver", self.saver.problem)
 
     def close(self, save_seconds: float | None = None) -> None:
         """Ends the loads, waits for running saves until their deadlines or for `save_seconds`, and closes the connections."""

@@ -31,6 +31,11 @@ class EngineProblem:
     """An instruction, such as "restart the engine"."""
 
 
+def problem_of_error(effect: str, error: BaseException) -> EngineProblem:
+    """Describes an exception on one of the adapter's threads, which continues. `effect` is a clause."""
+    return EngineProblem("sharing", f"{effect}: {type(error).__name__}: {error}", "see the stack in the log of the engine")
+
+
 SAVES_FAIL = EngineProblem(
     "sharing",
     "none of its recent saves has reached a node",

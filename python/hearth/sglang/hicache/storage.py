@@ -131,7 +131,7 @@ class HearthHiCache(HiCacheStorage):
         self._client = AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._resources.callback(self._client.close)
         self._pools: dict[str, PagePool] = {}
-        self._hints = FinishedHints(self._settings.save_timeout_ms)
+        self._hints = FinishedHints(self._settings.save_timeout_ms, self._problems.set_problem)
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
         self._save_trace = new_traceparent()

@@ -68,7 +68,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     If vLLM lacks something that the connector needs, or has an unsupported kind of cache, the engine serves without the store
     and reports why. A worker that fails at its start does not register, and the scheduler plans no transfer until all workers
-    have registered.
+    have registered. After an error in a running worker, its loads count as failed, and the scheduler part ends too.
 
     Raises:
         ConfigError: The settings are invalid.
@@ -88,6 +88,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         # The requests that wait for pages, into which another connector fetches their prompts from a prefill engine.
         self._remote_requests: set[str] = set()
         self._plan = TransferPlan(loads=[], saves=[])
+        # In a worker: the requests whose loads have begun, and those whose loads are to be reported as failed.
+        self._running_loads: set[str] = set()
+        self._failed_loads: set[str] = set()
         with self._guard:
             check_supported(vllm_config, kv_cache_config)
             settings = Settings.read(vllm_config.kv_transfer_config.kv_connector_extra_config)
@@ -304,8 +307,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         assert isinstance(connector_metadata, TransferPlan)
         # vLLM passes no arguments to `wait_for_save`, which starts the saves of this plan.
         self._plan = connector_metadata
+        self._running_loads.update(load.request for load in self._plan.loads)
+        self._failed_loads |= self._plan.failed_loads
         if self._worker:
-            self._worker.begin_step(self._plan)
+            with self._guard:
+                self._worker.begin_step(self._plan)
 
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
         """Does nothing. vLLM's hook for the start of loads comes after `bind_connector_metadata`, which has started them."""
@@ -331,13 +337,14 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._worker is None:
             return
         self._failures.end_step()
-        # The check may wait for the device, so a step without saves omits it.
-        if self._plan.saves and self._failures.may_have_wrong_pages():
-            self._lost_saves.record_loss(SAVES_DROPPED)
-            # The call still processes the earlier saves that have ended.
-            self._worker.save(replace(self._plan, saves=[]))
-        else:
-            self._worker.save(self._plan)
+        plan = self._plan
+        with self._guard:
+            # The check may wait for the device, so a step without saves omits it.
+            if plan.saves and self._failures.may_have_wrong_pages():
+                self._lost_saves.record_loss(SAVES_DROPPED)
+                plan = replace(plan, saves=[])
+            # Without saves, the call still processes the earlier ones that have ended.
+            self._worker.save(plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         """Returns the requests whose loads have ended in this worker, and those among them whose loads have failed as a whole.
@@ -345,11 +352,18 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM calls this after and between steps. It lets a request run once all workers have reported it, and computes a failed
         one from the start. `finished_req_ids` are the requests that have ended meanwhile, whose loads are cancelled.
         """
-        # A worker that has failed at its start never registers, so no request waits for a load.
+        finished: set[str] = set()
+        if self._worker:
+            with self._guard:
+                finished, failed = self._worker.finished_loads(finished_req_ids)
+                self._failed_loads |= failed
         if self._worker is None:
-            return KVConnectorTransferResults()
-        finished, failed = self._worker.finished_loads(finished_req_ids)
-        return KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
+            # The worker part has ended its loads after an error, and starts no others.
+            self._failed_loads |= self._running_loads
+        results = KVConnectorTransferResults(finished_recving=finished | self._failed_loads, failed_recving=self._failed_loads)
+        self._running_loads -= results.finished_recving
+        self._failed_loads = set()
+        return results
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """Returns the pages that incomplete loads have not written.
@@ -363,19 +377,29 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
         vLLM calls this at the end of each step, merges the reports of all workers, and passes them to `update_connector_output`.
         """
-        return self._worker.take_report() if self._worker else None
+        if self._worker:
+            with self._guard:
+                return self._worker.take_report()
+        # A worker that has failed at its start never registers, and so gets no transfers.
+        has_transfers = self._plan.loads or self._plan.saves
+        return WorkerReport(skipped={}, free_blocks=0, has_failed=True) if has_transfers else None
 
     # Metrics.
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
         """Returns the counters since the last call. vLLM collects them after each step, in the scheduler and in every worker."""
+        if self._scheduler:
+            return self._scheduler.take_stats()
         if self._worker is None:
-            return self._scheduler.take_stats() if self._scheduler else None
-        stats = self._worker.take_stats()
-        if stats:
-            # Only transfers change the problems of a worker.
-            self._worker.report_problems(self._problems)
-            self._lost_saves.record_counts(stats.data)
+            return None
+        stats = None
+        with self._guard:
+            report_process_problems(self._problems)
+            stats = self._worker.take_stats()
+            if stats:
+                # Only transfers change the problems of a worker.
+                self._worker.report_problems(self._problems)
+                self._lost_saves.record_counts(stats.data)
         return stats
 
     @classmethod

@@ -54,6 +54,8 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """The loads that have ended."""
     registrations: list[WorkerRegistration] = field(default_factory=list)
     """The layouts of the workers, if the plan has requested them."""
+    has_failed: bool = False
+    """Whether the worker part has ended after an error, so that the scheduler part must plan no further transfers."""
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerReport":
         """Merges the report of another worker into this one. vLLM also merges consecutive reports of one worker.
@@ -64,6 +66,7 @@ class WorkerReport(KVConnectorWorkerMetadata):
         for run, first in other.skipped.items():
             self.skipped[run] = min(first, self.skipped.get(run, first))
         self.free_blocks = min(self.free_blocks, other.free_blocks)
+        self.has_failed |= other.has_failed
         self.loads += other.loads
         self.registrations += other.registrations
         return self

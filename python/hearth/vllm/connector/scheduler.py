@@ -22,11 +22,11 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ...client import AdapterClient
 from ...engine.device.transfer import SegmentTransfer
-from ...engine.hints import Hints
+from ...engine.hints import FinishedHints, Hints
 from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin
-from ...engine.interface import Guard
+from ...engine.interface import Guard, UnsupportedError
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.layouts import EngineLayout
 from ...engine.traces import traceparent_of
@@ -295,6 +295,8 @@ class Scheduler:
 
     def _take_report(self, report: WorkerReport) -> None:
         """Processes the combined report of all workers: their layouts, the durations of loads, and the skipped segments."""
+        if report.has_failed:
+            raise UnsupportedError("Hearth's connector has failed in one of its workers", "see the other finding of this engine")
         self._free_blocks = report.free_blocks
         for worker in report.registrations:
             self._workers[worker.rank] = worker
@@ -530,8 +532,8 @@ class Scheduler:
         staging = StagingBudget(store, self._stats, self._reporter)
         loads = LoadPlanner(store, lookups, claims, self.own_cache, self._admission, self._identity)
         saves = SavePlanner(store, lookups, claims, self.own_cache, staging, self._identity)
-        finished_requests = self._parts.enter_context(closing(FinishedRequests(store, self._settings.save_timeout_ms)))
-        self._sharing = Sharing(store, lookups, claims, loads, saves, staging, finished_requests)
+        hints = self._parts.enter_context(closing(FinishedHints(self._settings.save_timeout_ms, self._reporter.set_problem)))
+        self._sharing = Sharing(store, lookups, claims, loads, saves, staging, FinishedRequests(store, hints))
 
         self._reporter.set_problem("workers", None)
         # The gateway converts Hearth's capacity to tokens with this metric.

@@ -48,7 +48,6 @@ class Worker:
         self._format: SegmentFormat | None = None
         self._needs_registration = False
         self._loading_requests: set[str] = set()
-        self._unplanned_loads: set[str] = set()
         self._invalid_pages: set[int] = set()
         self._has_all_pages = has_all_pages(cache)
         self._measured: list[LoadMeasurement] = []
@@ -189,9 +188,6 @@ class Worker:
         # At the end of the step, `take_report` sends the registration if requested.
         self._needs_registration |= plan.needs_registrations
         self._was_saver_idle &= not plan.needs_report
-        # These requests wait for loads that the scheduler could not plan. `finished_loads` returns them as failed, so that vLLM
-        # computes them.
-        self._unplanned_loads |= plan.failed_loads
         if plan.loads:
             self._loading_requests.update(load.request for load in plan.loads)
             own_loads = (self._own_share(load) for load in plan.loads)
@@ -255,10 +251,8 @@ class Worker:
         if aborted:
             self._transfers.loader.cancel(aborted)
 
-        # The scheduler part has failed before it planned these loads. vLLM lets their requests run only after a worker's result.
-        failed = self._unplanned_loads
-        self._unplanned_loads = set()
-        finished = set(failed)
+        finished = set()
+        failed = set()
         while self._load_results:
             result = self._load_results.popleft()
             self._count_load(result)

@@ -167,7 +167,8 @@ class ChunkStore:
             self._identity = self._weights.identity
             self._client.report_bandwidth(model, engine_id_of(config), rank)
             self._reporter = parts.enter_context(closing(start_reports(self._client, config, settings)))
-            self._finished_hints = parts.enter_context(closing(FinishedHints(self._settings.save_timeout_ms)))
+            hints = FinishedHints(self._settings.save_timeout_ms, self._reporter.set_problem)
+            self._finished_hints = parts.enter_context(closing(hints))
             self._control_calls = parts.enter_context(closing(ControlCalls(self._reporter)))
             # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
             self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests)

@@ -14,6 +14,7 @@ from test_missing_names import OffloadingEngine
 from test_segments import Engine, own_node, prompt
 from test_tier import BLOCK_TOKENS, REQUESTS, Memory, asked, chunks
 from vllm.v1.kv_offload.base import ReqContext
+from vllm.v1.request import RequestStatus
 
 from hearth.engine.device.saver import SegmentSaver
 from hearth.engine.device.staging import StagingBuffer
@@ -196,3 +197,50 @@ def test_a_tier_counts_why_tokens_were_computed(own_node, *, is_paused: bool, ca
         ours.manager.on_request_finished(request)
         ours.step()
         until(lambda: [model["tokens"][cause] for model in own_node.models().values()] == [chunk_count * BLOCK_TOKENS])
+
+
+def fail_once(monkeypatch: pytest.MonkeyPatch, owner: object, method: str) -> None:
+    """Makes the next call of a method raise an error, as a bug of the adapter would."""
+    original = getattr(owner, method)
+
+    def fail(*_arguments: object, **_options: object) -> None:
+        monkeypatch.setattr(owner, method, original)
+        raise ZeroDivisionError(f"a bug in {method}")
+
+    monkeypatch.setattr(owner, method, fail)
+
+
+@pytest.mark.parametrize("model", ["two KV heads", "states"])
+@pytest.mark.parametrize("method", ["begin_step", "save", "finished_loads", "take_report", "take_stats"])
+def test_an_error_in_a_worker_during_a_load_is_a_finding_and_the_engine_serves(engine, own_node, monkeypatch, model, method):
+    tokens = prompt(1_100)
+    engine(model, ranks=2).serve(tokens)
+    ours = engine(model, ranks=2)
+    ours.serve([3])
+    request = ours.add(tokens + prompt(300))
+    until(lambda: ours.step() or request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
+    fail_once(monkeypatch, ours.workers[1]._worker, method)
+    # The stand-in for the model verifies all pages.
+    until(lambda: ours.step() or request.is_finished())
+    for _ in range(2):
+        assert ours.scheduler.reset_prefix_cache() and ours.answer(tokens) == 0
+    assert ours.used_pages == 0 and ours.scheduler.connector._scheduler is None
+    wait_for_finding(own_node, "engine_off", f"ZeroDivisionError: a bug in {method}")
+
+
+@pytest.mark.parametrize(("part", "method"), [("loader", "_receive"), ("saver", "_send")])
+def test_an_error_on_a_thread_of_a_worker_is_a_finding_with_its_cause(engine, own_node, monkeypatch, part, method):
+    tokens = prompt(600)
+    engine(ranks=1).serve(tokens)
+    ours = engine(ranks=1)
+    fail_once(monkeypatch, getattr(ours.workers[0]._worker._transfers, part), method)
+    ours.answer(tokens + prompt(300))
+    until(lambda: ours.answer(prompt(300)) or f"ZeroDivisionError: a bug in {method}" in str(own_node.findings()))
+
+
+def test_an_error_during_a_reset_is_a_finding_with_its_cause(engine, own_node, monkeypatch):
+    ours = engine(ranks=1)
+    ours.serve(prompt(20))
+    fail_once(monkeypatch, ours.scheduler.connector._scheduler._control_calls, "_release_pages")
+    assert ours.core.reset_prefix_cache()
+    until(lambda: "ZeroDivisionError: a bug in _release_pages" in str(own_node.findings()))

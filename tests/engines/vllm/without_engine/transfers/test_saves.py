@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock
@@ -59,6 +59,9 @@ def make_connector(saver: SegmentSaver, client: Mock) -> HearthConnector:
     connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(kv_cache_groups=[]), Mock())
     connector._worker = worker
     connector._lost_saves = Mock()
+    connector._guard = nullcontext()
+    connector._problems = Mock()
+    connector._running_loads, connector._failed_loads = set(), set()
     connector._failures = StepFailures(Mock(parallel_config=Mock(data_parallel_size=1)))
     worker.registration = REGISTRATION
     worker._transfers = Mock(saver=saver, save_client=client)

@@ -10,10 +10,10 @@ from ..store import EngineStore
 class FinishedRequests:
     """Starts these calls, which run in the background."""
 
-    def __init__(self, store: EngineStore, timeout_ms: int) -> None:
+    def __init__(self, store: EngineStore, finished_hints: FinishedHints) -> None:
         self._store = store
         self._geometry = store.geometry
-        self._finished_hints = FinishedHints(timeout_ms)
+        self._finished_hints = finished_hints
 
     def add(self, tracked: TrackedRequest) -> None:
         """Starts the calls for a request that has ended."""
@@ -24,10 +24,6 @@ class FinishedRequests:
             self._execute_hints(tracked)
         if tracked.save.last_checkpoint:
             self._demote_superseded_ends(tracked)
-
-    def close(self) -> None:
-        """Ends the background thread."""
-        self._finished_hints.close()
 
     def _execute_hints(self, tracked: TrackedRequest) -> None:
         """Starts to execute the hints of a finished request for its segments and for its checkpoints."""
