@@ -74,9 +74,11 @@ impl FaultCluster {
             channels: watch::Sender::default(),
         };
 
+        // A cold node takes no part in forming the cluster.
+        let expected_nodes = shape.nodes - usize::from(shape.has_small_disks);
         for _ in 0..shape.nodes {
             let mut options = cluster.next_node_options()?;
-            options.extra.push(format!("--expect={}", shape.nodes));
+            options.extra.push(format!("--expect={expected_nodes}"));
             cluster.processes.add_node(&options)?;
         }
         cluster.processes.launch_all().await?;
