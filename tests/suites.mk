@@ -34,6 +34,9 @@ VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) "$(VLL
 # Two releases would replace each other's entries in vLLM's cache of models.
 VLLM_NEWEST_PYTHON = $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache" "$(VLLM_NEWEST_DIR)/venv/bin/python"
 VLLM_NEWEST_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m pytest
+# Dynamo's plugins for pytest concern only its own tests.
+DYNAMO_PYTEST = $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_ROOT="$(DYNAMO_DIR)/cache" \
+	$(KEEP_BYTECODE) "$(DYNAMO_DIR)/venv/bin/python" -m pytest
 VLLM_RECIPES_TESTS = cd tests/engines/vllm-recipes && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) \
 	VLLM_CACHE_ROOT="$(VLLM_RECIPES_DIR)/cache" "$(VLLM_RECIPES_DIR)/venv/bin/python" -m pytest
 
@@ -118,8 +121,9 @@ test-vllm-recipes: vllm-recipes-environment
 	$(VLLM_RECIPES_TESTS) $(PYTEST_FLAGS)
 
 # Compares the answers of the newest release's server with and without Hearth.
+SERVER_TESTS := over_http/test_turns.py over_http/test_control_calls.py over_http/test_wrong_blocks.py
 test-vllm-newest-server: vllm-newest-environment
-	$(VLLM_NEWEST_TESTS) over_http/test_turns.py over_http/test_control_calls.py over_http/test_wrong_blocks.py $(PYTEST_FLAGS)
+	$(VLLM_NEWEST_TESTS) $(SERVER_TESTS) $(PYTEST_FLAGS)
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment
@@ -127,10 +131,14 @@ test-sglang-server: sglang-environment
 		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
 		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
-# Runs Dynamo's frontend and two of its workers. Dynamo's plugins for pytest concern only its own tests.
+# Runs Dynamo's frontend and two of its workers.
 test-dynamo: dynamo-environment
-	cd tests/engines/dynamo && $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_ROOT="$(DYNAMO_DIR)/cache" \
-		$(KEEP_BYTECODE) "$(DYNAMO_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	cd tests/engines/dynamo && $(DYNAMO_PYTEST) $(PYTEST_FLAGS)
+
+# Runs the tests of test-vllm-adapter and test-vllm-newest-server with the release of vLLM that Dynamo pins.
+.PHONY: test-vllm-of-dynamo
+test-vllm-of-dynamo: dynamo-environment
+	cd tests/engines/vllm && $(DYNAMO_PYTEST) without_engine --ignore without_engine/test_missing_names.py $(SERVER_TESTS) $(PYTEST_FLAGS)
 
 # Compares the router's answers with Dynamo's. INDEXER_FLAGS="--seed N --workloads N --chains N" changes the workloads.
 test-indexers: python-package

@@ -493,7 +493,7 @@ pub(super) const LOADS_NOT_ALLOWED: FindingKind = FindingKind {
     scope: FindingScope::Cluster,
     title: "Many requests are not allowed to load",
     fix: "reset the engines' own caches after each update of the weights. Requests for the log probabilities \
-          or the routed experts of a prompt never load, because blocks lack them. Nothing is loaded after an \
+          or all routed experts of a prompt never load, because blocks lack them. Nothing is loaded after an \
           image with a `uuid`",
 };
 

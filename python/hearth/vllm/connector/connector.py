@@ -119,7 +119,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     @staticmethod
     def _check_interface() -> None:
         """Raises `InterfaceError` unless vLLM calls the connector as it expects, and accepts the reports of its workers."""
-        require_overrides(HearthConnector, "only_restores_canonical_kv", "supports_transfer_polling")
+        require_overrides(HearthConnector, "may_load_async", "only_restores_canonical_kv", "supports_transfer_polling")
         require_overrides(WorkerReport, "__init__")
         require_overrides(HearthStats, "count", "take")
         require_overrides(HearthPromMetrics)
@@ -198,6 +198,14 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             with self._guard:
                 if self._is_in_multi_connector and has_remote_prefill(request):
                     self._remote_requests.add(request.request_id)
+
+    def may_load_async(self, request: "Request") -> bool:
+        """Returns whether a request may have a load. Older releases lack this hook.
+
+        With `--max-num-inflight-kv-loads`, vLLM then starts the load while its batch is full. A request without a hit delays the
+        later loads until it has a place, so the result is false beside a connector that fetches prompts from prefill engines.
+        """
+        return self._scheduler is not None and not self._scheduler.only_decodes
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """Returns how many tokens of a request Hearth can load, and whether the load is asynchronous.

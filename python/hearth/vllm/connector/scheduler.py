@@ -9,7 +9,6 @@
 5. `forget`, at its end.
 """
 
-import logging
 import time
 from contextlib import ExitStack, closing
 from math import inf
@@ -32,8 +31,8 @@ from ...engine.reports.layouts import EngineLayout
 from ...engine.traces import traceparent_of
 from ...patches.table import VLLM_CHECKPOINTS
 from ..control_calls import ControlCalls
-from ..internals.configuration import returns_routed_experts
 from ..internals.requests import hints_of, keep_checkpoint, kept_checkpoint, must_skip_store
+from ..internals.routed_experts import limit_of_loads
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.final_steps import FinalSteps
@@ -44,6 +43,7 @@ from ..requests.step_outputs import observe_step_outputs
 from ..settings import Settings
 from ..weights.changes import EngineWeights
 from .caches import shape_of
+from .geometry import round_down
 from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.calls.claims import Claims
@@ -67,8 +67,6 @@ from .scheduling.store import EngineStore
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks
     from vllm.v1.request import Request
-
-log = logging.getLogger("hearth")
 
 UNREGISTERED_WORKERS = EngineProblem("off", "not all workers have started Hearth's connector", "see the log of the workers")
 
@@ -101,9 +99,9 @@ class Scheduler:
         self._settings = settings
         self._is_in_multi_connector = in_multi_connector
         self._is_producer = config.kv_transfer_config.is_kv_producer
-        self._is_loading_disabled = returns_routed_experts(config)
-        if self._is_loading_disabled:
-            log.warning("this engine loads nothing from Hearth, which lacks the routed experts of stored tokens")
+        self.only_decodes = in_multi_connector and not self._is_producer
+        """Whether another connector fetches this engine's prompts from prefill engines."""
+        self._limit_of_loads = limit_of_loads(config)
         self._shape = shape_of(config, cache)
 
         parallel = config.parallel_config
@@ -208,8 +206,8 @@ class Scheduler:
         first = tracked.load.summary.cached_tokens
         if tracked.load.has_failed:
             return 0
-        # Stored blocks lack what some answers need, such as routed experts or the log probabilities of the prompt.
-        if self._is_loading_disabled or tracked.save.is_stale or must_skip_store(request):
+        # Stored blocks lack what some answers need, such as the log probabilities of the prompt.
+        if tracked.save.is_stale or must_skip_store(request):
             return self._refuse_load(tracked)
         if self._sharing is None:
             return None if self._awaits_workers() else self._refuse_load(tracked)
@@ -219,6 +217,11 @@ class Scheduler:
             self._sharing.lookups.begin_for_cached_blocks(tracked, first)
 
         last = self._sharing.store.geometry.last_match(request, request.num_tokens - self._shape.computed_tokens_min)
+        if self._limit_of_loads:
+            limit = round_down(self._limit_of_loads(request), self._shape.groups.block_tokens)
+            if limit == 0:
+                return self._refuse_load(tracked)
+            last = min(last, limit)
         if first >= last:
             return 0
         # vLLM normally rounds the cached tokens down to whole blocks. If it does not, a load would overwrite a partly cached
@@ -554,8 +557,7 @@ class Scheduler:
             return None
         store = self._sharing.store
         # The router compares the layouts of one kind, and decode engines often have other parallel sizes than prefill engines.
-        only_decodes = self._is_in_multi_connector and not self._is_producer
-        kind = "vLLM connector for decoding" if only_decodes else "vLLM connector"
+        kind = "vLLM connector for decoding" if self.only_decodes else "vLLM connector"
         layout = EngineLayout(kind, block_tokens=self._shape.match_tokens, token_bytes=store.token_bytes, series=store.series)
         return with_hashing(layout, self._config, self._shape.hash_tokens), store.traits
 

@@ -12,7 +12,7 @@ from ...engine.reports.compatibility import report_untested
 if TYPE_CHECKING:
     pass
 
-TESTED = "0.32.0", "0.36.0"
+TESTED = "0.31.0", "0.32.0", "0.36.0"
 """The releases that the tests pin."""
 WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 """Methods of speculative decoding whose drafts need no model."""
@@ -72,14 +72,6 @@ def has_draft_model(config: VllmConfig) -> bool:
     """Returns whether the engine uses speculative decoding with a draft model, which has KV caches of its own."""
     speculative = config.speculative_config
     return speculative is not None and speculative.method not in WITHOUT_DRAFT_MODEL
-
-
-def returns_routed_experts(config: VllmConfig) -> bool:
-    """Returns whether the engine's answers list the experts that a mixture-of-experts model has chosen for each token.
-
-    vLLM has this list only for tokens that it has computed, so such an engine must not load any.
-    """
-    return bool(config.aux_output_config.enabled)
 
 
 def numbers_media(config: VllmConfig) -> bool:

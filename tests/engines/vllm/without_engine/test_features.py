@@ -383,7 +383,7 @@ FIELDS = {
     "vLLM declares that the request must be computed if it needs results for each token": """
         late_chunking_params late_interaction_params prompt_logprob_start prompt_logprob_token_ids prompt_logprobs
         returned_token_ids skip_reading_prefix_cache step_tag_id task""",
-    "an engine that returns routed experts loads nothing": "routed_experts_prompt_start",
+    "an engine that returns routed experts loads no later token": "routed_experts_prompt_start",
     "vLLM turns off prefix caching or refuses connectors for the models whose cache depends on it": "extra_args extra_kwargs",
     "it chooses the next token, which later hashes cover": """
         allowed_token_ids bad_words frequency_penalty logit_bias min_p min_tokens n presence_penalty reasoning_ended

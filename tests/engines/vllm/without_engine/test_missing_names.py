@@ -102,7 +102,7 @@ def stored_prompt(cluster: list[Node]) -> list[int]:
     return tokens
 
 
-REQUIRED_OVERRIDES = overrides(HearthConnector) - {"only_restores_canonical_kv", "supports_transfer_polling"}
+REQUIRED_OVERRIDES = overrides(HearthConnector) - {"may_load_async", "only_restores_canonical_kv", "supports_transfer_polling"}
 
 
 @pytest.mark.parametrize(("name", "is_needed"), cases(CONNECTOR_FILES, REQUIRED_OVERRIDES | HOOKS | HOOK_PARAMETERS))

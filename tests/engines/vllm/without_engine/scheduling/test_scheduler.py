@@ -224,16 +224,6 @@ def test_a_consumer_loads_but_neither_claims_nor_saves(cluster, asked):
     scheduler.close()
 
 
-def test_an_engine_that_returns_routed_experts_saves_but_does_not_load(cluster, asked):
-    config = served()
-    config.aux_output_config.enable_return_routed_experts = True
-    store(cluster[0], asked)
-    scheduler = make_scheduler(cluster[0], 10_000, config)
-    assert loadable(scheduler, asked) == 0
-    assert step(scheduler, asked, 0, len(PROMPT))
-    scheduler.close()
-
-
 @pytest.mark.parametrize(
     ("sampling", "pooling", "loaded"),
     [
