@@ -237,7 +237,7 @@ check-vllm-recipes: test-vllm-recipes test-vllm-newest-server
 check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm-adapter test-vllm
 check-sglang: test-sglang-server
-check-neighbours: test-indexers test-dynamo
+check-neighbours: test-indexers test-dynamo test-vllm-of-dynamo
 check-agents: test-agents
 check-guides: test-guides
 check-quickstart: test-quickstart

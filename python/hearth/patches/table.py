@@ -13,6 +13,8 @@ _FIRST_RUNNER = "vllm.v1.worker.gpu_model_runner"
 _PREFETCH = "vllm.model_executor.offloader.prefetch"
 _EVENT_PUBLISHER = "vllm.distributed.kv_events:ZmqEventPublisher"
 _AUX_OUTPUT = "vllm.distributed.aux_output_connector.connector:AuxOutputSchedulerConnector"
+_TIER = "vllm.v1.kv_offload.tiering.base:SecondaryTierManager"
+_METRICS = "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics"
 _EMBEDDING_INPUTS = "vllm.config:VllmConfig._resolve_mm_embedding_inputs"
 
 VLLM_WEIGHT_CHANGES = Entry(
@@ -91,6 +93,11 @@ VLLM_CHECKPOINTS = Entry(
         Name("vllm.v1.core.block_pool:BlockPool.cached_block_hash_to_block"),
     ),
 )
+VLLM_TIER = Entry(
+    Reason.PROMISED_REUSE,
+    "The tier reads the host memory and its description from its base class.",
+    names=(Name(f"{_TIER}._primary_kv_view"), Name(f"{_TIER}._offloading_spec")),
+)
 VLLM_FINAL_STEPS = Entry(
     Reason.PROMISED_REUSE,
     "An engine in its caller's process stores the blocks of its last step.",
@@ -124,6 +131,11 @@ VLLM_EVENT_FORWARDING = Entry(
     Reason.REPORTS,
     "The scheduler records KV events, which the adapter forwards to the router.",
     names=(Name(f"{_VLLM_SCHEDULER}.kv_events_config"), Name(f"{_VLLM_SCHEDULER}.enable_kv_cache_events")),
+)
+VLLM_METRICS = Entry(
+    Reason.REPORTS,
+    "The connector's metrics use the classes and the labels of their base class.",
+    names=(Name(f"{_METRICS}._counter_cls"), Name(f"{_METRICS}._gauge_cls"), Name(f"{_METRICS}._labelnames")),
 )
 VLLM_EVENTS_PORT = Entry(
     Reason.REPORTS,

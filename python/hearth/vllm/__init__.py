@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
 from ..logs import join_logger
-from .fallback.startup import watch_configuration
 from ..patches.table import VLLM_WORKER_START
 from ..patches.wrapping import Patch, Patches
+from .fallback.startup import watch_configuration
 from .requests import process_guards
 from .requests.embeddings import hide_hearth_from_embedding_inputs
 from .requests.kv_events import bind_events_port

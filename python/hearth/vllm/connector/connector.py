@@ -25,6 +25,7 @@ from ...engine.interface import Guard, UnsupportedError, require_members, requir
 from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
+from ...patches.table import VLLM_METRICS
 from ..fallback.neighbours import check_neighbours, connectors_of
 from ..internals.caches import stores_states
 from ..internals.configuration import check_release
@@ -123,6 +124,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         require_overrides(WorkerReport, "__init__")
         require_overrides(HearthStats, "count", "take")
         require_overrides(HearthPromMetrics)
+        VLLM_METRICS.check()
         require_members(KVConnectorStats, "data")
         require_members(KVConnectorTransferResults, "finished_recving", "failed_recving")
 

@@ -20,6 +20,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
+from ...patches.table import VLLM_TIER
 from ..internals.configuration import check_release
 from ..names import names_of
 from ..settings import TierSettings
@@ -55,6 +56,7 @@ class HearthTier(IdleTier):
     @staticmethod
     def _check_interface() -> None:
         """Raises `InterfaceError` unless vLLM calls the tier as it expects, and the tier can become idle."""
+        VLLM_TIER.check()
         require_overrides(IdleTier)
         require_overrides(HearthTier, "cache_hit_source")
         require_members(LookupResult, "MISS")
