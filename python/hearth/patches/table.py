@@ -248,4 +248,4 @@ SGLANG_DYNAMO_LOOPBACK = Entry(
 SGLANG_HICACHE_NEEDS = SGLANG_WEIGHT_CHANGES, SGLANG_NAN_CHECK, SGLANG_CONTROL_CALLS, SGLANG_TREE
 """Without one of these entries, an engine with HiCache serves without the store. Without another one, it lacks a report."""
 SGLANG_LINKER_NEEDS = SGLANG_WEIGHT_CHANGES, SGLANG_NAN_CHECK, SGLANG_CONTROL_CALLS, SGLANG_LINKER_POSITIONS
-"""The same for an engine with the linker."""
+"""Without one of these entries, an engine with the linker serves without the store."""

@@ -106,7 +106,6 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 # The name identifies a subclass, which has another module.
                 check_neighbours(each for each in connectors_of(transfer) if each["kv_connector"] != type(self).__name__)
                 self._is_in_multi_connector = transfer.kv_connector == "MultiConnector"
-                self._only_decodes = self._is_in_multi_connector and not vllm_config.kv_transfer_config.is_kv_producer
                 self._has_states = kv_cache_config.has_mamba_layers
                 self._scheduler = Scheduler(
                     vllm_config, kv_cache_config, settings, self._guard, in_multi_connector=self._is_in_multi_connector
@@ -148,7 +147,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         `MultiConnector` agrees only if all members do. Hearth cannot continue such a hit, so it loads nothing for a model with
         states while this is true: always on a decode engine, and on other engines while a request waits for a remote prompt.
         """
-        return self._scheduler is None or self._only_decodes or bool(self._remote_requests)
+        return self._scheduler is None or self._scheduler.only_decodes or bool(self._remote_requests)
 
     @property
     def supports_transfer_polling(self) -> bool:
@@ -222,7 +221,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 # That engine keeps its blocks until they are fetched, so Hearth must not load them instead.
                 is_remote = self._is_in_multi_connector and has_remote_prefill(request)
                 may_lack_state = self._has_states and self.supports_divergent_local_hybrid_hits
-                tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not (is_remote or may_lack_state))
+                tokens = self._scheduler.loadable_tokens(
+                    request, num_computed_tokens, is_remote=is_remote, may_load=not may_lack_state
+                )
                 # Every load is asynchronous: its request waits while others run.
                 is_asynchronous = bool(tokens)
                 return tokens, is_asynchronous

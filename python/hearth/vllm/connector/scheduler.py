@@ -149,23 +149,26 @@ class Scheduler:
 
     # 1. The request waits.
 
-    def loadable_tokens(self, request: "Request", cached_tokens: int, *, may_load: bool = True) -> int | None:
+    def loadable_tokens(
+        self, request: "Request", cached_tokens: int, *, is_remote: bool = False, may_load: bool = True
+    ) -> int | None:
         """Returns how many tokens of a request to load after the `cached_tokens` that vLLM has in its own cache.
 
         The result is `None` while the request has to wait: for its lookup, for another request or engine that provides the same
-        blocks, or for free pages. `may_load` is false if another connector delivers the prompt.
+        blocks, or for free pages. `is_remote` is whether another connector delivers the prompt. Otherwise, the request computes
+        its prompt unless `may_load` is true.
         """
         tracked = self._tracked(request)
         self._identity.refresh()
         self._complete_start()
         self._record_waiting(tracked, cached_tokens)
-        if may_load:
-            tokens = self._decide_load(tracked)
-        else:
-            tokens = 0
+        tokens: int | None = 0
+        if is_remote:
             # The engine that has computed this prompt has already counted it in the hit rate.
             tracked.is_counted = True
             self._record_foreign_blocks(tracked)
+        else:
+            tokens = self._decide_load(tracked) if may_load else self._refuse_load(tracked)
         if tokens is None:
             return None
 

@@ -69,7 +69,6 @@ UNUSED_HOOKS = {
     "One prompt is not divided among several connectors.": """get_loadable_window_group_ids load_range_alignment
         supports_load_range update_state_after_alloc_for_range""",
     "Hearth's own metrics have the sources of loads.": "get_external_cache_hit_sources",
-    "This could start a load sooner. The gain is not measured.": "may_load_async",
 }
 """The members of vLLM's interface that `HearthConnector` does not override, by the reason."""
 WARNING = f"does not work with vLLM {vllm.__version__}, so this engine serves without the store"
