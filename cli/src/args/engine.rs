@@ -76,7 +76,7 @@ pub(crate) struct EngineSettings {
     #[arg(long, env = "HEARTH_KV_EVENTS_PORT", help_heading = ROUTING, value_name = "[ADDRESS:]PORT")]
     #[arg(value_parser = parse_events_address)]
     pub(crate) kv_events_port: Option<SocketAddrV4>,
-    /// Name of the engine in the router's answers. Default: its address and a random suffix.
+    /// Name of the engine in the router's answers. Default: its address and serving port.
     #[arg(long, env = "HEARTH_INSTANCE", help_heading = ROUTING, value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Makes the engine serve requests by their priority, and not in the order of their arrival.

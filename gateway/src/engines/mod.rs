@@ -197,8 +197,16 @@ impl Engine {
         self.state().traits
     }
 
-    /// Returns the first of the names under which the engine serves a model. Hearth's adapter reports only that one.
-    pub fn first_served_name(&self, model: &str) -> Option<String> {
+    /// Returns the first served name of a model if all its `engines` have the same one. The router knows that name even
+    /// if an adapter cannot find out the further ones.
+    pub fn common_first_name(engines: &[Arc<Self>], model: &str) -> Option<String> {
+        let mut names = engines.iter().filter_map(|engine| engine.first_served_name(model));
+        let first = names.next()?;
+        names.all(|name| name == first).then_some(first)
+    }
+
+    /// Returns the first of the names under which the engine serves a model.
+    fn first_served_name(&self, model: &str) -> Option<String> {
         let state = self.state();
         let root = state.models.iter().find(|served| served.id == model)?.root.as_ref()?;
         let first = state

@@ -547,7 +547,7 @@ impl Placement {
 
     /// Describes the prompt for the router, which computes the keys of its blocks from the tokens and the cache salt.
     fn chain(&self, tokens: &[u32], cache_salt: Option<&str>) -> router::Chain {
-        let first_name = self.engines.read().first().and_then(|engine| engine.first_served_name(&self.model));
+        let first_name = Engine::common_first_name(&self.engines.read(), &self.model);
         let mut chain = router::Chain {
             model: first_name.unwrap_or_else(|| self.model.clone()),
             lora: self.adapter.clone(),

@@ -5,6 +5,7 @@ mod engine;
 mod explain;
 mod hints;
 mod indexer;
+mod names;
 mod placement;
 mod revocation;
 mod scale;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
-use hearth_client::{Client, RouteError};
+use hearth_client::{CallError, Client, RouteError};
 use hearth_proto::router::{Chain, LookupPrefixResponse};
 use serde::Serialize;
 
@@ -163,12 +163,13 @@ async fn run_steps(
     compare_answers(&answer, &saved)
 }
 
-/// Returns the engine's model with the served name `wanted`, or without a name its first model.
+/// Returns the engine's model with the served name `wanted`, or without a name its first model. The name of a
+/// directory matches with and without a trailing slash.
 async fn choose_model(engine: &HttpEngine, wanted: Option<&str>) -> Result<ListedModel, StepFailure> {
     let models = engine.models().await.map_err(|error| StepFailure::of_request("engine", &error))?;
     let mut other_names = Vec::new();
     for model in models {
-        if wanted.is_none_or(|name| name == model.id) {
+        if wanted.is_none_or(|name| name.trim_end_matches('/') == model.id.trim_end_matches('/')) {
             return Ok(model);
         }
         other_names.push(model.id);
@@ -273,8 +274,7 @@ fn explain_missing_save(
     let lookup = match answer {
         Ok(lookup) if !lookup.layouts.is_empty() => lookup,
         Ok(_) | Err(RouteError::Unknown { .. }) => {
-            let problem = "the engine has registered no layout for this model in the default namespace; vLLM \
-                           registers only its first served name";
+            let problem = "the engine has registered no layout for this model in the default namespace";
             return StepFailure { step: "register", problem: problem.into(), fix: CONFIG_FIX };
         }
         Err(error) => return StepFailure { step: "save", problem: error.to_string(), fix: CLUSTER_FIX },
@@ -373,12 +373,15 @@ fn compare_answers(answer: &Completion, saved: &SavedPrompt) -> Result<(), StepF
 
 /// Returns the tokens that all engines of a model in the default namespace have loaded from Hearth.
 async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFailure> {
-    let served_models = match client.engines().served_models().await {
-        Ok(served_models) => served_models,
-        Err(error) => return Err(StepFailure { step: "load", problem: error.to_string(), fix: CLUSTER_FIX }),
-    };
-    let matching =
-        served_models.iter().filter(|served| served.name == model && served.namespace == "default");
+    let failure =
+        |error: CallError| StepFailure { step: "load", problem: error.to_string(), fix: CLUSTER_FIX };
+    // The tokens of an engine are counted under its first served name.
+    let layouts = client.engines().layouts(model).await.map_err(failure)?;
+    let first_names: Vec<_> = layouts.iter().filter_map(|layout| layout.models.first()).collect();
+    let served_models = client.engines().served_models().await.map_err(failure)?;
+    let matching = served_models
+        .iter()
+        .filter(|served| first_names.contains(&&served.name) && served.namespace == "default");
     Ok(matching.map(|served| served.tokens.unwrap_or_default().hearth).sum())
 }
 

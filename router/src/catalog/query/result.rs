@@ -183,7 +183,8 @@ impl QueryResult {
 impl TierPrefix {
     /// Returns the maximum of both for each level.
     #[inline]
-    fn max(self, other: Self) -> Self {
+    #[must_use]
+    pub fn max(self, other: Self) -> Self {
         Self {
             gpu_blocks: self.gpu_blocks.max(other.gpu_blocks),
             host_blocks: self.host_blocks.max(other.host_blocks),

@@ -45,7 +45,20 @@ impl PrefixLookup {
         chain_query: &ChainQuery<'_>,
         then: impl FnOnce(LookupResult<'_>) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
-        let selector = chain_query.partition_selector();
+        let requested = chain_query.partition_selector();
+        let engines = self.store.serving_engines(&chain_query.store_query());
+        let first_names = engines.first_names();
+        // A further name stands for the first name of its engines if they agree on one. Requests under both names then
+        // share their reservations and sessions.
+        let model = match first_names.first() {
+            Some(&name)
+                if first_names.len() == 1 && name != requested.model && !self.has_events(&requested) =>
+            {
+                name
+            }
+            _ => requested.model,
+        };
+        let selector = PartitionSelector { model, ..requested };
         let partition = match self.catalog.select(&selector) {
             Ok(partition) => Some(partition),
             Err(SelectError::UnknownPartition) => None,
@@ -77,10 +90,48 @@ impl PrefixLookup {
                 partition.query(chain_query.partition_query(), result)?;
             }
             let events = partition.as_deref().map(|partition| (partition, &*result));
-            let workers = list_workers(events.map(|(_, result)| result), &store);
+            let mut workers = list_workers(events.map(|(_, result)| result), &store);
+            if model != requested.model {
+                workers.retain(|holdings| engines.has_instance(holdings.worker.instance()));
+            }
+            for &other_name in first_names.iter().filter(|&&name| name != model) {
+                let block_size = Some(key.block_size());
+                let other = PartitionSelector { model: other_name, block_size, ..requested };
+                self.add_prefixes(&other, chain_query, &store, &mut workers)?;
+            }
             let blocks = chain_query.blocks(key.block_size());
             then(LookupResult { key: &key, blocks, events, store: &store, workers })
         })
+    }
+
+    /// Whether the router follows any KV events under the model name of a selector.
+    fn has_events(&self, selector: &PartitionSelector<'_>) -> bool {
+        !matches!(self.catalog.select_all(selector), Err(SelectError::UnknownPartition))
+    }
+
+    /// Adds the blocks that the `workers` hold according to a further partition, if that partition exists.
+    fn add_prefixes(
+        &self,
+        selector: &PartitionSelector<'_>,
+        chain_query: &ChainQuery<'_>,
+        store: &StoreMatches,
+        workers: &mut [WorkerHoldings<'_>],
+    ) -> Result<(), ApiError> {
+        let Ok(partition) = self.catalog.select(selector) else { return Ok(()) };
+        store.resolve_orphans(&partition, &chain_query.store_query(), self.node.clock.now_ms());
+        let mut result = QueryResult::new();
+        partition.query(chain_query.partition_query(), &mut result)?;
+
+        for publisher in result.workers() {
+            let name = (publisher.worker.instance(), publisher.worker.dp_rank());
+            let position = workers.binary_search_by(|holdings| {
+                (holdings.worker.instance(), holdings.worker.dp_rank()).cmp(&name)
+            });
+            if let Ok(position) = position {
+                workers[position].prefix = workers[position].prefix.max(publisher.prefix);
+            }
+        }
+        Ok(())
     }
 
     /// Looks up a chain in the directory of stored blocks. If the request states the keys of its blocks, those are

@@ -15,7 +15,7 @@ use hearth_router::catalog::{Partition, StoredBlocks, WorkerKey};
 use hearth_router::stored::{HashedPrompt, PromptKeys, StoredLayout, StoredPrefix};
 
 use super::engines::layouts_of_model;
-use crate::ingest::{EngineReports, ModelEngines, ReportingEngine, decode_layout};
+use crate::ingest::{EngineReports, ModelEngines, ReportingEngine, ServingEngines, decode_layout};
 use crate::node::OwnNode;
 use crate::partition_names::DEFAULT_TENANT;
 
@@ -161,6 +161,14 @@ impl StoreLookup {
             matches.layouts.push(LayoutLookup::of(cluster, &layout, space.adapter, query, is_in_use));
         }
         matches
+    }
+
+    /// Returns the reporting engines that serve the model of a query. Those have no tenant and no additional salt.
+    pub(crate) fn serving_engines(&self, query: &StoreQuery<'_>) -> ServingEngines {
+        if query.tenant != DEFAULT_TENANT || query.has_additional_salt {
+            return ServingEngines::default();
+        }
+        ServingEngines(self.reports.engines_serving(query.model))
     }
 
     /// Returns the served names of the default namespace.

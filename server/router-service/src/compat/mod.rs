@@ -15,7 +15,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_cluster::CommandError;
 use hearth_proto::v1::RefusalReason;
-use hearth_router::catalog::{Catalog, Partition, Query, QueryError, QueryResult, SelectError, hashes};
+use hearth_router::catalog::{
+    Catalog, Partition, PartitionSelector, Query, QueryError, QueryResult, SelectError, hashes,
+};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -175,7 +177,14 @@ fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<Ins
     let _timer = lookup.metrics.time_lookup();
     let store_query = prefix_query.store_query();
     let store = lookup.store.find(&store_query);
-    let partitions = match partitions(&lookup.catalog, prefix_query) {
+    let selector = prefix_query.partition_selector();
+    let engines = lookup.store.serving_engines(&store_query);
+    let mut first_name_partitions = Vec::new();
+    for model in engines.first_names().into_iter().filter(|&name| name != selector.model) {
+        let other = PartitionSelector { model, ..selector };
+        first_name_partitions.extend(partitions(&lookup.catalog, &other, prefix_query).unwrap_or_default());
+    }
+    let partitions = match partitions(&lookup.catalog, &selector, prefix_query) {
         Ok(partitions) => partitions,
         // No engine of the model publishes events, but the store may have blocks.
         Err(SelectError::UnknownPartition) if store.block_tokens().is_some() => Vec::new(),
@@ -198,7 +207,7 @@ fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<Ins
     };
 
     let mut results = Vec::new();
-    for partition in &partitions {
+    for partition in partitions.iter().chain(&first_name_partitions) {
         // The engines' hashes are those for the adapter of the query.
         if partition.key().lora() == store_query.lora {
             store.resolve_orphans(partition, &store_query, lookup.node.clock.now_ms());
@@ -207,22 +216,30 @@ fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<Ins
         partition.query(partition_query, &mut result)?;
         results.push(result);
     }
-    Ok(responses::matches(prefix_query, &results, &store))
+
+    let (own_results, first_name_results) = results.split_at(partitions.len());
+    let own_matches = own_results.iter().flat_map(QueryResult::instances);
+    let other_matches = first_name_results.iter().flat_map(QueryResult::instances);
+    let other_matches = other_matches.filter(|matched| engines.has_instance(matched.instance));
+    Ok(responses::matches(prefix_query, own_matches.chain(other_matches), &store))
 }
 
 /// Returns the partitions that a query searches: those of all adapters if the query matches any adapter, and otherwise
 /// at most one.
-fn partitions(catalog: &Catalog, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Partition>>, SelectError> {
-    let selector = prefix_query.partition_selector();
+fn partitions(
+    catalog: &Catalog,
+    selector: &PartitionSelector<'_>,
+    prefix_query: &PrefixQuery,
+) -> Result<Vec<Arc<Partition>>, SelectError> {
     if prefix_query.matches_any_adapter() {
-        return catalog.select_all(&selector);
+        return catalog.select_all(selector);
     }
-    match catalog.select(&selector) {
+    match catalog.select(selector) {
         Ok(partition) => Ok(vec![partition]),
         // The adapter has no partition until an engine uses it. The result is then empty, and it is only an error if the
         // model has no partition for any adapter.
         Err(SelectError::UnknownPartition) if selector.lora.is_some() => {
-            catalog.select_all(&selector)?;
+            catalog.select_all(selector)?;
             Ok(Vec::new())
         }
         Err(error) => Err(error),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_router::catalog::{InstanceMatch, QueryResult};
+use hearth_router::catalog::InstanceMatch;
 use hearth_router::events::StreamStats;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -119,10 +119,14 @@ impl From<InstanceSummary> for MooncakeMatch {
     }
 }
 
-/// Builds the response to a query from the results of all its partitions, and from the store.
-pub(super) fn matches(query: &PrefixQuery, results: &[QueryResult], store: &StoreMatches) -> InstanceMatches {
+/// Builds the response to a query from the matches in all its partitions, and from the store.
+pub(super) fn matches<'a>(
+    query: &PrefixQuery,
+    event_matches: impl Iterator<Item = InstanceMatch<'a>>,
+    store: &StoreMatches,
+) -> InstanceMatches {
     let mut instances = BTreeMap::<&str, InstanceSummary>::new();
-    for matched in results.iter().flat_map(QueryResult::instances) {
+    for matched in event_matches {
         let summary = instances.entry(matched.instance).or_default();
         summary.add(&matched, query);
         for rank in matched.ranks() {

@@ -74,7 +74,8 @@ pub(crate) struct ReportingEngine {
     pub(super) dp_rank: u32,
     model_tag: Option<ModelTag>,
     cache_epoch: u32,
-    instance: String,
+    /// The name that it keeps when it restarts; `None` if only its process identifies it.
+    stable_name: Option<String>,
     host: String,
     pid: u32,
     tokens: PromptTokens,
@@ -133,6 +134,8 @@ pub(crate) struct RecordedReport {
     /// The tokens since the engine's previous report. Those in its first report may be of any age, and are omitted.
     pub(crate) new_tokens: PromptTokens,
     pub(crate) interval_ms: u32,
+    /// The served names that only the engine's previous report had.
+    pub(crate) dropped_models: Vec<String>,
 }
 
 impl ReportingEngine {
@@ -176,14 +179,21 @@ impl ReportingEngine {
             && revision(self) == revision(earlier)
     }
 
-    /// Returns the name by which an operator finds the engine: the instance name in its settings, or else its process.
+    /// Returns the name by which an operator finds the engine: its instance name or its address, or else its process.
     pub(super) fn name(&self) -> String {
-        let instance = self.instance.as_str();
-        match (instance, self.dp_rank) {
-            ("", _) => format!("process {} on {}", self.pid, self.host),
-            (_, 0) => instance.to_owned(),
-            (_, rank) => format!("{instance} rank {rank}"),
+        match (&self.stable_name, self.dp_rank) {
+            (None, _) => format!("process {} on {}", self.pid, self.host),
+            (Some(name), 0) => name.clone(),
+            (Some(name), rank) => format!("{name} rank {rank}"),
         }
+    }
+
+    /// Whether the process of a `report` is certain to be another engine, and not this one after a restart.
+    fn runs_beside(&self, report: &ReportEngineRequest, now_ms: u64) -> bool {
+        let is_on_other_node = report.node_id != 0 && self.node.is_some_and(|node| node.0 != report.node_id);
+        let silence_ms = now_ms.saturating_sub(self.last_report_ms);
+        let has_reported_meanwhile = report.uptime_ms.is_some_and(|uptime_ms| silence_ms < uptime_ms);
+        self.is_running(now_ms) && (is_on_other_node || has_reported_meanwhile)
     }
 }
 
@@ -245,10 +255,13 @@ impl EngineTable {
         // An engine keeps its host and its name, even if a later report comes from another of its addresses.
         let sender_host = previous.as_ref().map_or(sender_host, |engine| &engine.sender_host);
         let own_name = previous.as_ref().and_then(|engine| engine.worker.clone());
-        let requested_name = own_name.or_else(|| table.requested_name(report, sender_host));
+        let requested_name = own_name.or_else(|| table.requested_name(report, sender_host, now_ms));
         let is_name_taken =
             requested_name.as_ref().is_some_and(|name| !table.free_name(report, name, now_ms));
         let worker = if is_name_taken { None } else { requested_name };
+        // An engine that has fallen back to the name of its process shares its address with another one.
+        let stable_name = registration::stable_name(report, sender_host)
+            .filter(|name| worker.as_ref().is_none_or(|worker| worker.instance() == name));
         let engine = ReportingEngine {
             models: report.models.clone(),
             publisher: worker.as_ref().and_then(|worker| table.publisher_of(report, sender_host, worker)),
@@ -270,7 +283,7 @@ impl EngineTable {
             dp_rank: report.dp_rank,
             model_tag: report.layout.as_ref().map(model_tag_of),
             cache_epoch: report.cache_epoch,
-            instance: report.instance.clone(),
+            stable_name,
             host: report.host.clone(),
             pid: report.pid,
             tokens,
@@ -282,7 +295,9 @@ impl EngineTable {
         table.insert(&report.process, engine);
 
         let engine_count = table.engines.len() as u32;
+        let earlier_models = previous.iter().flat_map(|engine| &engine.models);
         Ok(RecordedReport {
+            dropped_models: earlier_models.filter(|model| !report.models.contains(model)).cloned().collect(),
             engine: Arc::clone(&table.engines[&report.process]),
             new_tokens,
             interval_ms: REPORT_INTERVAL_MS_MIN.max(engine_count / ENGINES_PER_INTERVAL_MS),
@@ -439,13 +454,17 @@ impl NamespaceEngines {
     }
 
     /// Returns the name that the engine of a report should get; `None` if no requests can be placed on it.
-    fn requested_name(&self, report: &ReportEngineRequest, sender_host: &str) -> Option<WorkerKey> {
+    fn requested_name(
+        &self,
+        report: &ReportEngineRequest,
+        sender_host: &str,
+        now_ms: u64,
+    ) -> Option<WorkerKey> {
         let name = registration::requested_name(report, sender_host)?;
-        // Containers on different hosts can have the same private address.
+        // Containers can have the same private address and port, or reach their node from the same address.
         let mut holders = self.other_holders(report, &name).into_iter();
-        let is_on_other_node =
-            holders.any(|process| self.engines[&process].node.map_or(0, |node| node.0) != report.node_id);
-        if is_on_other_node && report.instance.is_empty() {
+        let is_ambiguous = holders.any(|process| self.engines[&process].runs_beside(report, now_ms));
+        if is_ambiguous && report.instance.is_empty() {
             return WorkerKey::new(&registration::process_name(report, sender_host), report.dp_rank).ok();
         }
         Some(name)
@@ -634,6 +653,43 @@ mod tests {
             table.record(DEFAULT, &report, None, "172.17.0.2", 0).unwrap();
         }
         assert_eq!(names(&table), [Some("172.17.0.2:5557"), Some("172.17.0.2/b")]);
+    }
+
+    /// Records a report of an engine that serves on port 8000 and has started at `started_ms`.
+    fn record_server(table: &mut EngineTable, process: &str, started_ms: u64, now_ms: u64) -> String {
+        let uptime_ms = Some(now_ms - started_ms);
+        let report = ReportEngineRequest { serving_port: 8_000, uptime_ms, ..report(process, 0) };
+        table.record(DEFAULT, &report, None, "h", now_ms).unwrap().engine.name()
+    }
+
+    #[test]
+    fn the_successor_of_a_killed_engine_gets_its_address_as_its_name() {
+        let mut table = EngineTable::default();
+        record_server(&mut table, "a", 0, 0);
+        for now_ms in [5_000, 6_000, RUNNING_MS] {
+            assert_eq!(record_server(&mut table, "b", 5_000, now_ms), "h:8000");
+        }
+        assert_eq!(names(&table), [None, Some("h:8000")]);
+    }
+
+    #[test]
+    fn running_engines_with_the_same_address_and_port_get_different_names() {
+        let mut table = EngineTable::default();
+        record_server(&mut table, "a", 0, 0);
+        record_server(&mut table, "b", 500, 500);
+        record_server(&mut table, "a", 0, 1_000);
+        assert!(record_server(&mut table, "b", 500, 1_500).starts_with("process "));
+        assert_eq!(names(&table), [Some("h:8000"), Some("h/b")]);
+    }
+
+    #[test]
+    fn an_engine_can_replace_a_further_served_name() {
+        let mut table = EngineTable::default();
+        let with_alias =
+            |alias: &str| ReportEngineRequest { models: vec!["m".into(), alias.into()], ..named("a") };
+        table.record(DEFAULT, &with_alias("old"), None, "h", 0).unwrap();
+        assert_eq!(table.record(DEFAULT, &with_alias("new"), None, "h", 1).unwrap().dropped_models, ["old"]);
+        assert_eq!(["m", "old", "new"].map(|model| table.engines_serving(model).len()), [1, 0, 1]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ mod registration;
 mod registry;
 mod report_format;
 mod reports;
+mod serving_engines;
 mod sharing;
 mod sources;
 
@@ -28,6 +29,7 @@ pub(super) use self::registration::{EngineKey, Registration, sender_host};
 pub(super) use self::registry::{REGISTER_TIMEOUT, Registry, WorkerView};
 pub(super) use self::report_format::{check_report, decode_layout, model_tag_of, registration_id};
 pub(super) use self::reports::EngineReports;
+pub(super) use self::serving_engines::ServingEngines;
 pub use self::sharing::RunningEngine;
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the

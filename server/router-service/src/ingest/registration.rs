@@ -74,6 +74,13 @@ pub(crate) fn sender_host(sender: IpAddr, node_address: &str) -> String {
     match sender.to_canonical() {
         // The router may run on another host, for which this address would mean itself.
         address if address.is_loopback() => node_address.rsplit_once(':').unwrap_or_default().0.to_owned(),
+        address => format_host(address),
+    }
+}
+
+/// Returns an IP address in the form that precedes a port.
+fn format_host(address: IpAddr) -> String {
+    match address {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("[{address}]"),
     }
@@ -84,8 +91,8 @@ pub(super) fn requested_name(report: &ReportEngineRequest, host: &str) -> Option
     if report.has_only_problems {
         return None;
     }
-    let instance = if !report.instance.is_empty() {
-        report.instance.clone()
+    let instance = if let Some(name) = stable_name(report, host) {
+        name
     } else if report.engine_id.is_empty() {
         return None;
     } else if let Some(events) = report.events {
@@ -95,6 +102,27 @@ pub(super) fn requested_name(report: &ReportEngineRequest, host: &str) -> Option
         process_name(report, host)
     };
     WorkerKey::new(&instance, report.dp_rank).ok()
+}
+
+/// Returns the name that an engine on `host` keeps when it restarts: its instance name, or else its address and serving
+/// port. The data-parallel ranks behind one port share the name.
+pub(super) fn stable_name(report: &ReportEngineRequest, host: &str) -> Option<String> {
+    if !report.instance.is_empty() {
+        return Some(report.instance.clone());
+    }
+    if report.serving_port == 0 {
+        return None;
+    }
+
+    let serving_host = report.serving_host.trim_matches(['[', ']']);
+    // Engines on all hosts listen on the unspecified and loopback addresses, so those identify none.
+    let host = match serving_host.parse::<IpAddr>().map(|address| address.to_canonical()) {
+        Ok(address) if address.is_unspecified() || address.is_loopback() => host.to_owned(),
+        Ok(address) => format_host(address),
+        Err(_) if matches!(serving_host, "" | "localhost") => host.to_owned(),
+        Err(_) => serving_host.to_owned(),
+    };
+    Some(format!("{host}:{}", report.serving_port))
 }
 
 /// Returns a name that only the process of a report has.
@@ -131,6 +159,35 @@ mod tests {
     use hearth_proto::router::EventPorts;
 
     use super::*;
+
+    #[test]
+    fn an_engine_is_named_by_its_instance_or_its_address_or_its_process() {
+        for (instance, serving_host, serving_port, expected) in [
+            ("a", "10.0.0.9", 8_000, "a"),
+            ("", "", 8_000, "10.0.0.7:8000"),
+            ("", "0.0.0.0", 8_001, "10.0.0.7:8001"),
+            ("", "::", 8_000, "10.0.0.7:8000"),
+            ("", "127.0.0.1", 8_000, "10.0.0.7:8000"),
+            ("", "[::1]", 8_000, "10.0.0.7:8000"),
+            ("", "localhost", 8_000, "10.0.0.7:8000"),
+            ("", "10.0.0.9", 8_000, "10.0.0.9:8000"),
+            ("", "fd00:0::9", 8_000, "[fd00::9]:8000"),
+            ("", "gpu-3", 8_000, "gpu-3:8000"),
+            ("", "10.0.0.9", 0, "10.0.0.7/3fa85f64"),
+        ] {
+            let report = ReportEngineRequest {
+                process: "3fa85f6457174562".into(),
+                engine_id: "id".into(),
+                instance: instance.into(),
+                serving_host: serving_host.into(),
+                serving_port,
+                dp_rank: 1,
+                ..ReportEngineRequest::default()
+            };
+            let worker = requested_name(&report, "10.0.0.7").unwrap();
+            assert_eq!((worker.instance(), worker.dp_rank()), (expected, 1));
+        }
+    }
 
     #[test]
     fn the_router_connects_only_to_the_host_of_the_sender() {

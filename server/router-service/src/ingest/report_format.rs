@@ -61,7 +61,7 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
         return check_range("`first_seq`", batches.first_seq, EVENT_SEQ_MAX);
     }
     check_served_names(&report.models)?;
-    let names = [&report.process, &report.engine_id, &report.instance, &report.host];
+    let names = [&report.process, &report.engine_id, &report.instance, &report.host, &report.serving_host];
     if names.iter().any(|name| name.len() > PARTITION_NAME_BYTES_MAX) {
         return Err(ApiError::TooLarge {
             what: "the name or the id of an engine",
@@ -90,6 +90,7 @@ pub(crate) fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError>
         return Err(ApiError::TooLarge { what: "`traits`", bytes_max: TRAITS_BYTES_MAX });
     }
     check_range("`event_block_tokens`", report.event_block_tokens.into(), BLOCK_TOKENS_MAX.into())?;
+    check_range("`serving_port`", report.serving_port.into(), u16::MAX.into())?;
     if let Some(events) = report.events {
         check_range("a port in `events`", events.port.max(events.replay_port).into(), u16::MAX.into())?;
         check_range("`block_tokens`", events.block_tokens.into(), BLOCK_TOKENS_MAX.into())?;

@@ -102,6 +102,7 @@ impl EngineReports {
             && let Some(worker) = &recorded.engine.worker
         {
             self.pass_to_fleet(worker, report);
+            self.remove_from_fleet(worker, &recorded.dropped_models);
         }
         Ok(recorded.interval_ms)
     }
@@ -124,14 +125,19 @@ impl EngineReports {
     pub(crate) fn expire_engines(&self) {
         let expired = self.table.lock().expire(self.node.clock.now_ms());
         for engine in &expired {
-            let Some(worker) = &engine.worker else { continue };
-            // An engine is a separate worker for each of its served names.
-            for model in &engine.models {
-                let Some(family) = default_family(model) else { continue };
-                let is_followed = self.find_family(model, DEFAULT_TENANT, worker).is_some();
-                if !is_followed {
-                    self.fleet.lock().remove_worker(family.worker(worker).id);
-                }
+            if let Some(worker) = &engine.worker {
+                self.remove_from_fleet(worker, &engine.models);
+            }
+        }
+    }
+
+    /// Removes the workers that an engine is under these served names, except those whose KV events the router follows.
+    fn remove_from_fleet(&self, worker: &WorkerKey, models: &[String]) {
+        for model in models {
+            let Some(family) = default_family(model) else { continue };
+            let is_followed = self.find_family(model, DEFAULT_TENANT, worker).is_some();
+            if !is_followed {
+                self.fleet.lock().remove_worker(family.worker(worker).id);
             }
         }
     }
