@@ -34,8 +34,8 @@ class EngineSettings:
     """Names of further settings, variables and worker methods of the engine that do not affect blocks. A wrong entry
     causes wrong answers."""
     instance: str | None = None
-    """Name of the engine in the answers of the cluster's router. The default is its address and a random suffix, such as
-    `10.0.0.7/3fa85f64`."""
+    """Name of the engine in the answers of the cluster's router. The default is its address and serving port, such as
+    `10.0.0.7:8000`."""
     tls_dir: str | None = None
     """Folder with the certificates, for a cluster with TLS."""
 

@@ -5,9 +5,12 @@ The substitutes for the adapter's classes use this module too, so it can be impo
 
 import os
 import socket
+from collections import deque
 from collections.abc import Callable
 
 from ..engine.interface import Guard
+from ..engine.reports.command_line import CommandLine, dynamo_address
+from ..engine.reports.names import ServingAddress, other_spellings
 from ..engine.reports.problem_reporter import EngineNames, ProblemReporter
 from ..engine.settings import EngineSettings
 
@@ -21,6 +24,11 @@ EVENTS_GUARD = Guard("SGLang", consequence="does not show its own cache to the r
 DYNAMO_GUARD = Guard("SGLang", consequence="shows its own cache to Dynamo only with --kv-events-port 0.0.0.0:PORT")
 PATCH_GUARDS = CONTROL_GUARD, RESERVATION_GUARD, TOKENS_GUARD, LOAD_GUARD, ENGINE_ID_GUARD, EVENTS_GUARD, DYNAMO_GUARD
 
+DEFAULT_PORT = 30_000
+
+_reloaded_path: deque[str] = deque(maxlen=1)
+"""The path of the last `/update_weights_from_disk`, if there was one."""
+
 
 def identify_engine(settings: EngineSettings) -> EngineNames:
     """Returns the names of the engine to which this rank belongs."""
@@ -33,7 +41,28 @@ def identify_engine(settings: EngineSettings) -> EngineNames:
     dp_rank = get_parallel().attn_dp_rank or replica or 0
     # SGLang has no id for an engine, but one process starts all its ranks on a host. Containers on the network of
     # their host may differ only in their port.
-    return EngineNames(settings, model, f"{socket.gethostname()}:{arguments['port']}/{os.getppid()}", dp_rank)
+    engine_id = f"{socket.gethostname()}:{arguments['port']}/{os.getppid()}"
+    return EngineNames(settings, model, engine_id, dp_rank, _serving_address(arguments["host"], arguments["port"]))
+
+
+def watch_aliases(model: str) -> Callable[[], list[str]]:
+    """Returns a function that lists the current further names of the model whose first served name is `model`."""
+    # SGLang has one name, but Dynamo's frontend serves a worker's model under all values of the flag.
+    aliases = CommandLine().served_names(model)[1:] or other_spellings(model)
+    return lambda: list(_reloaded_path) + aliases
+
+
+def record_reload(path: str) -> None:
+    """Records an update of the weights from disk, after which SGLang lists its model under the new path."""
+    _reloaded_path.append(path)
+
+
+def _serving_address(host: str, port: int) -> ServingAddress:
+    command = CommandLine()
+    if command.is_dynamo:
+        return dynamo_address()
+    # An engine within another program has the default port in its arguments too, but does not listen on it.
+    return ServingAddress(host, port) if command.is_server or port != DEFAULT_PORT else ServingAddress()
 
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:

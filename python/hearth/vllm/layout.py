@@ -38,7 +38,7 @@ from .internals.configuration import has_draft_model, hash_lookahead_tokens, mod
 from .internals.owners import creating_scheduler
 from .internals.queues import load_of
 from .internals.workers import attention_backends, ranks_of_worker
-from .names import engine_id_of
+from .names import engine_id_of, served_names, serving_address
 from .requests.adapters import list_adapters
 from .requests.kv_events import forward_events
 from .settings import Settings
@@ -304,12 +304,16 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
     def read_load() -> EngineLoad | None:
         return load_of(scheduler_reference(), event_block_tokens(config) or config.cache_config.block_size)
 
+    model, *aliases = served_names(config)
+    dp_rank = config.parallel_config.data_parallel_index
     reporter = EngineReporter(
         client,
-        config.model_config.served_model_name,
+        model,
+        list_aliases=lambda: aliases,
+        address=serving_address(dp_rank),
         engine_id=engine_id_of(config),
         instance=settings.instance,
-        dp_rank=config.parallel_config.data_parallel_index,
+        dp_rank=dp_rank,
         list_adapters=list_adapters,
         read_load=read_load,
         ignores_priority=config.scheduler_config.policy != "priority",

@@ -1,13 +1,14 @@
 """The reports of engines, and the comparison of their traits."""
 
 import gc
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from hearth.client import AdapterClient
 from hearth.engine.reports.layouts import EngineLayout, PrefixHashing
-from hearth.engine.reports.reporter import EngineReporter, without_secrets
+from hearth.engine.reports.names import ServingAddress, without_secrets
+from hearth.engine.reports.reporter import EngineReporter
 from hearth_testkit import until
 
 
@@ -75,3 +76,16 @@ def test_the_thread_ends_with_its_reporter(node):
 def test_a_served_name_has_no_secret_of_a_url():
     assert without_secrets("s3://user:secret@bucket/model?token=secret") == "s3://bucket/model"
     assert without_secrets("org/model@v1?") == "org/model@v1?"
+
+
+def test_names_beyond_the_limits_of_a_report_are_a_finding_and_the_others_work(node):
+    aliases = ["x", "", "long" * 100, "s3://user:secret@bucket/model", *(f"alias-{number}" for number in range(20))]
+    address = ServingAddress("::", 8_001)
+    with AdapterClient(node.addr) as client:
+        with closing(EngineReporter(client, "x", list_aliases=lambda: aliases, address=address, engine_id="id")) as reporter:
+            reporter.set_layout(layout(1), {})
+            until(lambda: node.models().get("x", {}).get("layouts"))
+            until(lambda: "does not know 7 of its served names" in node.findings().get("engine_limited", ""))
+            assert "127.0.0.1:8001" in node.findings()["engine_limited"]
+    for name in ("s3://bucket/model", "alias-13"):
+        node.purge(name)

@@ -138,9 +138,9 @@ class Node:
         return {(each["instance"], each["dp_rank"]): each[f"{tier}_blocks"] * found["block_size"] for each in workers}
 
     def models(self) -> dict[str, dict[str, Any]]:
-        """Returns the served models with their engines and tokens, by their names. The node must be the router."""
+        """Returns the served models with their engines and tokens, by their first names. The node must be the router."""
         with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
-            return {model["name"]: model for model in json.load(response)["models"]}
+            return {model["name"]: model for model in json.load(response)["models"] if not model["is_alias"]}
 
     def read_metrics(self) -> list[str]:
         """Returns the lines of `/metrics`, which include everything that has happened before the call."""

@@ -1,6 +1,7 @@
 """What an engine with HiCache reports: why it does not share pages or computes tokens (INV-VISIBLE), and its KV events."""
 
 import json
+import re
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -10,9 +11,9 @@ import pytest
 import torch
 import zmq
 from engine import PROMPT_TOKENS, Engine, of_rank, prompt
-from models import PAGE_TOKENS
+from models import PAGE_TOKENS, write_checkpoint
 from renaming import renamed
-from scheduler import finish_request
+from scheduler import ModellessScheduler, finish_request
 from sglang.srt.disaggregation.kv_events import BlockStored
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components.kv_events_publisher import SchedulerKvEventsPublisher
@@ -39,6 +40,31 @@ def test_a_request_is_counted_once_when_it_ends(named_engine, node):
     named_engine()
     finish_request("once", prompt(100), cached_tokens=64, cached_tokens_storage=48)
     expect_tokens(node, engine=16, hearth=48, computed=36, not_stored=36)
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "instance"),
+    [
+        (["sglang", "serve"], "m", r"127\.0\.0\.1:30000"),
+        (["/lib/dynamo/sglang/__main__.py", "--served-model-name", "m,alias"], "alias", r"127\.0\.0\.1:8081"),
+        (["train.py"], "m", r"127\.0\.0\.1/\w{8}"),
+    ],
+)
+def test_an_engine_has_the_names_of_its_command(named_engine, node, monkeypatch, command: list[str], name: str, instance: str):
+    monkeypatch.setattr(sys, "argv", command)
+    monkeypatch.setenv("DYN_SYSTEM_PORT", "8081")
+    tokens = prompt()
+    named_engine().save(tokens)
+    until(lambda: node.stored_tokens(name, tokens) == PROMPT_TOKENS)
+    ((found, _),) = node.cached_tokens(name, tokens)
+    assert re.fullmatch(instance, found)
+
+
+def test_the_path_of_an_update_from_disk_becomes_a_served_name(named_engine, node, tmp_path):
+    ours, tokens, path = named_engine(), prompt(), write_checkpoint(tmp_path / "new", 1)
+    ModellessScheduler(ours).update_from_disk(path)
+    ours.save(tokens)
+    until(lambda: node.stored_tokens(path, tokens) == node.stored_tokens("m", tokens) == PROMPT_TOKENS)
 
 
 def test_computed_tokens_are_counted_by_their_cause(named_engine, node):

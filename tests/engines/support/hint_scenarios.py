@@ -301,8 +301,8 @@ class HintScenarios(ABC):
         assert overtakes("first")
         assert not overtakes("second")
         until(lambda: "of model served (it ignores the priorities" in site.node.findings().get("engine_limited", ""))
-        assert len(re.findall(r"process \d+ on ", site.node.findings()["engine_limited"])) == 1, "it names only one engine"
-        assert "first" not in site.node.findings()["engine_limited"]
+        named = re.findall(r"127\.0\.0\.1:\d+", site.node.findings()["engine_limited"])
+        assert named == [site.engines["second"].removeprefix("http://")]
 
     def test_a_long_expected_answer_leaves_a_busy_engine_and_a_short_one_stays(self, site: Site):
         def is_moved(output_tokens: int) -> bool:

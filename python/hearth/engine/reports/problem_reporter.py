@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ...client import AdapterClient
 from ..settings import EngineSettings
 from .causes import EngineProblem
+from .names import ServingAddress
 from .reporter import EngineReporter
 
 log = logging.getLogger("hearth")
@@ -20,6 +21,7 @@ class EngineNames:
     model: str
     engine_id: str = ""
     dp_rank: int = 0
+    address: ServingAddress | None = None
 
 
 class ProblemReporter:
@@ -60,6 +62,7 @@ class ProblemReporter:
         self._reporter = EngineReporter(
             self._client,
             engine.model,
+            address=engine.address,
             engine_id=engine.engine_id,
             instance=engine.settings.instance,
             dp_rank=engine.dp_rank,

@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import re
 import socket
 import time
 import uuid
@@ -20,6 +19,7 @@ from .causes import CauseEnds, EngineProblem, split_by_cause
 from .compatibility import log_differences
 from .events import EventForwarder
 from .layouts import EngineAdapter, EngineLayout
+from .names import ServingAddress, reportable_names, without_secrets
 from .state import EngineLoad
 
 log = logging.getLogger("hearth")
@@ -50,6 +50,8 @@ class EngineReporter:
         client: AdapterClient,
         model: str,
         *,
+        list_aliases: Callable[[], Sequence[str]] = tuple,
+        address: ServingAddress | None = None,
         engine_id: str = "",
         instance: str | None = None,
         dp_rank: int = 0,
@@ -62,7 +64,9 @@ class EngineReporter:
 
         Args:
             client: Any client of the engine.
-            model: The served name.
+            model: The first served name, under which its tokens are counted.
+            list_aliases: Returns its further served names. It is called on the reporting thread.
+            address: Where it accepts requests.
             engine_id: The id that the engine shows on its HTTP port, by which a gateway recognizes it.
             instance: The name of the engine in placements, if its settings have one.
             dp_rank: Its data-parallel rank.
@@ -74,7 +78,8 @@ class EngineReporter:
         self.read_cache_epoch: Callable[[], int] = lambda: 0
         """Returns the field `cache_epoch` of a report. It is called on the reporting thread."""
         self._client = client
-        self._models = [without_secrets(model)]
+        self._model = without_secrets(model)
+        self._list_aliases = list_aliases
         self._names = {
             "process": uuid.uuid4().hex,
             "engine_id": engine_id,
@@ -82,6 +87,7 @@ class EngineReporter:
             "dp_rank": dp_rank,
             "host": socket.gethostname(),
             "pid": os.getpid(),
+            **(address.report_fields() if address else {}),
         }
         self._has_only_problems = has_only_problems
         self._ignores_priority = ignores_priority
@@ -176,11 +182,13 @@ class EngineReporter:
         A report has one layout. If several wait for their registration, the oldest is sent, and the next report follows at once.
         """
         state = self._read_state()
+        models, names_problem = reportable_names(self._model, self._list_aliases())
+        self.set_problem("names", names_problem)
         with self._lock:
             layout = self._layouts[0] if self._layouts else None
             has_later_layout = len(self._layouts) > 1
             traits = self._traits
-            report = self._take_report(layout, traits) | state
+            report = self._take_report(models, layout, traits) | state
         # This takes a lock whose holder may be calling `set_layout`.
         report["cache_epoch"] = self.read_cache_epoch()
         report["ignores_priority"] = self._ignores_priority
@@ -204,7 +212,7 @@ class EngineReporter:
         if traits is not None:
             # The traits are sent and compared only until the first answer.
             self._traits = None
-            log_differences(self._models[0], traits, other_traits)
+            log_differences(self._model, traits, other_traits)
         with self._lock:
             # The next layout is reported at once. `set_layout` may have dropped the reported one meanwhile.
             if len(self._layouts) > 1 and self._layouts[0] is layout:
@@ -227,14 +235,14 @@ class EngineReporter:
                 state[field] = asdict(value) if isinstance(value, EngineLoad) else value
         return state
 
-    def _take_report(self, layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:
+    def _take_report(self, models: list[str], layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:
         """Returns the fields of a `ReportEngineRequest`, and empties the list of measured steps. The caller holds the lock."""
         prefills = list(self._prefills)
         self._prefills.clear()
         return {
             **self._names,
-            "models": self._models,
-            "layout": None if layout is None else asdict(layout) | {"models": self._models},
+            "models": models,
+            "layout": None if layout is None else asdict(layout) | {"models": models},
             "traits": "" if traits is None else json.dumps(traits),
             "adapters": [asdict(adapter) for adapter in self._list_adapters()],
             "tokens": {**self._tokens, "saved_ms": round(1_000 * self._saved_seconds)},
@@ -278,11 +286,3 @@ def _reportable(text: str) -> str:
     """Returns a text as one short line of valid Unicode without the secrets of URLs. It may quote any error of the engine."""
     line = " ".join(without_secrets(word) for word in text.split())
     return line[:PROBLEM_TEXT_CHARS_MAX].encode(errors="replace").decode()
-
-
-def without_secrets(model: str) -> str:
-    """Returns a served name without the password and the query of a URL. The default name is the model's address."""
-    if "://" not in model:
-        return model
-    without_password = re.sub("://[^/]*@", "://", model)
-    return without_password.partition("?")[0]

@@ -24,7 +24,7 @@ from ...engine.reports.state import EngineLoad
 from ...engine.settings import EngineSettings
 from ...patches.table import SGLANG_ENGINE_ID, SGLANG_TOKEN_COUNTS, SGLANG_UTILIZATION
 from ...patches.wrapping import Patch, Patches
-from ..problems import ENGINE_ID_GUARD, LOAD_GUARD, TOKENS_GUARD, identify_engine
+from ..problems import ENGINE_ID_GUARD, LOAD_GUARD, TOKENS_GUARD, identify_engine, watch_aliases
 from .events import forward_events
 
 log = logging.getLogger("hearth")
@@ -55,6 +55,8 @@ def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard)
     reporter = EngineReporter(
         client,
         engine.model,
+        list_aliases=watch_aliases(engine.model),
+        address=engine.address,
         engine_id=engine.engine_id,
         instance=settings.instance,
         dp_rank=engine.dp_rank,

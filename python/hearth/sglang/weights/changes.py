@@ -25,6 +25,7 @@ from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identi
 from ...patches.table import SGLANG_WEIGHT_CHANGES
 from ...patches.wrapping import Patch, Patches
 from ..nan_check import NanCheck
+from ..problems import record_reload
 from .parameters import EngineChecksums, ReportBoard
 
 log = logging.getLogger("hearth")
@@ -381,6 +382,7 @@ class WeightChanges:
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
         is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded
         if is_checkpoint:
+            record_reload(request.model_path)
             # The files are digested without the lock, so that the backend's threads do not wait for that. This is safe,
             # because they do not use the id during an update. An earlier update is applied first, because the id of a checkpoint
             # without some tensors depends on the former id.

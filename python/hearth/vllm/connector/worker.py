@@ -20,7 +20,7 @@ from ...engine.segments import count_segment_blocks
 from ...engine.weights import digest_of
 from ..internals.caches import has_all_pages, window_of
 from ..layout import WorkerRegistration, worker_registration
-from ..names import engine_id_of
+from ..names import engine_id_of, served_names
 from ..settings import Settings
 from .caches import divide_layers, layer_groups_of
 from .geometry import LayerGroups
@@ -154,7 +154,7 @@ class Worker:
         self._caches = caches
 
         # From now on, the client also reports the throughput of this worker's loads to the cluster's router.
-        model = self._config.model_config.served_model_name
+        model = served_names(self._config)[0]
         rank = self._config.parallel_config.data_parallel_index
         self._transfers.load_client.report_bandwidth(model, engine_id_of(self._config), rank)
 

@@ -39,7 +39,7 @@ from ...errors import ConfigError
 from ..control_calls import ControlCalls
 from ..internals.requests import claim_chunks, has_remote_prefill, hints_of, must_skip_store
 from ..layout import start_reports, tier_registration, with_hashing
-from ..names import engine_id_of
+from ..names import engine_id_of, served_names
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
 from ..requests.nan_reports import IsAffected, NanReports
@@ -157,7 +157,7 @@ class ChunkStore:
         # The lookup results of each request; `None` while a lookup is running.
         self._lookup_results: dict[str, dict[OffloadKey, bool | None]] = {}
         self._requested_keys: dict[str, RequestedKeys] = {}
-        model = config.model_config.served_model_name
+        model = served_names(config)[0]
         rank = offloading_spec.config.parallel.data_parallel_index
         # After an error, the engine is unchanged.
         with ExitStack() as parts:

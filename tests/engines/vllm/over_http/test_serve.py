@@ -1,15 +1,19 @@
 """Tests of `vllm serve` over HTTP, with the flags that `hearth engine-config` prints."""
 
+import json
+import os
 import random
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 from conftest import print_engine_flags
+from deployment import run_hearth
 from PIL import Image
 from served_model import write_adapter, write_model
 from server import Server
 
-from hearth_testkit import Node, until
+from hearth_testkit import Node, start_node, until
 
 MODEL = "served"
 ADAPTERS = ("first", "second")
@@ -89,3 +93,29 @@ def test_servers_share_prompts_with_adapters_salts_and_images(serve: Callable[..
         assert again == answer and cached >= 0.9
     restarted.end()
     first.end()
+
+
+@pytest.mark.parametrize("names", [[], ["first", "second"]], ids=["offline", "aliases"])
+def test_a_server_has_the_names_of_its_command(tmp_path: Path, names: list[str]):
+    """The server runs with `HF_HUB_OFFLINE=1`, so vLLM replaces the repository id by a directory."""
+    repository, commit = tmp_path / "hub/models--org--tiny", 40 * "a"
+    (repository / "snapshots").mkdir(parents=True)
+    write_model(repository / "snapshots" / commit)
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(commit)
+    node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", nvme_capacity="0")
+    flags = print_engine_flags([node]).replace("\\\n", " ")
+    options = ["--served-model-name", *names] if names else []
+    variables = {"HF_HUB_CACHE": str(tmp_path / "hub"), "VLLM_SERVER_DEV_MODE": "1"}
+    server = Server(Path("org/tiny"), tmp_path / "log", flags, *options, **variables)
+    try:
+        server.wait()
+        name = names[-1] if names else "org/tiny"
+        verified = json.loads(run_hearth(node, "verify", server.url, "--model", name, "--reset-cache", "-o", "json"))
+        assert verified["loaded_tokens"] == verified["stored_tokens"] > 0
+        assert list(node.cached_tokens(name, [1, 2, 3])) == [(server.url.removeprefix("http://"), 0)]
+        purged = json.loads(run_hearth(node, "purge", "--model", name, "--wait-for-zeros", "-o", "json"))
+        assert purged["purges"][0]["blocks"] > 0
+    finally:
+        server.kill()
+        node.kill()
