@@ -236,7 +236,7 @@ check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm-recipes: test-vllm-recipes test-vllm-newest-server
 check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm-adapter test-vllm
-check-sglang: test-sglang-server
+check-sglang: test-sglang-server test-sglang-oldest test-sglang-oldest-server
 check-neighbours: test-indexers test-dynamo test-vllm-of-dynamo
 check-agents: test-agents
 check-guides: test-guides

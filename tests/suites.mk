@@ -26,6 +26,7 @@ VLLM_DIR := $(CACHE_DIR)/vllm
 VLLM_NEWEST_DIR := $(CACHE_DIR)/vllm-newest
 VLLM_RECIPES_DIR := $(CACHE_DIR)/vllm-recipes
 SGLANG_DIR := $(CACHE_DIR)/sglang
+SGLANG_OLDEST_DIR := $(CACHE_DIR)/sglang-oldest
 DYNAMO_DIR := $(CACHE_DIR)/dynamo
 
 # All engines use the packages of vLLM's environment, and one cache of their bytecode.
@@ -39,6 +40,9 @@ DYNAMO_PYTEST = $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_R
 	$(KEEP_BYTECODE) "$(DYNAMO_DIR)/venv/bin/python" -m pytest
 VLLM_RECIPES_TESTS = cd tests/engines/vllm-recipes && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) \
 	VLLM_CACHE_ROOT="$(VLLM_RECIPES_DIR)/cache" "$(VLLM_RECIPES_DIR)/venv/bin/python" -m pytest
+# Runs pytest with the release of SGLang in the directory $(1).
+SGLANG_TESTS = $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 PATH="$(VLLM_DIR)/venv/bin:$$PATH" \
+	TORCH_EXTENSIONS_DIR="$(1)/extensions" $(KEEP_BYTECODE) "$(1)/venv/bin/python" -m pytest
 
 .PHONY: vllm-environment vllm-newest-environment vllm-recipes-environment sglang-environment dynamo-environment
 # Follows python-environment, because a parallel make must not run the package manager twice at once.
@@ -54,6 +58,10 @@ vllm-recipes-environment: vllm-environment
 
 sglang-environment: vllm-environment
 	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
+
+.PHONY: sglang-oldest-environment
+sglang-oldest-environment: sglang-environment
+	tests/engines/sglang-oldest/install.sh "$(SGLANG_OLDEST_DIR)" "$(SGLANG_DIR)"
 
 dynamo-environment: vllm-environment
 	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
@@ -81,9 +89,12 @@ test-vllm-quick-recipes: vllm-recipes-environment
 
 # Tests SGLang's cache and its controller. SGLang compiles a module for this in the first run.
 test-sglang: sglang-environment
-	cd tests/engines/sglang && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
-		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
-		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	cd tests/engines/sglang && $(call SGLANG_TESTS,$(SGLANG_DIR)) $(PYTEST_FLAGS)
+
+# The same with the release that Dynamo pins.
+.PHONY: test-sglang-oldest
+test-sglang-oldest: sglang-oldest-environment
+	cd tests/engines/sglang && $(call SGLANG_TESTS,$(SGLANG_OLDEST_DIR)) $(PYTEST_FLAGS)
 
 # Running engines, which compute on the CPU
 
@@ -127,9 +138,11 @@ test-vllm-newest-server: vllm-newest-environment
 
 # Runs up to four SGLang servers under a shim for the parts that need a GPU (cpu_shim.py). Each takes about 2.5 GiB of memory.
 test-sglang-server: sglang-environment
-	cd tests/engines/sglang-server && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
-		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
-		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	cd tests/engines/sglang-server && $(call SGLANG_TESTS,$(SGLANG_DIR)) $(PYTEST_FLAGS)
+
+.PHONY: test-sglang-oldest-server
+test-sglang-oldest-server: sglang-oldest-environment
+	cd tests/engines/sglang-server && $(call SGLANG_TESTS,$(SGLANG_OLDEST_DIR)) $(PYTEST_FLAGS)
 
 # Runs Dynamo's frontend and two of its workers.
 test-dynamo: dynamo-environment

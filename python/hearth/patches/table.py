@@ -155,9 +155,23 @@ _MANAGERS = "sglang.srt.managers"
 _SCHEDULER = f"{_MANAGERS}.scheduler:Scheduler"
 _COMPONENTS = f"{_MANAGERS}.scheduler_components"
 _PUBLISHER = f"{_COMPONENTS}.kv_events_publisher:SchedulerKvEventsPublisher"
+_EVENTS = "sglang.srt.disaggregation.kv_events"
 _CACHE = "sglang.srt.mem_cache"
 _TREE = f"{_CACHE}.unified_radix_cache:UnifiedRadixCache"
 _LINKER = f"{_CACHE}.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper"
+
+SGLANG_0_5 = f"{_SCHEDULER}._engine_paused"
+"""A name that only SGLang 0.5 has. A later release that lacks a name of 1.0 must not be mistaken for that series."""
+SGLANG_BIND_OPTION = f"{_EVENTS}:KVEventsConfig.bind"
+
+
+def _before_1_0(path: str) -> Name:
+    return Name(path, releases="0.5", only_with=SGLANG_0_5)
+
+
+def _since_1_0(path: str) -> Name:
+    return Name(path, releases="1.0 and later", only_without=SGLANG_0_5)
+
 
 SGLANG_WEIGHT_CHANGES = Entry(
     Reason.CORRECT_OUTPUT,
@@ -185,7 +199,7 @@ SGLANG_NAN_CHECK = Entry(
 SGLANG_CONTROL_CALLS = Entry(
     Reason.CONTROL_CALLS,
     "A pause, a flush and an update first end the transfers.",
-    patches=(Name(f"{_SCHEDULER}.process_input_requests"), Name(f"{_SCHEDULER}._process_input_request")),
+    patches=(Name(f"{_SCHEDULER}.process_input_requests"), _since_1_0(f"{_SCHEDULER}._process_input_request")),
     names=(
         Name(f"{_SCHEDULER}.tree_cache"),
         Name(f"{_SCHEDULER}.is_fully_idle"),
@@ -193,9 +207,10 @@ SGLANG_CONTROL_CALLS = Entry(
         Name(f"{_COMPONENTS}.flush_wrapper:SchedulerFlushWrapper._pending"),
         Name(f"{_TREE}._all_reduce_attn_groups"),
         Name(f"{_TREE}._drain_storage_control_queues_impl"),
-        Name(f"{_SCHEDULER}.pause_state"),
-        Name(f"{_TREE}._abandon_attempt"),
-        Name(f"{_TREE}._restart_storage_totals"),
+        _before_1_0(SGLANG_0_5),
+        _since_1_0(f"{_SCHEDULER}.pause_state"),
+        _since_1_0(f"{_TREE}._abandon_attempt"),
+        _since_1_0(f"{_TREE}._restart_storage_totals"),
     ),
 )
 SGLANG_TREE = Entry(
@@ -226,7 +241,10 @@ SGLANG_UTILIZATION = Entry(
 SGLANG_ENGINE_ID = Entry(
     Reason.REPORTS,
     "`/server_info` has the id by which a gateway finds the engine's reports.",
-    patches=(Name(f"{_COMPONENTS}.internal_state:SchedulerInternalStateController.get_internal_state"),),
+    patches=(
+        _since_1_0(f"{_COMPONENTS}.internal_state:SchedulerInternalStateController.get_internal_state"),
+        _before_1_0(f"{_SCHEDULER}.get_internal_state"),
+    ),
 )
 SGLANG_EVENT_RECORDING = Entry(
     Reason.REPORTS,
@@ -238,6 +256,15 @@ SGLANG_EVENT_FORWARDING = Entry(
     "The adapter forwards the KV events to the router.",
     patches=(Name(f"{_PUBLISHER}.publish_kv_events"),),
     names=(Name(f"{_PUBLISHER}.kv_event_publisher"),),
+)
+SGLANG_EVENT_BINDING = Entry(
+    Reason.REPORTS,
+    "A publisher without the option `bind` listens on the address of `--kv-events-port` instead of connecting to it.",
+    patches=(Name(f"{_EVENTS}:ZmqEventPublisher._socket_setup", releases="0.5.21", only_without=SGLANG_BIND_OPTION),),
+    names=(
+        Name(f"{_EVENTS}:ZmqEventPublisher._pub", releases="0.5.21", only_without=SGLANG_BIND_OPTION),
+        Name(f"{_EVENTS}:ZmqEventPublisher._endpoint", releases="0.5.21", only_without=SGLANG_BIND_OPTION),
+    ),
 )
 SGLANG_DYNAMO_LOOPBACK = Entry(
     Reason.REPORTS,

@@ -16,6 +16,7 @@ from ..engine.jobs.cutoff import TransferCutoff
 from ..patches.table import SGLANG_CONTROL_CALLS
 from ..patches.wrapping import Patch, Patches
 from .problems import CONTROL_GUARD
+from .releases import abandon_prefetch, has_hicache_transfers, is_before_1_0, is_paused
 
 UPDATE_REQUESTS = frozenset(
     """BeginWeightUpdateReqInput EndWeightUpdateReqInput PluginWeightUpdateReqInput UpdateWeightFromDiskReqInput
@@ -45,11 +46,10 @@ def install_control_hooks() -> None:
     # Imported late, because the scheduler's module imports the cache.
     from sglang.srt.managers.scheduler import Scheduler
 
-    Patches(
-        SGLANG_CONTROL_CALLS,
-        Patch(Scheduler, "_process_input_request", _handle_message),
-        Patch(Scheduler, "process_input_requests", _handle_messages),
-    )
+    patches = [Patch(Scheduler, "process_input_requests", _handle_messages)]
+    if not is_before_1_0():
+        patches.append(Patch(Scheduler, "_process_input_request", _handle_message))
+    Patches(SGLANG_CONTROL_CALLS, *patches)
 
 
 def _handle_message(handle: Callable[..., Any], self: Any, recv_req: Any) -> Any:
@@ -58,7 +58,7 @@ def _handle_message(handle: Callable[..., Any], self: Any, recv_req: Any) -> Any
 
 
 def _handle_messages(handle: Callable[..., Any], self: Any, recv_reqs: Any) -> Any:
-    result = handle(self, recv_reqs)
+    result = handle(self, _one_at_a_time(self, recv_reqs) if is_before_1_0() else recv_reqs)
     with CONTROL_GUARD:
         # A flush with a timeout waits for the end of the requests. The scheduler's steps then collect the transfers.
         if self.flush_wrapper._pending and _is_idle_except_for_transfers(self):
@@ -66,6 +66,13 @@ def _handle_messages(handle: Callable[..., Any], self: Any, recv_reqs: Any) -> A
         else:
             cutoff.end()
     return result
+
+
+def _one_at_a_time(scheduler: Any, messages: list[Any]) -> Iterator[Any]:
+    """Yields each message within `_ending_transfers`. SGLang 0.5 has no method for one message, and handles it in its loop."""
+    for message in messages:
+        with _ending_transfers(scheduler, message):
+            yield message
 
 
 @contextmanager
@@ -112,13 +119,13 @@ def _collect_with_other_ranks(tree: Any) -> None:
         if tree.buffer_pipeline is not None:
             # With host memory as a mere buffer, loaded pages count as a transfer until their request runs.
             for request in list(tree.buffer_pipeline.staged_prefetches):
-                tree._abandon_attempt(request)
+                abandon_prefetch(tree, request)
 
 
 def _collect_alone(tree: Any) -> None:
     """Collects all transfers of HiCache without communication. The tree then does not depend on which ones have succeeded."""
     for request in list(tree.ongoing_prefetch):
-        tree._abandon_attempt(request)
+        abandon_prefetch(tree, request)
     tree.writing_check(write_back=True)
     tree.loading_check(finish_count=len(tree.cache_controller.ack_load_queue))
 
@@ -130,19 +137,20 @@ def _collect_alone(tree: Any) -> None:
         tree._drain_storage_control_queues_impl(
             n_storage_hit=0, n_ack_prefetch=0, n_backup=None, n_release=0, extra_release_counts={}, log_metrics=True
         )
-    # In later steps, the stages compare how many results each has collected.
-    tree._restart_storage_totals()
+    # Since SGLang 1.0, the stages compare in later steps how many results each has collected.
+    if not is_before_1_0():
+        tree._restart_storage_totals()
 
 
 def _is_idle_except_for_transfers(scheduler: Any) -> bool:
     # SGLang's test for health checks omits the transfers.
-    return bool(scheduler.is_fully_idle(for_health_check=True, ignore_waiting=scheduler.pause_state.paused))
+    return bool(scheduler.is_fully_idle(for_health_check=True, ignore_waiting=is_paused(scheduler)))
 
 
 def _has_transfers(tree: Any) -> bool:
     if tree.linker is not None:
         return bool(tree.linker.prefetches or tree.linker.pending_offloads)
-    return bool(tree.transfers_in_flight())
+    return has_hicache_transfers(tree)
 
 
 def _is_true_on_any_rank(tree: Any, *, is_true: bool) -> bool:

@@ -18,6 +18,7 @@ from ..engine.classification import Classification
 from ..engine.reports.compatibility import format_traits
 from ..engine.settings import EngineSettings
 from ..layout import Layout
+from .releases import RankRole, format_tag
 from .settings import Settings
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
@@ -37,6 +38,7 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Setting
 
     The result is equal on all ranks of a pipeline stage. `pool` is the host pool of keys and values.
     """
+    is_replicated = RankRole.of_config(config).is_replicated
     return {
         "revision": settings.revision,
         "SGLang": sglang.__version__,
@@ -45,7 +47,7 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Setting
         "arrangement": f"{pool.layout}, in place",
         "layers": f"{pool.start_layer} to {pool.end_layer}",
         # Replicated pages are equal with any number of ranks. Engines with the same `tp_lcm_size` can share groups of heads.
-        "tensor parallel ranks": "any" if config.is_rank_replicated else str(config.tp_lcm_size or config.tp_size),
+        "tensor parallel ranks": "any" if is_replicated else str(config.tp_lcm_size or config.tp_size),
         "pipeline parallel ranks": str(config.pp_size),
         "context parallel ranks": str(config.attn_cp_size),
         **argument_traits(settings),
@@ -68,7 +70,7 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
     option `tp_lcm_size` is a common multiple of these numbers of ranks, and is the number of groups over all ranks. In its memory
     layout `page_head`, SGLang guarantees that a group has the same bytes in all such engines.
     """
-    if config.is_rank_replicated or not config.tp_lcm_size or pool.layout != "page_head":
+    if RankRole.of_config(config).is_replicated or not config.tp_lcm_size or pool.layout != "page_head":
         return None
     groups_per_rank = config.tp_lcm_size // config.tp_size
     first_group = config.tp_rank * groups_per_rank
@@ -82,8 +84,8 @@ def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> Shar
     is one shard, which one rank stores for all.
     """
     # Even in such a model, each rank has its own states, and its own heads in a pool with ordinary attention (MHA).
-    is_replicated = config.is_rank_replicated and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
-    if is_replicated:
+    has_own_data = name == PoolName.MAMBA or isinstance(pool, MHATokenToKVPoolHost)
+    if RankRole.of_config(config).is_replicated and not has_own_data:
         return Shard(position=0, count=1)
     return Shard(position=config.tp_rank, count=config.tp_size)
 
@@ -103,8 +105,8 @@ def layout_of(
     or of one such group.
     """
     traits = traits | {
-        "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {pool.storage_format_tag}",
-        "context parallel rank": f"{config.attn_cp_rank}, in decoding {config.dcp_rank}",
+        "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {format_tag(pool)}",
+        "context parallel rank": f"{config.attn_cp_rank}, in decoding {RankRole.of_config(config).dcp_rank}",
         "groups of heads": str(config.tp_lcm_size if has_groups else 1),
     }
     # Engines with different numbers of ranks share groups of heads, so that number is not in their layout.

@@ -5,8 +5,10 @@ The substitutes for the adapter's classes use this module too, so it can be impo
 
 import os
 import socket
+from abc import ABC
 from collections import deque
 from collections.abc import Callable
+from typing import Any, cast
 
 from ..engine.interface import Guard
 from ..engine.reports.command_line import CommandLine, dynamo_address
@@ -67,7 +69,27 @@ def _serving_address(host: str, port: int) -> ServingAddress:
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:
     """Returns a reporter that shows earlier and later errors of `guard` and `PATCH_GUARDS` in `hearth doctor`."""
-    problems = ProblemReporter(lambda: identify_engine(read_settings()))
+    problems = ProblemReporter(lambda: _identify_in_any_release(read_settings()))
     for each in (guard, *PATCH_GUARDS):
         each.report_to(problems)
     return problems
+
+
+def _identify_in_any_release(settings: EngineSettings) -> EngineNames:
+    try:
+        return identify_engine(settings)
+    except Exception:
+        # The release lacks the names of the server's arguments, which must not hide the finding about that release.
+        return EngineNames(settings, "unknown", f"{socket.gethostname()}/{os.getppid()}")
+
+
+def subclass_for_sglang(substitute: type, base_name: str) -> type:
+    """Returns a class with the methods of `substitute` that SGLang accepts, because it has SGLang's abstract base class.
+
+    SGLang has imported that class by now, so it is found by its name in whichever module a release defines it. Its remaining
+    abstract methods, also those of later releases, do nothing and return `None`.
+    """
+    bases = [each for each in ABC.__subclasses__() if each.__name__ == base_name and each.__module__.startswith("sglang.")]
+    subclass: Any = type(substitute.__name__, (substitute, *bases), {})
+    subclass.__abstractmethods__ = frozenset()
+    return cast(type, subclass)

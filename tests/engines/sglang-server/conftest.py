@@ -4,6 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 from deployment import Deployment
+from sglang_releases import IS_OLDEST
+
+# SGLang 0.5.21 cannot load a linker from another package, and passes no hints to a backend. The recipes are those for 1.0.
+collect_ignore = ["recipes", "test_hints.py", "test_linker.py"] if IS_OLDEST else []
 
 
 @pytest.fixture(scope="session")

@@ -10,6 +10,7 @@ from control_scenarios import SETTINGS, Scenarios, for_each_scenario, write_chec
 from controlled_servers import Call, ControlledSglang
 from deployment import STORED_TOKENS, new_prompt
 from server import ADMIN_KEY, Server
+from sglang_releases import needs_1_0
 
 from hearth_testkit import Node, running_cluster
 
@@ -48,7 +49,7 @@ def flags_of(adapter: str, node: Node, **own_settings: object) -> list[str]:
     ]
 
 
-@pytest.fixture(scope="module", params=["hicache", "linker"])
+@pytest.fixture(scope="module", params=["hicache", pytest.param("linker", marks=needs_1_0("linkers from other packages"))])
 def scenarios(
     request: pytest.FixtureRequest, control: Server, checkpoints: list[Path], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Scenarios]:

@@ -11,10 +11,14 @@ import torch
 from engine import Engine
 from listed import patched_functions, without_patches
 from models import write_checkpoint
+from sglang_releases import IS_OLDEST
 
 from hearth.sglang import nan_check
 from hearth.sglang.weights import changes as weight_changes
 from hearth_testkit import RARE_HEARTBEATS, Node, running_cluster, start_node
+
+# SGLang 0.5.21 cannot load a linker from another package.
+collect_ignore = ["test_linker.py"] if IS_OLDEST else []
 
 CAPACITIES = {"host_capacity": "512MiB", "nvme_capacity": "1GiB"}
 """Capacity for all block sizes of the tests, each of which needs its own extents."""

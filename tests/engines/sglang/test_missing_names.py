@@ -3,7 +3,10 @@ from the table of patches and from the adapter's source, so that the tests also 
 """
 
 import importlib
+import sys
 import time
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import sglang
@@ -13,6 +16,8 @@ from listed import ENTRIES, is_patched, names_in, patched_functions
 from models import write_checkpoint
 from renaming import PACKAGE, attribute_names, imported_names, probed_names, renamed
 from scheduler import ModellessScheduler
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
+from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
 
 from hearth.patches import entry, table
 from hearth.sglang.hicache.storage import HearthHiCache
@@ -97,6 +102,17 @@ def test_an_engine_serves_without_a_name(engine, stored, own_hooks, monkeypatch,
             assert ours.load(prompts[1])[1] == ours.save(prompt())[1] == 0
         else:
             assert loaded == PROMPT_TOKENS and name not in NEEDED
+
+
+def test_the_substitutes_import_nothing_of_sglang():
+    modules = dict.fromkeys(name for name in sys.modules if name.startswith("sglang."))
+    with renamed("sglang", "no_name_at_all"), patch.dict(sys.modules, modules):
+        package = importlib.import_module("hearth.sglang")
+        backend = package.HearthHiCache(SimpleNamespace(extra_config={}))
+        linker = package.HearthLinker(extra_config={})
+    assert isinstance(backend, HiCacheStorage) and isinstance(linker, UnifiedCacheLinker)
+    assert backend.batch_exists(["page"]) == backend.batch_exists_v2(["page"]).kv_hit_pages == 0
+    assert linker.lookup("request", []) == []
 
 
 def test_the_adapter_reads_no_other_name_with_a_default():

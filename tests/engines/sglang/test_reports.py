@@ -2,10 +2,13 @@
 
 import json
 import re
+import socket
 import sys
+import time
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -19,10 +22,12 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components.kv_events_publisher import SchedulerKvEventsPublisher
 from sglang.srt.runtime_context import get_context, get_observability, get_parallel
 from sglang_passes import logits, run_forward_pass
+from sglang_releases import IS_OLDEST, only_oldest
 
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
 from hearth.sglang.nan_check import NO_NAN_CHECK
 from hearth.sglang.reports import events
+from hearth.sglang.weights.changes import UNKEYED_INPUT, WeightChanges
 from hearth_testkit import Node, free_port, until
 
 
@@ -153,6 +158,45 @@ def test_a_release_without_a_hook_is_a_finding(named_engine, node):
     until(lambda: "batch_exists_v2" in node.findings().get("engine_off", ""))
 
 
+def test_an_error_in_the_observer_of_requests_is_a_finding_and_ends_sharing(named_engine, node, monkeypatch):
+    ours, tokens = named_engine(), prompt()
+    ours.save(tokens)
+    scheduler = ModellessScheduler(ours)
+    monkeypatch.setattr(WeightChanges, "_is_harmless", Mock(side_effect=ZeroDivisionError("planted")))
+    with of_rank(0, 1):
+        assert scheduler.send("BeginWeightUpdateReqInput").success
+    until(lambda: "ZeroDivisionError: planted" in node.findings().get("engine_off", ""))
+    assert ours.load(tokens)[1] == 0
+
+
+def test_an_error_in_a_report_is_a_finding_and_the_engine_still_shares(named_engine, node, own_hooks, monkeypatch):
+    monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())
+    # A new copy of the adapter keeps the failed guard from later tests.
+    with renamed("sglang", "no_name_at_all"):
+        ours, tokens = named_engine(), prompt()
+        with of_rank(0, 1):
+            finish_request("planted", tokens, cached_tokens=None)
+        until(lambda: "does not count its prompt tokens: TypeError" in node.findings().get("engine_limited", ""))
+        assert ours.save(tokens) == ours.load(tokens)
+
+
+@only_oldest
+@pytest.mark.parametrize("field", ["multimodal_inputs", "positional_embed_overrides"])
+def test_pages_that_their_hashes_do_not_identify_end_all_saves_until_a_flush(named_engine, node, field):
+    """INV-SAME."""
+    ours, before, after, flushed = named_engine(), prompt(), prompt(), prompt()
+    ours.save(before)
+    ours.owner.step(**{field: object()})
+    with of_rank(0, 1):
+        ours.save(after)
+    until(lambda: UNKEYED_INPUT.cause in node.findings().get("engine_limited", ""))
+    ours.cache.reset()
+    ours.save(flushed)
+    until(lambda: UNKEYED_INPUT.cause not in node.findings().get("engine_limited", ""))
+    other = named_engine()
+    assert [other.load(tokens)[1] for tokens in (before, after, flushed)] == [PROMPT_TOKENS, 0, PROMPT_TOKENS]
+
+
 @pytest.fixture
 def init_model_worker(monkeypatch: pytest.MonkeyPatch):
     """The scheduler's method with the plugin's hook, and without a model."""
@@ -172,7 +216,7 @@ def publish_and_find(ours: Engine, node: Node) -> SchedulerKvEventsPublisher:
             kv_events_config=get_observability().kv_events_config,
             tree_cache=ours.cache,
             send_metrics_from_scheduler=None,
-            get_max_running_requests=int,
+            **{"max_running_requests": 0} if IS_OLDEST else {"get_max_running_requests": int},
             max_total_num_tokens=0,
             get_stats=object,
         )
@@ -186,7 +230,7 @@ def test_the_router_follows_an_engine_that_opens_no_port(engine, node, init_mode
     init_model_worker()
     served = {"served_model_name": "m", "kv_events_config": get_observability().kv_events_config}
     component = publish_and_find(engine(addr=[node.addr], instance="engine", served=served), node)
-    assert component.local_kv_event_sources(PAGE_TOKENS) == []
+    assert IS_OLDEST or component.local_kv_event_sources(PAGE_TOKENS) == []
     # Without a socket, SGLang's own method would fail.
     component.emit_kv_metrics()
 
@@ -197,7 +241,9 @@ def test_a_configured_publisher_receives_the_events_too(engine, node, init_model
     ours = engine(addr=[node.addr], instance="engine", served={"served_model_name": "m", "kv_events_config": config})
     init_model_worker()
     component = publish_and_find(ours, node)
-    assert component.local_kv_event_sources(PAGE_TOKENS)[0]["endpoint"] == endpoint
+    assert IS_OLDEST or component.local_kv_event_sources(PAGE_TOKENS)[0]["endpoint"] == endpoint
+    # A subscriber, such as Dynamo's worker, connects to the publisher.
+    socket.create_connection(("127.0.0.1", int(endpoint.rpartition(":")[2]))).close()
     with zmq.Context() as context, context.socket(zmq.DEALER) as replay:
         replay.rcvtimeo = 30_000
         replay.connect(replay_endpoint)

@@ -10,14 +10,14 @@ import sglang
 from engine import PROMPT_TOKENS, of_rank, prompt
 from models import write_checkpoint
 from msgspec import structs
-from scheduler import ModellessScheduler
+from scheduler import ModellessScheduler, Req
 from sglang.srt.environ import EnvField, Envs
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.managers.io_struct import BatchTokenizedGenerateReqInput, TokenizedGenerateReqInput
-from sglang.srt.managers.req import Req
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.runtime_context import get_context
 from sglang.srt.sampling.sampling_params import SamplingParams
+from sglang_releases import needs_1_0
 
 from hearth.engine.classification import Classification
 from hearth.sglang import HearthHiCache
@@ -147,6 +147,7 @@ def test_unknown_weights_are_shared_only_with_a_revision(engine, options, caplog
 
 
 @pytest.mark.parametrize("split", [{"rank_replicated": False}, {"dcp_size": 2, "logical_page_size": 128}], ids=str)
+@needs_1_0("ranks of MLA with different stored pages")
 def test_ranks_of_mla_with_different_pages_do_not_share(engine, split):
     ours, key = engine("mla", rank=(0, 2)), os.urandom(32)
     for rank in (0, 1):

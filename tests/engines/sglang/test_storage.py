@@ -4,6 +4,7 @@ the store is only a miss.
 
 import logging
 import re
+import threading
 import time
 from array import array
 from functools import partial
@@ -29,12 +30,14 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.model_executor.forward_batch_info import ForwardMode, PPProxyTensors
 from sglang_passes import BATCH_TOKENS, logits, run_forward_pass
+from sglang_releases import needs_1_0
 
 from hearth import Client
 from hearth.engine.jobs import cutoff
 from hearth.sglang import layout
 from hearth.sglang.hicache import host_pool
 from hearth.sglang.hicache.host_pool import key_of
+from hearth.sglang.releases import has_hicache_transfers
 from hearth_testkit import until
 
 HEADS = 2
@@ -91,6 +94,7 @@ def test_a_prompt_is_loaded_as_far_as_it_is_stored(engine):
     assert there == [False] * (PROMPT_TOKENS // PAGE_TOKENS) + [True] * (PROMPT_TOKENS // PAGE_TOKENS)
 
 
+@needs_1_0("access to the ancestors of a node")
 def test_the_backup_thread_waits_for_the_scheduler_without_its_lease(engine, monkeypatch):
     ours, calls, hashes = engine(), Mock(), hashes_of(prompt(2 * PAGE_TOKENS))
     storage, pool = ours.controller.storage_backend, ours.pools[PoolName.KV]
@@ -258,7 +262,7 @@ def test_a_control_call_ends_all_transfers(engine, node, monkeypatch, tmp_path, 
     assert ours.save(prompt())[1] == PROMPT_TOKENS
     scheduler = ModellessScheduler(ours)
     had_transfers = []
-    monkeypatch.setattr(tree, "reset", lambda: had_transfers.append(tree.transfers_in_flight()))
+    monkeypatch.setattr(tree, "reset", lambda: had_transfers.append(has_hicache_transfers(tree)))
     if is_frozen:
         node.pause()
     key, indices = RadixKey(array("q", tokens)), ours.pools[PoolName.KV].alloc(PROMPT_TOKENS)
@@ -269,10 +273,36 @@ def test_a_control_call_ends_all_transfers(engine, node, monkeypatch, tmp_path, 
 
     fields = {"model_path": str(tmp_path / "model")} if kind.startswith("Update") else {}
     scheduler.receive(kind, **fields)
-    assert not tree.transfers_in_flight() and not any(had_transfers)
+    assert not has_hicache_transfers(tree) and not any(had_transfers)
     if not is_frozen:
-        ours.owner.run_batch()
+        ours.owner.step()
         assert ours.controller.storage_backend.batch_exists(hashes_of(tokens)) == PROMPT_TOKENS // PAGE_TOKENS
+
+
+def test_an_engine_that_ends_during_a_load_leaves_no_thread_and_the_pages_intact(engine, node, monkeypatch):
+    """INV-LEAK."""
+    options = {"addr": [node.addr], "lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
+    other, tokens = engine(**options), prompt()
+    stored = other.save(tokens)
+    threads = set(threading.enumerate())
+    ours = engine(**options)
+    ours.set_timeouts(load_timeout_ms=200)
+    submit_get, is_loading = Client.submit_get, threading.Event()
+
+    def freeze_and_submit(*args: Any, **kwargs: Any) -> Any:
+        if not is_loading.is_set():
+            node.pause()
+            is_loading.set()
+        return submit_get(*args, **kwargs)
+
+    with monkeypatch.context() as during_load:
+        during_load.setattr(Client, "submit_get", freeze_and_submit)
+        ours.cache.prefetch_from_storage(CacheRequestHandle("last", 0), ours.cache.root_node_handle(), array("q", tokens))
+        until(lambda: ours.cache.check_hicache_events() or is_loading.is_set())
+        ours.close()
+    node.resume()
+    until(lambda: set(threading.enumerate()) <= threads)
+    assert engine(**options).load(tokens) == stored
 
 
 def test_pages_are_saved_after_a_short_stall(engine, node):
@@ -321,6 +351,7 @@ def test_a_killed_node_causes_misses_and_nothing_else(engine, node):
     assert ours.save(prompt())[1] == 0
 
 
+@needs_1_0("injection of failures")
 def test_loaded_pages_are_right_under_injected_failures(engine, monkeypatch):
     monkeypatch.setenv("SGLANG_TEST_HICACHE_BACKEND_RANDOM_DELAY", "0.02")
     monkeypatch.setenv("SGLANG_TEST_HICACHE_BACKEND_RANDOM_FAILURE", "0.3")
@@ -387,6 +418,7 @@ def spy(method):
     return patch.object(Client, method, autospec=True, side_effect=getattr(Client, method))
 
 
+@needs_1_0("hints for backends")
 def test_a_hint_sets_the_urgency_of_loads(engine):
     tokens = prompt()
     stored = engine().save(tokens)
@@ -395,6 +427,7 @@ def test_a_hint_sets_the_urgency_of_loads(engine):
     assert "urgent" in [call.kwargs.get("urgency") for call in get.call_args_list]
 
 
+@needs_1_0("hints for backends")
 def test_a_hint_retains_pages_that_are_stored_after_the_lookup(engine):
     tokens, ours = prompt(), engine()
     pool = ours.controller.storage_backend._pools[PoolName.KV]

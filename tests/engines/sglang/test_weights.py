@@ -254,13 +254,13 @@ def test_all_ranks_derive_one_id_from_the_parameters_of_all_without_waiting(two_
     def after_step(*values: float) -> list[Engine]:
         ranks = two_ranks(*values)
         for rank in ranks:
-            rank.owner.run_batch()
+            rank.owner.step()
         return ranks
 
     early, tokens = prompt(), prompt()
     first, second = two_ranks(1, 2)
     first.save(early)
-    second.owner.run_batch()
+    second.owner.step()
     assert second.load(early) == MISS, "the second rank had not reported"
     stored = first.save(tokens)
     assert [rank.load(tokens) for rank in after_step(1, 2)] == [stored, stored]
@@ -270,8 +270,8 @@ def test_all_ranks_derive_one_id_from_the_parameters_of_all_without_waiting(two_
 def test_after_a_mere_flush_a_rank_loads_before_the_others_have_reported(two_ranks):
     tokens = prompt()
     first, second = two_ranks(1, 2)
-    first.owner.run_batch()
-    second.owner.run_batch()
+    first.owner.step()
+    second.owner.step()
     stored = first.save(tokens)
     assert second.load(tokens) == stored
     ModellessScheduler(second).flush()

@@ -18,6 +18,6 @@ def logits(value: float) -> LogitsProcessorOutput:
 
 def run_forward_pass(output: Any, mode: ForwardMode = ForwardMode.EXTEND, *, is_draft: bool = False) -> None:
     """Calls the method through which SGLang runs every pass."""
-    runner = MagicMock(is_draft_worker=is_draft, enable_elastic_ep=False, canary_manager=None)
+    runner = MagicMock(is_draft_worker=is_draft, enable_elastic_ep=False, canary_manager=None, msprobe_debugger=None)
     runner._forward_raw.return_value = ModelRunnerOutput(output, can_run_graph=False)
     ModelRunner.forward(runner, MagicMock(forward_mode=mode, positions=torch.arange(BATCH_TOKENS)))

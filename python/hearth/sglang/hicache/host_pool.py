@@ -8,13 +8,13 @@ from hashlib import sha256
 from typing import Any
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import l3_page_span
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.mem_cache.pool_host.base import shared_host_layout_domains
 
 from ...client import BLOCK_BYTES_MAX, PARTS_MAX, AdapterClient
 from ...engine.interface import UnsupportedError
 from ..layout import Shard
+from ..releases import page_positions
 
 SEPARATE_PARTS_MAX = 2
 """K and V are one block each, and are sent without a copy. A page with more parts, such as one per layer, is a single block if it
@@ -105,7 +105,7 @@ def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
     own.
     """
     # SGLang names a page by the positions of its tokens, and returns the addresses and the sizes of its pieces.
-    first_page = torch.arange(l3_page_span(host_pool))
+    first_page = torch.arange(page_positions(host_pool))
     meta = host_pool.get_page_buffer_meta(first_page)
     if not meta:
         return ()

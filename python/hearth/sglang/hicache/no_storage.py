@@ -1,38 +1,56 @@
-"""The substitute for `HearthHiCache` in a release of SGLang with which it does not work."""
+"""The substitute for `HearthHiCache` in a release of SGLang with which it does not work. It imports nothing of SGLang."""
 
+from dataclasses import dataclass, field
 from typing import Any
 
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorageFailureInjector
-
 from ...engine.interface import Guard
-from ..problems import report_failure
+from ..problems import report_failure, subclass_for_sglang
 from ..settings import Settings
 
 
-class NoStorage(HiCacheStorageFailureInjector):
-    """A storage backend with which every lookup misses and every transfer fails.
+@dataclass
+class NoHits:
+    """The fields of SGLang's `PoolTransferResult` after a miss."""
 
-    It is SGLang's own wrapper for injecting failures, set to fail always. It therefore has the interface of whichever release is
-    installed.
-    """
-
-    def __init__(self) -> None:
-        # The wrapper forwards the calls that it does not fail to an inner backend. That is an instance of SGLang's abstract base
-        # class here, made instantiable.
-        defaults: Any = type("Defaults", HiCacheStorageFailureInjector.__bases__, {})
-        defaults.__abstractmethods__ = frozenset()
-        super().__init__(defaults(), random_delay_limit=0.0, failure_prob=1.0)
+    kv_hit_pages: int = 0
+    extra_pool_hit_pages: dict[str, int] = field(default_factory=dict)
+    restorable_prefix_pages: list[int] | None = None
 
 
-def reporting_substitute(guard: Guard) -> type[NoStorage]:
+class NoStorage:
+    """The methods of a storage backend with which every lookup misses and every transfer fails."""
+
+    def _ignore(self, *args: Any, **kwargs: Any) -> None:
+        """Returns `None`, which SGLang treats as a miss or a failure where it expects a result."""
+
+    def _fail_pages(self, keys: list[str], *args: Any, **kwargs: Any) -> list[None]:
+        return [None] * len(keys)
+
+    def _fail_pools(self, transfers: list[Any], *args: Any, **kwargs: Any) -> dict[str, list[bool]]:
+        return {transfer.name: [False] * len(transfer.keys or []) for transfer in transfers}
+
+    register_mem_pool_host = register_mem_host_pool_v2 = consumes_kv_hints = get_stats = _ignore
+    exists = get = set = batch_set = _ignore
+    batch_get = batch_get_v1 = batch_set_v1 = _fail_pages
+    batch_get_v2 = batch_set_v2 = _fail_pools
+
+    def batch_exists(self, *args: Any, **kwargs: Any) -> int:
+        """Returns that no page is stored."""
+        return 0
+
+    def batch_exists_v2(self, *args: Any, **kwargs: Any) -> NoHits:
+        """Returns that no pool has a page."""
+        return NoHits()
+
+
+def reporting_substitute(guard: Guard) -> type:
     """Returns the class that SGLang creates in place of the backend. It reports the error of `guard` to the cluster."""
 
     class ReportingNoStorage(NoStorage):
         def __init__(self, storage_config: Any, *args: Any, **kwargs: Any) -> None:
-            super().__init__()
             self._problems = report_failure(guard, lambda: Settings.read(storage_config.extra_config))
 
         def close(self) -> None:
             self._problems.close()
 
-    return ReportingNoStorage
+    return subclass_for_sglang(ReportingNoStorage, "HiCacheStorage")

@@ -24,7 +24,8 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
     longest_by_pool = {PoolName.KV: kv_pages}
     loadable_lengths = set(range(1, kv_pages + 1))
     for transfer in transfers:
-        if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS:
+        # SGLang 0.5.21 has no such policy. If a later release renames it, the pool needs all pages, which costs only hits.
+        if transfer.hit_policy.name == "BLOCK_GROUPS":
             # Such a pool never shortens a loadable prefix.
             continue
         # With this policy, the number of keys in the transfer is the number of last pages that the pool needs.

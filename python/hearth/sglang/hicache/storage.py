@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import wraps
-from importlib import import_module
 from itertools import groupby
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
@@ -36,19 +35,20 @@ from ...engine.identity.epochs import EpochWatcher
 from ...engine.identity.identity import LayoutDescription
 from ...engine.identity.origin import BlockOrigin, with_origin
 from ...engine.interface import Guard, InterfaceError, UnsupportedError, require_overrides
-from ...engine.reports.causes import CauseEnds, LostSaves
+from ...engine.reports.causes import CauseEnds, EngineProblem, LostSaves
 from ...engine.reports.reporter import EngineReporter
 from ...engine.traces import new_traceparent
 from ...patches.table import SGLANG_HICACHE_NEEDS
 from ..control_calls import cutoff, install_control_hooks
 from ..layout import head_groups_of, layout_of, shard_of, traits_of
 from ..problems import report_failure
-from ..releases import check_release
+from ..releases import RankRole, check_release, is_before_1_0
 from ..reports import PROMPT_END, record_causes, start_reports
 from ..settings import Settings
 from ..weights.changes import WeightChanges
 from .host_pool import PagePool, key_of, part_bytes_of, without_layout_lease
 from .key_series import describe_layout
+from .no_storage import NoStorage
 from .page_jobs import BlockBatch, PageFailures, PageHashes, PageMemory, PageResults, run_jobs, successes
 from .prefix_hits import loadable_prefixes, prefix_length
 from .radix_tree import TreeReader, TreeSettings
@@ -63,6 +63,11 @@ RETRY_PAUSE_SECONDS = 0.1
 BATCH_GAP_SECONDS_MAX = 1
 """Longest pause between two batches that count as one save. SGLang does not tell a backend where a save begins."""
 COPIES_UNSUPPORTED = "SGLang passes copies of its pages, but Hearth transfers pages only in place"
+LOST_PAGES = EngineProblem(
+    "sharing",
+    "Hearth has lost the start of a prompt, and the tree of SGLang 0.5 does not show where the engine keeps it",
+    "upgrade SGLang, which can then save it again",
+)
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -79,8 +84,7 @@ def guarded(method: Method) -> Method:
             with backend._guard:
                 return method(backend, *args, **kwargs)
         # This is reached if the guard has suppressed an error, in this call or an earlier one.
-        substitute = import_module(".no_storage", __package__).NoStorage()
-        return getattr(substitute, method.__name__)(*args, **kwargs)
+        return getattr(NoStorage(), method.__name__)(*args, **kwargs)
 
     return cast(Method, call)
 
@@ -115,7 +119,9 @@ class HearthHiCache(HiCacheStorage):
     @staticmethod
     def _check_interface() -> None:
         """Raises `InterfaceError` unless SGLang calls the backend as it expects. Also installs the wrappers of control calls."""
-        require_overrides(HearthHiCache, "__init__")
+        # The base class of SGLang 0.5 lacks these names. That release calls `close` nevertheless, and does not use the others.
+        later_names = ("close", "consumes_kv_hints", "rank_keyed_mha_drafts") if is_before_1_0() else ()
+        require_overrides(HearthHiCache, "__init__", *later_names)
         for entry in SGLANG_HICACHE_NEEDS:
             entry.check()
         install_control_hooks()
@@ -373,7 +379,7 @@ class HearthHiCache(HiCacheStorage):
         """
         hints = hints_of(extra_info)
         # Ranks with equal pages have the same blocks, so one of them is enough.
-        if not hints or not self._config.is_storage_writer:
+        if not hints or not RankRole.of_config(self._config).is_writer:
             return
         keys = [key_of(page_hash) for page_hash in [*_earlier_hashes(extra_info), *hashes]]
         for name in self._tree_settings.prefix_pools:
@@ -428,6 +434,9 @@ class HearthHiCache(HiCacheStorage):
         with without_layout_lease(self.registered_pools.values()):
             failures = run_jobs(pools, {transfer.name: earlier_hashes for transfer in saved}, submit_lookup, is_save=True)
             lost_runs = [(name, run) for name, pool_failures in failures.items() for run in _lost_runs(pool_failures)]
+            if is_before_1_0():
+                self._problems.set_problem("lost pages", LOST_PAGES if lost_runs else None)
+                return
             if not lost_runs:
                 return
             host_indices = self._tree.host_indices_before(saved[0].keys[0])

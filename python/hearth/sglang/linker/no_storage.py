@@ -1,16 +1,14 @@
-"""The substitute for `HearthLinker` in a release of SGLang with which it does not work."""
+"""The substitute for `HearthLinker` in a release of SGLang with which it does not work. It imports nothing of SGLang."""
 
 from typing import Any
 
-from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
-
 from ...engine.device.reserve import discard_reserved
 from ...engine.interface import Guard
-from ..problems import report_failure
+from ..problems import report_failure, subclass_for_sglang
 from ..settings import LinkerSettings
 
 
-class NoLinker(UnifiedCacheLinker):
+class NoLinker:
     """Finds nothing and accepts no save, on all ranks alike."""
 
     load_mode = "prefetch"
@@ -32,7 +30,7 @@ class NoLinker(UnifiedCacheLinker):
         return 0
 
 
-def reporting_substitute(guard: Guard) -> type[NoLinker]:
+def reporting_substitute(guard: Guard) -> type:
     """Returns the class that SGLang creates in place of the linker. It reports the error of `guard` to the cluster."""
 
     class ReportingNoLinker(NoLinker):
@@ -44,6 +42,4 @@ def reporting_substitute(guard: Guard) -> type[NoLinker]:
         def close(self) -> None:
             self._problems.close()
 
-    # The other abstract methods, also those of later releases, do nothing and return `None`.
-    ReportingNoLinker.__abstractmethods__ = frozenset()
-    return ReportingNoLinker
+    return subclass_for_sglang(ReportingNoLinker, "UnifiedCacheLinker")

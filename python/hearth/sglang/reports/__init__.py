@@ -25,6 +25,7 @@ from ...engine.settings import EngineSettings
 from ...patches.table import SGLANG_ENGINE_ID, SGLANG_TOKEN_COUNTS, SGLANG_UTILIZATION
 from ...patches.wrapping import Patch, Patches
 from ..problems import ENGINE_ID_GUARD, LOAD_GUARD, TOKENS_GUARD, identify_engine, watch_aliases
+from ..releases import is_before_1_0
 from .events import forward_events
 
 log = logging.getLogger("hearth")
@@ -193,6 +194,9 @@ def export_engine_id(engine_id: str, dp_rank: int) -> None:
         return output
 
     with ENGINE_ID_GUARD:
-        from sglang.srt.managers.scheduler_components.internal_state import SchedulerInternalStateController
+        if is_before_1_0():
+            from sglang.srt.managers.scheduler import Scheduler as StateOwner
+        else:
+            from sglang.srt.managers.scheduler_components.internal_state import SchedulerInternalStateController as StateOwner
 
-        Patches(SGLANG_ENGINE_ID, Patch(SchedulerInternalStateController, "get_internal_state", get_state_with_id))
+        Patches(SGLANG_ENGINE_ID, Patch(StateOwner, "get_internal_state", get_state_with_id))

@@ -3,6 +3,7 @@
 SGLang's names are imported within guards, because an engine that cannot forward its events still shares pages.
 """
 
+import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +15,14 @@ from msgspec import msgpack
 
 from ...engine.reports.events import EventForwarder, ForwardingPublisher
 from ...engine.reports.reporter import EngineReporter
-from ...patches.table import SGLANG_DYNAMO_LOOPBACK, SGLANG_EVENT_FORWARDING, SGLANG_EVENT_RECORDING
+from ...patches.entry import exists
+from ...patches.table import (
+    SGLANG_BIND_OPTION,
+    SGLANG_DYNAMO_LOOPBACK,
+    SGLANG_EVENT_BINDING,
+    SGLANG_EVENT_FORWARDING,
+    SGLANG_EVENT_RECORDING,
+)
 from ...patches.wrapping import Patch, Patches
 from ..problems import EVENTS_GUARD
 
@@ -38,16 +46,33 @@ def _enable_events_and_init(init_model_worker: Callable[..., Any], *args: Any, *
 
 
 def _enable_events() -> None:
-    """Configures KV events without a publisher, if this scheduler uses Hearth and has none."""
+    """Configures KV events without a publisher, if this scheduler uses Hearth and has none.
+
+    A configured publisher gets the option `bind` of `hearth run --kv-events-port`, which SGLang 0.5.21 would ignore.
+    """
+    from sglang.srt.disaggregation.kv_events import ZmqEventPublisher
     from sglang.srt.managers.scheduler_components.kv_events_publisher import SchedulerKvEventsPublisher
     from sglang.srt.runtime_context import get_context
 
     arguments = get_context().resolved_server_args_dict()
-    stores = arguments["hicache_storage_backend_extra_config"], arguments["unified_cache_external_linker_config"]
-    if arguments["kv_events_config"] or not _names_hearth(*stores):
+    stores = arguments["hicache_storage_backend_extra_config"], arguments.get("unified_cache_external_linker_config")
+    if not _names_hearth(*stores):
+        return
+    if config := arguments["kv_events_config"]:
+        if json.loads(config).get("bind") and not exists(SGLANG_BIND_OPTION):
+            Patches(SGLANG_EVENT_BINDING, Patch(ZmqEventPublisher, "_socket_setup", _set_up_and_bind))
         return
     Patches(SGLANG_EVENT_RECORDING, Patch(SchedulerKvEventsPublisher, "emit_kv_metrics", _skip_metrics))
     get_context().override("hearth", kv_events_config='{"publisher": "null"}')
+
+
+def _set_up_and_bind(set_up: Callable[..., None], self: Any) -> None:
+    set_up(self)
+    with EVENTS_GUARD:
+        # These are the TCP addresses on which SGLang already listens.
+        if self._endpoint.startswith("tcp://") and not any(wildcard in self._endpoint for wildcard in ("*", "::", "0.0.0.0")):
+            self._pub.disconnect(self._endpoint)
+            self._pub.bind(self._endpoint)
 
 
 def _skip_metrics(*_: Any, **__: Any) -> None:

@@ -26,6 +26,7 @@ from ...patches.table import SGLANG_WEIGHT_CHANGES
 from ...patches.wrapping import Patch, Patches
 from ..nan_check import NanCheck
 from ..problems import record_reload
+from ..releases import has_unkeyed_input, is_before_1_0
 from .parameters import EngineChecksums, ReportBoard
 
 log = logging.getLogger("hearth")
@@ -93,6 +94,11 @@ OLD_PAGES = EngineProblem(
 SILENT_RANKS = EngineProblem(
     "sharing", "it stores no pages until all its ranks have reported the checksums of their parameters", "send it a request"
 )
+UNKEYED_INPUT = EngineProblem(
+    "sharing",
+    "it stores no pages, because its cache has some from media or embeddings, which the hashes of SGLang 0.5 do not identify",
+    "upgrade SGLang, or send such requests to other engines and call /flush_cache",
+)
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
 
@@ -149,6 +155,7 @@ class WeightChanges:
         # Whether the last update had no version, so that a later `UpdateWeightVersionReqInput` names its weights.
         self._awaits_version = False
         self._has_warned = False
+        self._has_unkeyed_pages = False
         self._adapter_ids = tuple(lora.lora_id for lora in get_lora().lora_paths or ())
 
         self.nan_check = NanCheck()
@@ -205,6 +212,9 @@ class WeightChanges:
             self._problems.set_problem("NaN", nan_problem)
             if nan_problem:
                 problem = nan_problem
+            elif self._has_unkeyed_pages:
+                problem = UNKEYED_INPUT
+                self._problems.set_problem("unkeyed input", problem)
             elif self._check_foreign_pages():
                 return False
             if problem and not self._has_warned:
@@ -286,12 +296,15 @@ class WeightChanges:
             self._cache.foreign.add_unknown()
         return self._cache.foreign.has_blocks
 
-    def _run_batch(self, run_batch: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _run_batch(self, run_batch: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """The hook for the scheduler's `run_batch`. With data-parallel attention, ranks without requests run batches too."""
         if not self._checksums.is_complete:
             with self._lock:
                 self._update_checksums()
-        return run_batch(*args, **kwargs)
+        with self._guard:
+            # The request's arrival is too early for this, because a flush of a paused engine keeps the queue.
+            self._has_unkeyed_pages |= has_unkeyed_input(batch)
+        return run_batch(batch, *args, **kwargs)
 
     def _clear_pool(self, clear: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """The hook for the pool's `clear`. SGLang has emptied its tree, and stopped the threads that call the backend."""
@@ -301,6 +314,8 @@ class WeightChanges:
                 self._checksums.invalidate()
             self.identity.record_emptied()
             self.nan_check.record_emptied()
+            self._has_unkeyed_pages = False
+            self._problems.set_problem("unkeyed input", None)
             self._problems.set_problem("own cache", None)
             self._problems.set_problem("NaN", None)
 
@@ -479,7 +494,9 @@ def _require_messages() -> None:
     from sglang.srt.managers import io_struct
 
     for kind, names in MESSAGE_FIELDS.items():
-        require_members(getattr(io_struct, kind), *names)
+        # SGLang 0.5 has no plugins for updates.
+        if not (is_before_1_0() and kind.startswith("PluginWeightUpdate")):
+            require_members(getattr(io_struct, kind), *names)
 
 
 def _dispatch(dispatch: Callable[..., Any], self: Any, obj: Any) -> Any:

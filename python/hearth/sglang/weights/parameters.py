@@ -15,6 +15,7 @@ from sglang.srt.runtime_context import get_exec, get_parallel
 
 from ...engine.identity.checksums import Checksums, RankChecksums, are_unchanged, combine_known_ranks, combine_ranks
 from ...engine.identity.device_checksums import MovableExperts, NamedTensor, checksum_rank
+from ..releases import is_before_1_0
 
 log = logging.getLogger("hearth")
 
@@ -165,7 +166,8 @@ def _parameters_of(models: torch.nn.Module) -> Iterator[NamedTensor]:
     (`--enable-paged-experts`) or from other ranks (`--dwdp-size`).
     """
     paged: set[int] = set()
-    if get_exec().moe.enable_paged_experts or get_parallel().dwdp_size > 1:
+    has_paged_experts = not is_before_1_0() and get_exec().moe.enable_paged_experts
+    if has_paged_experts or get_parallel().dwdp_size > 1:
         from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 
         for layer in models.modules():

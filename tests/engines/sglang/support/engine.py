@@ -102,7 +102,7 @@ class Engine:
 
     def save(self, prompt: list[int]) -> tuple[Pages, int]:
         """Stores the pages of a prompt. Returns them, and the number of tokens that SGLang considers stored."""
-        self.owner.run_batch()
+        self.owner.step()
         hashes = hashes_of(prompt)
         indices, pages = self._allocate_pages(hashes, PoolName.KV)
         other_transfers = []
@@ -122,7 +122,7 @@ class Engine:
 
     def load(self, prompt: list[int], request_id: str | None = None, **options: Any) -> tuple[Pages, int]:
         """Loads a prompt as for a new request. Returns the pages of the tree's last node and the tokens found."""
-        self.owner.run_batch()
+        self.owner.step()
         request = CacheRequestHandle(request_id or str(next(_requests)), 0)
         key = array("q", prompt)
         self.cache.prefetch_from_storage(request, self.cache.root_node_handle(), key, **options)

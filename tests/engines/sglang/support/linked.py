@@ -79,7 +79,7 @@ class LinkedEngine:
         """Adds the missing pages of a prompt to the cache, and waits until SGLang has collected their saves. Returns all
         pages of the prompt.
         """
-        self.owner.run_batch()
+        self.owner.step()
         cached = self._slots_of(prompt)
         new = self.allocator.alloc(len(prompt) - len(cached))
         generator = torch.Generator().manual_seed(hash((seed, *prompt)) % 2**63)
@@ -93,7 +93,7 @@ class LinkedEngine:
 
     def enqueue(self, prompt: list[int]) -> Req:
         """Receives a request that continues a prompt with one token."""
-        self.owner.run_batch()
+        self.owner.step()
         request = Req(str(next(_requests)), "", array("q", [*prompt, 0]), SamplingParams())
         self.cache.linker.prefetch(request)
         return request

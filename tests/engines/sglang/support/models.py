@@ -17,9 +17,9 @@ from sglang.srt.mem_cache.memory_pool import (
     MLATokenToKVPool,
     ReqToTokenPool,
 )
-from sglang.srt.mem_cache.static_kv_storage import StaticPoolShape, kv_storage_of
 from sglang.srt.mem_cache.swa_memory_pool import SWAKVPool
 from sglang.srt.mem_cache.unified_cache.components.base import ComponentType
+from sglang_releases import IS_OLDEST
 
 PAGE_TOKENS = 64
 """The only size that sparse attention supports."""
@@ -86,6 +86,10 @@ def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, *, is_paged: bool = 
 
 def _tree_of(requests: ReqToTokenPool, allocator: Any, other_components: tuple[ComponentType, ...]) -> dict[str, Any]:
     """Returns the parameter with the components of the radix tree, which SGLang derives from the pools."""
+    if IS_OLDEST:
+        return {"tree_components": (ComponentType.FULL, *other_components)}
+    from sglang.srt.mem_cache.static_kv_storage import StaticPoolShape, kv_storage_of
+
     has_window = ComponentType.SWA in other_components
     has_state = ComponentType.MAMBA in other_components
     if has_state:
@@ -114,7 +118,7 @@ def _requests_with_states() -> HybridReqToTokenPool:
         size=REQUESTS,
         mamba_size=5 * REQUESTS,
         mamba_spec_state_size=REQUESTS,
-        row_width=TOKENS,
+        **{"max_context_len" if IS_OLDEST else "row_width": TOKENS},
         device="cpu",
         enable_memory_saver=False,
         cache_params=Mamba2CacheParams(shape=shape, layers=[0, 2]),

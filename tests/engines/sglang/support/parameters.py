@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import torch
 from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.model_executor.forward_batch_info import ForwardMode
 
 Result = TypeVar("Result")
 
@@ -24,5 +25,10 @@ class ParameterOwner(Scheduler):
         """Calls a function from a method of the scheduler, which Hearth finds on the call stack."""
         return create_cache()
 
-    def run_batch(self, batch: object = None) -> None:
+    def step(self, **fields: object) -> None:
+        """Runs the batch of a prompt whose request has these fields."""
+        request = SimpleNamespace(**{"multimodal_inputs": None, "positional_embed_overrides": None} | fields)
+        self.run_batch(SimpleNamespace(forward_mode=ForwardMode.EXTEND, reqs=[request]))
+
+    def run_batch(self, batch: object) -> None:
         pass

@@ -8,11 +8,16 @@ from unittest.mock import MagicMock, patch
 
 from engine import Engine, of_rank
 from sglang.srt.managers import io_struct
-from sglang.srt.managers.req import FINISH_LENGTH, Req
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import weight_updater
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.sampling.sampling_params import SamplingParams
+from sglang_releases import IS_OLDEST
+
+if IS_OLDEST:
+    from sglang.srt.managers.schedule_batch import FINISH_LENGTH, Req
+else:
+    from sglang.srt.managers.req import FINISH_LENGTH, Req
 
 LOADS = (
     *(f"update_weights_from_{source}" for source in ("disk", "distributed", "ipc", "tensor")),
@@ -43,6 +48,7 @@ class ModellessScheduler:
         self.inner = MagicMock(tp_worker=worker, draft_worker=None, metrics_collector=None, tree_cache=engine.cache)
         self.inner.request_lists = lambda: defaultdict(list)
         self.inner.flush_cache = flush_cache
+        self.inner.flush_wrapper._pending = None
         self.inner.flush_wrapper.handle = lambda _: self.inner.flush_cache()
         with patch.object(weight_updater, "get_parallel", create=True):
             Scheduler.init_weight_updater(self.inner)
@@ -57,7 +63,11 @@ class ModellessScheduler:
     def receive(self, kind: str, **fields: Any) -> None:
         """Handles a request as the scheduler's loop does, in which control calls end the transfers."""
         with patch.multiple(weight_updater, create=True, torch=MagicMock()), of_rank(0, 1):
-            Scheduler._process_input_request(self.inner, getattr(io_struct, kind)(**fields))
+            request = getattr(io_struct, kind)(**fields)
+            if IS_OLDEST:
+                Scheduler.process_input_requests(self.inner, [request])
+            else:
+                Scheduler._process_input_request(self.inner, request)
 
     def update(self, source: str, parts: int = 1, **fields: Any) -> None:
         """Replaces the weights with tensors from a source, in `parts` requests."""
