@@ -43,7 +43,7 @@ def run_as(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[str], N
         ("vllm serve org/m", "org/m", ["org/m"]),
         (f"{DYNAMO} --model org/m --served-model-name 'a, b' c", "a, b", ["a", "b", "c"]),
         (f"{DYNAMO} --model org/m", "org/m", ["org/m"]),
-        ("train.py --served-model-name judge other --config missing.yaml", "policy", ["policy"]),
+        ("train.py --served-model-name reward other --config missing.yaml", "policy", ["policy"]),
     ],
 )
 def test_all_served_names_are_found(run_as, command: str, first_name: str, expected: list[str]):
