@@ -16,6 +16,9 @@ _AUX_OUTPUT = "vllm.distributed.aux_output_connector.connector:AuxOutputSchedule
 _TIER = "vllm.v1.kv_offload.tiering.base:SecondaryTierManager"
 _METRICS = "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics"
 _EMBEDDING_INPUTS = "vllm.config:VllmConfig._resolve_mm_embedding_inputs"
+_ONLINE_RENDERER = "vllm.renderers.online_renderer"
+
+VLLM_TOKEN_INPUTS_FLAG = f"{_ONLINE_RENDERER}:OnlineRenderer.enable_prompt_token_ids"
 
 VLLM_WEIGHT_CHANGES = Entry(
     Reason.CORRECT_OUTPUT,
@@ -76,6 +79,11 @@ VLLM_EMBEDDING_INPUTS = Entry(
     Reason.CORRECT_OUTPUT,
     "The connector does not turn `--enable-mm-embeds` on.",
     patches=(Name(_EMBEDDING_INPUTS, only_with=_EMBEDDING_INPUTS),),
+)
+VLLM_TOKEN_INPUTS = Entry(
+    Reason.CORRECT_OUTPUT,
+    "The connector does not turn `--enable-prompt-token-ids` on.",
+    names=(Name(f"{_ONLINE_RENDERER}:_OFFLOAD_ONLY_CONNECTORS", "since 0.36", only_with=VLLM_TOKEN_INPUTS_FLAG),),
 )
 VLLM_ROUTED_EXPERTS = Entry(
     Reason.PROMISED_REUSE,

@@ -21,7 +21,7 @@ from ..patches.table import VLLM_WORKER_START
 from ..patches.wrapping import Patch, Patches
 from .fallback.startup import watch_configuration
 from .requests import process_guards
-from .requests.embeddings import hide_hearth_from_embedding_inputs
+from .requests.decode_inputs import hide_hearth_from_embedding_inputs, hide_hearth_from_token_inputs
 from .requests.kv_events import bind_events_port
 from .settings import Settings, TierSettings
 
@@ -89,6 +89,7 @@ def _reserve(wrapper: Any) -> None:
 
 def load_class(name: str) -> Any:
     """Returns one of `CLASSES`. Raises an error if this release of vLLM lacks something that it or its tier needs."""
+    hide_hearth_from_token_inputs()
     if name == "OffloadingConnector":
         # Without the connector, vLLM also does not use a tier that it could not call.
         _checked_class("HearthTier")

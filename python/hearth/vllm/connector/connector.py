@@ -203,10 +203,14 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def may_load_async(self, request: "Request") -> bool:
         """Returns whether a request may have a load. Older releases lack this hook.
 
-        With `--max-num-inflight-kv-loads`, vLLM then starts the load while its batch is full. A request without a hit delays the
-        later loads until it has a place, so the result is false beside a connector that fetches prompts from prefill engines.
+        With `--max-num-inflight-kv-loads`, vLLM then starts the load while its batch is full. It keeps such requests in a separate
+        queue, where one without a hit delays the loads of other connectors, and which `--cache-aware-admission-window` does not
+        reorder. The result is false in both cases.
         """
-        return self._scheduler is not None and not self._scheduler.only_decodes
+        if self._scheduler and not self._is_in_multi_connector:
+            with self._guard:
+                return not self._vllm_config.scheduler_config.cache_aware_admission_window
+        return False
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """Returns how many tokens of a request Hearth can load, and whether the load is asynchronous.

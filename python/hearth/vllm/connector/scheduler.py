@@ -287,6 +287,10 @@ class Scheduler:
         report = output.kv_connector_worker_meta
         if isinstance(report, WorkerReport):
             self._take_report(report)
+        for name in output.finished_recving or ():
+            # vLLM now caches the pages of another connector's load, even if the request ends before its first step.
+            if name in self._requests and not (self._sharing and self._sharing.loads.is_running(name)):
+                self._record_foreign_blocks(self._requests[name])
         if self._sharing is None:
             return
 

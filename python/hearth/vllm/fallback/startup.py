@@ -51,6 +51,8 @@ def _create_config(create: Callable[..., Any], self: Any, *args: Any, **kwargs: 
     # A conflict concerns any connector, and thus also vLLM's cache in host memory. The causes above concern only Hearth.
     keeps_host_cache = guard.has_failed
 
+    # vLLM writes derived values to the flags, and a second call would take them for the user's.
+    flags = {name: copy(value) if isinstance(value, dict) else value for name, value in vars(self).items()}
     refusal = None
     if not guard.has_failed:
         try:
@@ -65,6 +67,7 @@ def _create_config(create: Callable[..., Any], self: Any, *args: Any, **kwargs: 
             if not guard.has_failed:
                 return config
 
+    vars(self).update(flags)
     self.kv_transfer_config = _without_hearth(transfer, keeps_host_cache=keeps_host_cache)
     # If vLLM refuses this configuration too, the cause is not Hearth, and the error ends the engine.
     config = create(self, *args, **kwargs)

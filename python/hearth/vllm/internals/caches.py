@@ -1,7 +1,6 @@
 """How vLLM describes its cache: the groups of layers, their kinds and their lengths."""
 
 from math import ceil
-from typing import TYPE_CHECKING
 
 from vllm.config import VllmConfig
 from vllm.utils import hashing
@@ -12,9 +11,6 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MLAAttentionS
 
 from ...engine.interface import InterfaceError
 from ...engine.segments import Window
-
-if TYPE_CHECKING:
-    pass
 
 HAS_GROUP_MANAGERS = hasattr(kv_cache_interface, "KVCacheGroup")
 """Whether the manager of a group of layers states which tokens they attend to. Earlier releases state it in the `KVCacheSpec`."""

@@ -1,16 +1,12 @@
 """The release of vLLM, and what its settings imply."""
 
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
 
 import vllm
 from vllm.config import VllmConfig
 
 from ...engine.interface import require_members
 from ...engine.reports.compatibility import report_untested
-
-if TYPE_CHECKING:
-    pass
 
 TESTED = "0.31.0", "0.32.0", "0.36.0"
 """The releases that the tests pin."""

@@ -1,11 +1,8 @@
 """The objects, classes and modules of vLLM whose functions the adapter wraps."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...engine.interface import find_caller
-
-if TYPE_CHECKING:
-    pass
 
 
 def running_core() -> Any:

@@ -2,7 +2,7 @@
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request
@@ -10,9 +10,6 @@ from vllm.v1.request import Request
 from ...engine.reports.state import EngineLoad
 from .owners import is_stepped_by_caller
 from .requests import is_loading
-
-if TYPE_CHECKING:
-    pass
 
 EMPTY_STEP_SECONDS = 0.001
 """The pause after a step without tokens, in which the threads of transfers get the interpreter's lock. vLLM has the same."""

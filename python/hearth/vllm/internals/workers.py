@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from vllm.config import VllmConfig
@@ -11,9 +11,6 @@ from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 
 from ...engine.interface import require_members
 from ...patches.table import VLLM_OFFLOADED_WEIGHTS
-
-if TYPE_CHECKING:
-    pass
 
 
 def ignores_failed_experts(config: VllmConfig) -> bool:

@@ -2,17 +2,24 @@
 
 import inspect
 import json
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from commands import config_of, scheduler_of, transfer_flag, with_hearth
 from configuration import attention
 from renaming import renamed
 from test_segments import StandInCore, use_own_layers
+from vllm import SamplingParams
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+from vllm.renderers import online_renderer
+from vllm.v1.request import Request
 
+from hearth.patches.entry import exists
+from hearth.patches.table import VLLM_TOKEN_INPUTS_FLAG
 from hearth.vllm import install_plugin
 from hearth.vllm.fallback.neighbours import EXCLUSIVE_CONNECTORS, PREFILL_CONNECTORS, STORE_CONNECTORS, connectors_of
 
@@ -132,6 +139,31 @@ def test_an_engine_keeps_its_settings_and_capabilities(cluster, monkeypatch, cap
         del expected["supports_divergent_local_hybrid_hits"]
     assert_keeps_capabilities(capabilities_of(ours), expected)
     assert "without the store" not in caplog.text
+
+
+@pytest.mark.skipif(not exists(VLLM_TOKEN_INPUTS_FLAG), reason="this release accepts the ids in any case")
+@pytest.mark.parametrize("mode", MODES)
+def test_a_client_may_replace_its_messages_by_token_ids_only_where_it_may_without_hearth(cluster, mode: str):
+    def reused_ids(flags: list[str]) -> list[int] | None:
+        request = SimpleNamespace(kv_transfer_params={"prompt_token_ids": [5]})
+        return online_renderer._reused_prompt_token_ids(request, Mock(config=config_of(flags)))
+
+    options, flags, implied_flags = MODES[mode]
+    expected = [5] if "NixlConnector" in str(flags + implied_flags) else None
+    assert reused_ids(with_hearth(cluster[0], flags, *options)) == reused_ids([*flags, *implied_flags]) == expected
+
+
+@pytest.mark.skipif(not hasattr(KVConnectorBase_V1, "may_load_async"), reason="this release lacks the hook")
+@pytest.mark.parametrize(
+    "flags", [transfer_flag("NixlConnector"), ["--cache-aware-admission-window", "8"]], ids=["NIXL", "window"]
+)
+def test_a_request_stays_in_the_queue_that_other_features_need(cluster, monkeypatch, flags: list[str]):
+    use_own_layers(monkeypatch)
+    config = config_of(with_hearth(cluster[0], [*flags, "--max-num-inflight-kv-loads", "4"]))
+    scheduler = StandInCore(config, lambda: scheduler_of(config, {"a": attention()})).scheduler
+    scheduler.add_request(Request("local", [5] * 100, SamplingParams(), None))
+    assert len(scheduler.waiting) == 1
+    scheduler.connector.shutdown()
 
 
 def test_a_decode_engine_keeps_its_role(cluster):

@@ -16,6 +16,7 @@ import vllm
 from commands import config_of, scheduler_of, transfer_flag, with_hearth
 from configuration import attention, served
 from renaming import renamed
+from test_capabilities import settings_of
 from test_segments import StandInCore, own_node, use_own_layers
 from vllm.config import ModelConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.example_connector import ExampleConnector
@@ -39,9 +40,10 @@ USES = {
         v1/attention/backends/utils.py v1/core/sched/scheduler.py v1/engine/core.py v1/executor/cuda_checkpoint_executor.py""",
     "The connector or `hearth run` keeps what these read.": "model_executor/layers/attention models/deepseek_v4/compressor.py",
     "This model creates its attention backend itself, so vLLM does not check it.": "models/qwen4_exp",
+    "`decode_inputs` hides Hearth from these.": "renderers",
     "This command starts no server.": "entrypoints/cli/snapshot.py",
     "These implement connectors, and refuse nothing.": """config/kv_transfer.py distributed engine/arg_utils.py
-        entrypoints/generate entrypoints/llm.py entrypoints/scale_out platforms/cpu.py platforms/xpu.py renderers
+        entrypoints/generate entrypoints/llm.py entrypoints/scale_out platforms/cpu.py platforms/xpu.py
         utils/ompmultiprocessing.py v1/attention/backend.py v1/attention/backends/rocm_aiter_unified_attn.py
         v1/attention/selector.py v1/core/kv_cache_utils.py v1/engine/checkpoint_resources.py v1/engine/utils.py
         v1/executor/abstract.py v1/executor/ray_executor.py v1/hisparse v1/metrics v1/utils.py v1/worker""",
@@ -78,6 +80,21 @@ def test_an_engine_with_expandable_segments_serves_without_hearth(plugin, own_no
     assert config_of(with_hearth(own_node, [], "--instance", "ours", *options)).kv_transfer_config is None
     assert f"unset {EXPANDABLE}" in caplog.text and "input_value" not in caplog.text
     wait_for_finding(own_node, "ours of model", f"unset {EXPANDABLE}")
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ["--spec-method", "ngram", "--spec-tokens", "2"],
+        ["--data-parallel-size", "2", "--data-parallel-size-local", "2"],
+        ["--data-parallel-size", "2", "--data-parallel-size-local", "1"],
+    ],
+    ids=" ".join,
+)
+def test_such_an_engine_has_the_configuration_that_it_has_without_hearth(plugin, cluster, monkeypatch, flags: list[str]):
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", EXPANDABLE)
+    own, ours = (settings_of(config_of(each)) for each in (flags, with_hearth(cluster[0], flags)))
+    assert {name for name in own if ours[name] != own[name] and "port" not in name} == set()
 
 
 def test_so_does_an_engine_with_a_configuration_of_its_user(plugin, monkeypatch, caplog):

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -395,6 +396,20 @@ def test_blocks_after_those_of_another_connector_are_not_stored(scheduler, asked
     assert loadable(scheduler, asked) == 0
     scheduler.plan_load(asked, PAGES, 0)
     assert bool(step(scheduler, asked, tokens, STEP_TOKENS)) != in_multi_connector
+
+
+def test_the_load_of_another_connector_counts_even_if_its_request_never_runs(scheduler, asked):
+    scheduler._is_in_multi_connector = True
+    assert loadable(scheduler, asked) == 0
+    scheduler.plan_load(asked, PAGES, 0)
+    scheduler.take_output(KVConnectorOutput(finished_recving={asked.request_id}))
+    scheduler.forget(asked)
+
+    later = copy(asked)
+    later.request_id = "later"
+    assert loadable(scheduler, later) == 0
+    scheduler.plan_load(later, PAGES, 0)
+    assert not step(scheduler, later, 0, STEP_TOKENS)
 
 
 def test_blocks_of_an_unknown_adapter_are_not_shared(tmp_path: Path):

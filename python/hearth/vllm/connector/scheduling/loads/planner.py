@@ -54,6 +54,10 @@ class LoadPlanner:
         """Whether a load has not ended in all workers."""
         return bool(self._running)
 
+    def is_running(self, name: str) -> bool:
+        """Returns whether the request `name` has a load that has not ended in all workers."""
+        return name in self._running
+
     def decide(self, tracked: TrackedRequest, need: Need) -> int | None:
         """Returns how many of the needed tokens a request loads; `None` if it has to wait."""
         machine = tracked.load

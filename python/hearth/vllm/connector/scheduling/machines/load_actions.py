@@ -2,12 +2,9 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .stored_prompt import StoredPrompt
-
-if TYPE_CHECKING:
-    pass
 
 
 class Need(NamedTuple):

@@ -1,17 +1,30 @@
-"""The guard that keeps vLLM's frontend from accepting embeddings of images because of Hearth.
+"""The guards that keep vLLM's frontend from accepting the inputs of a decode engine because of Hearth (INV-HARMLESS).
 
-vLLM takes an engine with a connector that loads blocks for a decode engine, and turns `--enable-mm-embeds` on for it. Any
-client could then end the engine with an embedding of the wrong shape. Hearth needs no such input (INV-HARMLESS).
+vLLM takes an engine with a connector for a decode engine, and trusts two inputs that Hearth does not need. With embeddings of
+images, any client could end the engine by a wrong shape. With `prompt_token_ids` in `kv_transfer_params`, it could replace the
+messages of a chat, and skip the chat template.
 
-*Source*: `VllmConfig._resolve_mm_embedding_inputs` of vLLM 0.32 and 0.36.
+*Source*: `VllmConfig._resolve_mm_embedding_inputs` of vLLM 0.32 and 0.36, and `renderers/online_renderer.py` of 0.36.
 """
 
 from collections.abc import Callable
 from typing import Any
 
-from ...patches.table import VLLM_EMBEDDING_INPUTS
+from ...patches.entry import exists
+from ...patches.table import VLLM_EMBEDDING_INPUTS, VLLM_TOKEN_INPUTS, VLLM_TOKEN_INPUTS_FLAG
 from ...patches.wrapping import Patch, Patches
-from .process_guards import EMBEDDING_INPUTS
+from .process_guards import EMBEDDING_INPUTS, TOKEN_INPUTS
+
+
+def hide_hearth_from_token_inputs() -> None:
+    """Adds Hearth's connector to those for which vLLM ignores the token ids of a client."""
+    with TOKEN_INPUTS:
+        # A release without the flag accepts the ids with and without a connector.
+        if exists(VLLM_TOKEN_INPUTS_FLAG):
+            VLLM_TOKEN_INPUTS.check()
+            from vllm.renderers import online_renderer
+
+            online_renderer._OFFLOAD_ONLY_CONNECTORS |= {"HearthConnector"}
 
 
 def hide_hearth_from_embedding_inputs() -> None:
