@@ -6,7 +6,6 @@ The substitutes for the adapter's classes use this module too, so it can be impo
 import os
 import socket
 from abc import ABC
-from collections import deque
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -28,8 +27,8 @@ PATCH_GUARDS = CONTROL_GUARD, RESERVATION_GUARD, TOKENS_GUARD, LOAD_GUARD, ENGIN
 
 DEFAULT_PORT = 30_000
 
-_reloaded_path: deque[str] = deque(maxlen=1)
-"""The path of the last `/update_weights_from_disk`, if there was one."""
+_reloaded_names: list[str] = []
+"""The spellings of the path of the last `/update_weights_from_disk`."""
 
 
 def identify_engine(settings: EngineSettings) -> EngineNames:
@@ -44,27 +43,32 @@ def identify_engine(settings: EngineSettings) -> EngineNames:
     # SGLang has no id for an engine, but one process starts all its ranks on a host. Containers on the network of
     # their host may differ only in their port.
     engine_id = f"{socket.gethostname()}:{arguments['port']}/{os.getppid()}"
-    return EngineNames(settings, model, engine_id, dp_rank, _serving_address(arguments["host"], arguments["port"]))
+    return EngineNames(settings, model, engine_id, dp_rank, _serving_address(arguments))
 
 
 def watch_aliases(model: str) -> Callable[[], list[str]]:
     """Returns a function that lists the current further names of the model whose first served name is `model`."""
     # SGLang has one name, but Dynamo's frontend serves a worker's model under all values of the flag.
     aliases = CommandLine().served_names(model)[1:] or other_spellings(model)
-    return lambda: list(_reloaded_path) + aliases
+    return lambda: _reloaded_names + aliases
 
 
-def record_reload(path: str) -> None:
-    """Records an update of the weights from disk, after which SGLang lists its model under the new path."""
-    _reloaded_path.append(path)
+def record_reload(path: str | None) -> None:
+    """Records the path under which SGLang lists its model after an update from disk; `None` until its layout is in use.
+
+    A purge under a name erases every layout that was reported with it, so a path must not accompany the former weights.
+    """
+    _reloaded_names[:] = [path, *other_spellings(path)] if path else []
 
 
-def _serving_address(host: str, port: int) -> ServingAddress:
+def _serving_address(arguments: dict[str, Any]) -> ServingAddress:
     command = CommandLine()
     if command.is_dynamo:
         return dynamo_address()
     # An engine within another program has the default port in its arguments too, but does not listen on it.
-    return ServingAddress(host, port) if command.is_server or port != DEFAULT_PORT else ServingAddress()
+    has_port = command.is_server or arguments["port"] != DEFAULT_PORT
+    # The further hosts of an engine only answer health checks there.
+    return ServingAddress(arguments["host"], arguments["port"]) if has_port and not arguments["node_rank"] else ServingAddress()
 
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:

@@ -18,6 +18,7 @@ from renaming import PACKAGE, attribute_names, imported_names, probed_names, ren
 from scheduler import ModellessScheduler
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
 from sglang.srt.mem_cache.unified_cache.unified_cache_linker import UnifiedCacheLinker
+from sglang_releases import IS_OLDEST
 
 from hearth.patches import entry, table
 from hearth.sglang.hicache.storage import HearthHiCache
@@ -28,11 +29,15 @@ FILES = {*PACKAGE.glob("sglang/**/*.py")} - {*PACKAGE.glob("sglang/linker/*.py")
 OVERRIDES = {name for name in vars(HearthHiCache) if not name.startswith("_")} - {"clear", "close", "get", "set"}
 """Python's classes also have methods with the omitted names."""
 HOOKS = {"TypeBasedDispatcher", *MESSAGE_FIELDS, *(name for names in MESSAGE_FIELDS.values() for name in names)}
-NEEDED = imported_names("sglang", FILES) | OVERRIDES | HOOKS
+SINCE_1_0 = {"consumes_kv_hints", "rank_keyed_mha_drafts", "PluginWeightUpdateReqInput", "PluginWeightUpdateReqOutput"}
+NEEDED = (imported_names("sglang", FILES) | OVERRIDES | HOOKS) - (SINCE_1_0 if IS_OLDEST else set())
 """The names that every engine needs. Only some models or requests need the others."""
 LISTED = {name.member for name in names_in(ENTRIES)}
 LINKER_ENTRIES = table.SGLANG_LINKER_POSITIONS, table.SGLANG_RESERVATION
-REPORT_ENTRIES = [each for each in ENTRIES if each not in (*table.SGLANG_HICACHE_NEEDS, *LINKER_ENTRIES)]
+REPORT_ENTRIES = [
+    each for each in ENTRIES if each not in (*table.SGLANG_HICACHE_NEEDS, *LINKER_ENTRIES, table.SGLANG_EVENT_BINDING)
+]
+"""The omitted entry is needed only with `--kv-events-port`."""
 PLUGIN_PATCHES = {"init_model_worker", "_profile_available_bytes"}
 WARNING = f"does not work with SGLang {sglang.__version__}, so this engine serves without the store"
 
@@ -73,7 +78,9 @@ def finding_about(node, missing: entry.Name) -> str:
     return "".join(text for text in node.findings().values() if f"{missing.label} is missing" in text)
 
 
-@pytest.mark.parametrize("name", names_in(table.SGLANG_HICACHE_NEEDS), ids=lambda name: name.label)
+@pytest.mark.parametrize(
+    "name", [name for name in names_in(table.SGLANG_HICACHE_NEEDS) if name.path != table.SGLANG_0_5], ids=lambda name: name.label
+)
 def test_an_engine_without_a_listed_name_serves_unchanged_and_is_a_finding(start_without, stored, name: entry.Name):
     ours = start_without(name)
     assert ours.load(stored[1][0])[1] == ours.save(prompt())[1] == 0

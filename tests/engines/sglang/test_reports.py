@@ -27,6 +27,7 @@ from sglang_releases import IS_OLDEST, only_oldest
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
 from hearth.sglang.nan_check import NO_NAN_CHECK
 from hearth.sglang.reports import events
+from hearth.sglang.weights import changes
 from hearth.sglang.weights.changes import UNKEYED_INPUT, WeightChanges
 from hearth_testkit import Node, free_port, until
 
@@ -70,6 +71,19 @@ def test_the_path_of_an_update_from_disk_becomes_a_served_name(named_engine, nod
     ModellessScheduler(ours).update_from_disk(path)
     ours.save(tokens)
     until(lambda: node.stored_tokens(path, tokens) == node.stored_tokens("m", tokens) == PROMPT_TOKENS)
+
+
+def test_a_purge_under_that_path_keeps_the_pages_of_the_former_weights(named_engine, node, tmp_path, monkeypatch):
+    ours, other, tokens, path = named_engine(), named_engine(), prompt(), write_checkpoint(tmp_path / "new", 1)
+    stored, identify = other.save(tokens), changes._identify_update
+    # The engine reports several times while it digests the new files.
+    monkeypatch.setattr(changes, "_identify_update", lambda *arguments: time.sleep(3) or identify(*arguments))
+    ModellessScheduler(ours).update_from_disk(f"{path}/")
+    later = prompt()
+    ours.save(later)
+    until(lambda: node.stored_tokens(path, later) == PROMPT_TOKENS)
+    node.purge(path)
+    assert other.load(tokens) == stored
 
 
 def test_computed_tokens_are_counted_by_their_cause(named_engine, node):

@@ -65,7 +65,7 @@ class EngineReporter:
         Args:
             client: Any client of the engine.
             model: The first served name, under which its tokens are counted.
-            list_aliases: Returns its further served names. It is called on the reporting thread.
+            list_aliases: Returns its further served names. It is called on the reporting thread, and in `set_layout`.
             address: Where it accepts requests.
             engine_id: The id that the engine shows on its HTTP port, by which a gateway recognizes it.
             instance: The name of the engine in placements, if its settings have one.
@@ -102,6 +102,7 @@ class EngineReporter:
         self._prefills: deque[dict[str, float]] = deque(maxlen=PREFILLS_MAX)
         # The current layout is the last one. Those before it are not registered yet, but blocks may be stored in them.
         self._layouts: deque[EngineLayout] = deque(maxlen=LAYOUTS_MAX)
+        self._former_aliases: Sequence[str] = ()
         self._traits: Mapping[str, str] | None = None
         self._is_stopping = False
         self._has_warned = False
@@ -115,6 +116,7 @@ class EngineReporter:
         `traits` are the properties that determine the bytes of the engine's blocks. Those of the first layout are compared with
         the traits of other engines, and differences are logged.
         """
+        aliases = self._list_aliases()
         with self._lock:
             if not self._layouts:
                 # Traits beyond the limit are not sent, and the engine is then not compared with others.
@@ -127,6 +129,7 @@ class EngineReporter:
                 # The previous layout needs no registration, because a purge of the new one erases its blocks too.
                 self._layouts.pop()
             self._layouts.append(layout)
+            self._former_aliases = aliases
         self._wake.set()
 
     def offer_events(self, read_block_tokens: Callable[[], int]) -> EventForwarder:
@@ -182,11 +185,16 @@ class EngineReporter:
         A report has one layout. If several wait for their registration, the oldest is sent, and the next report follows at once.
         """
         state = self._read_state()
-        models, names_problem = reportable_names(self._model, self._list_aliases())
-        self.set_problem("names", names_problem)
+        aliases = self._list_aliases()
         with self._lock:
             layout = self._layouts[0] if self._layouts else None
             has_later_layout = len(self._layouts) > 1
+            # A name that the engine has got with a later layout must not purge this one.
+            models, names_problem = reportable_names(self._model, self._former_aliases if has_later_layout else aliases)
+            if names_problem:
+                self._problems["names"] = names_problem
+            else:
+                self._problems.pop("names", None)
             traits = self._traits
             report = self._take_report(models, layout, traits) | state
         # This takes a lock whose holder may be calling `set_layout`.

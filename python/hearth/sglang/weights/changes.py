@@ -97,7 +97,7 @@ SILENT_RANKS = EngineProblem(
 UNKEYED_INPUT = EngineProblem(
     "sharing",
     "it stores no pages, because its cache has some from media or embeddings, which the hashes of SGLang 0.5 do not identify",
-    "upgrade SGLang, or send such requests to other engines and call /flush_cache",
+    "upgrade SGLang, or call /flush_cache and send it only text; --skip-server-warmup omits the image of its warm-up",
 )
 STARTED_NS = int(psutil.Process().create_time() * 1e9)
 """The start of this process, before which it cannot have read any weights."""
@@ -397,7 +397,7 @@ class WeightChanges:
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
         is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded
         if is_checkpoint:
-            record_reload(request.model_path)
+            record_reload(None)
             # The files are digested without the lock, so that the backend's threads do not wait for that. This is safe,
             # because they do not use the id during an update. An earlier update is applied first, because the id of a checkpoint
             # without some tensors depends on the former id.
@@ -426,6 +426,9 @@ class WeightChanges:
                 # SGLang closes the session even if this request fails.
                 self._is_in_session = False
             self._is_updating = False
+            if is_checkpoint:
+                self.identity.refresh()
+                record_reload(request.model_path)
 
     def _set_version(self, version: str) -> None:
         """Records the version that a trainer has given to the current weights, for `_apply_pending_update`.

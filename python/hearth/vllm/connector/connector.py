@@ -203,7 +203,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def may_load_async(self, request: "Request") -> bool:
         """Returns whether a request may have a load. Older releases lack this hook.
 
-        With `--max-num-inflight-kv-loads`, vLLM then starts the load while its batch is full. It keeps such requests in a separate
+        With `--max-num-inflight-kv-loads`, vLLM then starts the load while its batch is full. Such requests have their own
         queue, where one without a hit delays the loads of other connectors, and which `--cache-aware-admission-window` does not
         reorder. The result is false in both cases.
         """
