@@ -58,7 +58,7 @@ dist-environment:
 
 # Programs and packages
 
-.PHONY: release-programs build release-python-package bench-python bench-ends bench-gateway kernel wheel dist gpu-bundle
+.PHONY: release-programs build release-python-package bench-python bench-ends bench-first-token bench-gateway kernel wheel dist gpu-bundle
 # The packages of a release, and the fake GPU driver.
 release-programs: setup
 	cargo build --release $(CARGO_FLAGS) -p hearth -p hearth-python -p hearth-fake-cuda
@@ -85,6 +85,11 @@ bench-python: release-python-package peers-environment
 # Counts the bytes of the stored ends of prompts on the sessions in TRACE.
 bench-ends: vllm-environment
 	$(PYTHON_TEST_ENV) "$(VLLM_DIR)/venv/bin/python" -B -P bench/python/prompt_ends.py "$(TRACE)"
+
+# Compares the TTFT of hits on a real vLLM. PACKAGES are directories with other versions of the package `hearth`.
+bench-first-token: vllm-environment
+	$(PYTHON_TEST_ENV):tests/engines/vllm:bench/agents $(KEEP_BYTECODE) \
+		"$(VLLM_DIR)/venv/bin/python" -P bench/python/first_token.py $(PACKAGES)
 
 # Measures the time that the gateway adds, with the tokenizer of SmolLM2 and the chat template of the gateway's tests.
 # The client is from the dev profile, because its own time is subtracted.

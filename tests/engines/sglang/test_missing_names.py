@@ -34,10 +34,11 @@ NEEDED = (imported_names("sglang", FILES) | OVERRIDES | HOOKS) - (SINCE_1_0 if I
 """The names that every engine needs. Only some models or requests need the others."""
 LISTED = {name.member for name in names_in(ENTRIES)}
 LINKER_ENTRIES = table.SGLANG_LINKER_POSITIONS, table.SGLANG_RESERVATION
-REPORT_ENTRIES = [
-    each for each in ENTRIES if each not in (*table.SGLANG_HICACHE_NEEDS, *LINKER_ENTRIES, table.SGLANG_EVENT_BINDING)
-]
-"""The omitted entry is needed only with `--kv-events-port`."""
+OPTIONAL_ENTRIES = *LINKER_ENTRIES, table.SGLANG_EVENT_BINDING
+"""An engine needs these only with the linker or with `--kv-events-port`."""
+REPORT_ENTRIES = [each for each in ENTRIES if each not in (*table.SGLANG_HICACHE_NEEDS, *OPTIONAL_ENTRIES)]
+NEEDED_BY_HICACHE = [name for name in names_in(table.SGLANG_HICACHE_NEEDS) if name.path != table.SGLANG_0_5]
+"""Without the omitted name, a release is taken for 1.0, and its finding has another name."""
 PLUGIN_PATCHES = {"init_model_worker", "_profile_available_bytes"}
 WARNING = f"does not work with SGLang {sglang.__version__}, so this engine serves without the store"
 
@@ -78,9 +79,7 @@ def finding_about(node, missing: entry.Name) -> str:
     return "".join(text for text in node.findings().values() if f"{missing.label} is missing" in text)
 
 
-@pytest.mark.parametrize(
-    "name", [name for name in names_in(table.SGLANG_HICACHE_NEEDS) if name.path != table.SGLANG_0_5], ids=lambda name: name.label
-)
+@pytest.mark.parametrize("name", NEEDED_BY_HICACHE, ids=lambda name: name.label)
 def test_an_engine_without_a_listed_name_serves_unchanged_and_is_a_finding(start_without, stored, name: entry.Name):
     ours = start_without(name)
     assert ours.load(stored[1][0])[1] == ours.save(prompt())[1] == 0

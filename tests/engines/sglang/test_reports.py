@@ -74,8 +74,8 @@ def test_the_path_of_an_update_from_disk_becomes_a_served_name(named_engine, nod
 
 
 def test_a_purge_under_that_path_keeps_the_pages_of_the_former_weights(named_engine, node, tmp_path, monkeypatch):
-    ours, other, tokens, path = named_engine(), named_engine(), prompt(), write_checkpoint(tmp_path / "new", 1)
-    stored, identify = other.save(tokens), changes._identify_update
+    ours, tokens, path = named_engine(), prompt(), write_checkpoint(tmp_path / "new", 1)
+    stored, identify = ours.save(tokens), changes._identify_update
     # The engine reports several times while it digests the new files.
     monkeypatch.setattr(changes, "_identify_update", lambda *arguments: time.sleep(3) or identify(*arguments))
     ModellessScheduler(ours).update_from_disk(f"{path}/")
@@ -83,7 +83,7 @@ def test_a_purge_under_that_path_keeps_the_pages_of_the_former_weights(named_eng
     ours.save(later)
     until(lambda: node.stored_tokens(path, later) == PROMPT_TOKENS)
     node.purge(path)
-    assert other.load(tokens) == stored
+    assert named_engine().load(tokens) == stored
 
 
 def test_computed_tokens_are_counted_by_their_cause(named_engine, node):

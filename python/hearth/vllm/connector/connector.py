@@ -77,6 +77,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
+        self._scheduler_config = vllm_config.scheduler_config
         self._problems = ProblemReporter(lambda: names_of(vllm_config))
         self._lost_saves = LostSaves(self._problems.set_problem)
         self._guard = Guard("vLLM", self._turn_off)
@@ -120,7 +121,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def _check_interface() -> None:
         """Raises `InterfaceError` unless vLLM calls the connector as it expects, and accepts the reports of its workers."""
         require_overrides(HearthConnector, "may_load_async", "only_restores_canonical_kv", "supports_transfer_polling")
-        require_overrides(WorkerReport, "__init__")
+        require_overrides(WorkerReport, "__init__", "has_failed")
         require_overrides(HearthStats, "count", "take")
         require_overrides(HearthPromMetrics)
         VLLM_METRICS.check()
@@ -209,7 +210,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """
         if self._scheduler and not self._is_in_multi_connector:
             with self._guard:
-                return not self._vllm_config.scheduler_config.cache_aware_admission_window
+                return not self._scheduler_config.cache_aware_admission_window
         return False
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
