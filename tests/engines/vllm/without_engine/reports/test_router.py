@@ -218,7 +218,8 @@ def test_the_router_follows_an_engine_that_opens_no_port(start, own_node: Node, 
 
 
 def test_the_port_for_other_routers_listens_only_at_its_address(start, own_node: Node, sockets):
-    before, port = listening_addresses(), free_events_port()
+    # Finding a port may reserve a range, for which this process listens too.
+    port, before = free_events_port(), listening_addresses()
     endpoint, replay_endpoint = f"tcp://127.0.0.1:{port}", f"tcp://127.0.0.1:{port + 16}"
     ours = start(enable_kv_cache_events=True, endpoint=endpoint, replay_endpoint=replay_endpoint)
     assert listening_addresses() - before == {("127.0.0.1", port), ("127.0.0.1", port + 16)}
