@@ -95,7 +95,7 @@ def test_an_engine_without_a_name_for_reports_shares_and_is_a_finding(start_with
 
 @pytest.mark.parametrize("name", sorted((NEEDED | attribute_names("sglang", FILES, [torch.Tensor])) - LISTED))
 def test_an_engine_serves_without_a_name(engine, stored, own_hooks, monkeypatch, caplog, name: str):
-    model, prompts = stored
+    (model, prompts), later = stored, prompt()
     monkeypatch.setattr("psutil.Process.create_time", lambda _: time.time())
     with renamed("sglang", name):
         ours = engine(model=model, lookup_timeout_ms=10_000, load_timeout_ms=10_000)
@@ -105,9 +105,14 @@ def test_an_engine_serves_without_a_name(engine, stored, own_hooks, monkeypatch,
         warnings = [message for message in caplog.messages if WARNING in message]
         if warnings:
             assert all(name in message for message in warnings), warnings
-            assert ours.load(prompts[1])[1] == ours.save(prompt())[1] == 0
+            assert ours.load(prompts[1])[1] == 0
+            claims_to_save = ours.save(later)[1] > 0
         else:
             assert loaded == PROMPT_TOKENS and name not in NEEDED
+    # A backend that may not save reports success, so that SGLang logs nothing.
+    if warnings and claims_to_save:
+        healthy = engine(model=model, lookup_timeout_ms=10_000, load_timeout_ms=10_000)
+        assert [healthy.load(tokens)[1] for tokens in (prompts[1], later)] == [PROMPT_TOKENS, 0]
 
 
 def test_the_substitutes_import_nothing_of_sglang():

@@ -22,7 +22,7 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components.kv_events_publisher import SchedulerKvEventsPublisher
 from sglang.srt.runtime_context import get_context, get_observability, get_parallel
 from sglang_passes import logits, run_forward_pass
-from sglang_releases import IS_OLDEST, only_oldest
+from sglang_releases import IS_OLDEST, needs_1_0, only_oldest
 
 from hearth.engine.reports.causes import LOST_SAVES_MIN, SAVES_FAIL
 from hearth.sglang.nan_check import NO_NAN_CHECK
@@ -86,6 +86,7 @@ def test_a_purge_under_that_path_keeps_the_pages_of_the_former_weights(named_eng
     assert named_engine().load(tokens) == stored
 
 
+@needs_1_0("ids of requests for backends")
 def test_computed_tokens_are_counted_by_their_cause(named_engine, node):
     ours = named_engine("mamba", prefetch_threshold=4 * PAGE_TOKENS)
     long, short = prompt(), prompt(PAGE_TOKENS)
@@ -105,6 +106,7 @@ def test_computed_tokens_are_counted_by_their_cause(named_engine, node):
     expect_tokens(node, engine=128, computed=sum(causes.values()), **causes)
 
 
+@needs_1_0("ids of requests for backends")
 def test_a_failed_lookup_does_not_count_as_not_stored(named_engine, node):
     ours, tokens = named_engine(lookup_timeout_ms=100), prompt()
     node.pause()

@@ -6,6 +6,7 @@ SGLang's names are imported within guards, because an engine that cannot forward
 import json
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlparse
@@ -25,6 +26,7 @@ from ...patches.table import (
 )
 from ...patches.wrapping import Patch, Patches
 from ..problems import EVENTS_GUARD
+from ..releases import is_before_1_0
 
 _forwarders: WeakSet[EventForwarder] = WeakSet()
 
@@ -63,7 +65,19 @@ def _enable_events() -> None:
             Patches(SGLANG_EVENT_BINDING, Patch(ZmqEventPublisher, "_socket_setup", _set_up_and_bind))
         return
     Patches(SGLANG_EVENT_RECORDING, Patch(SchedulerKvEventsPublisher, "emit_kv_metrics", _skip_metrics))
-    get_context().override("hearth", kv_events_config='{"publisher": "null"}')
+    get_context().override("hearth", kv_events_config=json.dumps(_config_without_publisher()))
+
+
+def _config_without_publisher() -> dict[str, str]:
+    """Returns the `--kv-events-config` with which SGLang records events and publishes none."""
+    from sglang.srt.disaggregation.kv_events import EventPublisherFactory, NullEventPublisher
+
+    if not is_before_1_0():
+        return {"publisher": "null"}
+    # SGLang 0.5 fails to create that publisher, because it passes arguments to it. The error means that the name is registered.
+    with suppress(KeyError):
+        EventPublisherFactory.register_publisher("hearth", lambda **_: NullEventPublisher())
+    return {"publisher": "hearth", "endpoint": ""}
 
 
 def _set_up_and_bind(set_up: Callable[..., None], self: Any) -> None:
