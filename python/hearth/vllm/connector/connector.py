@@ -88,7 +88,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         # The requests that wait for a load and are in no plan yet.
         self._unplanned_loads: set[str] = set()
         # The requests that wait for pages, into which another connector fetches their prompts from a prefill engine.
-        self._remote_requests: set[str] = set()
+        self._remote_requests: set[Request] = set()
         self._plan = TransferPlan(loads=[], saves=[])
         # In a worker: the requests whose loads have begun, and those whose loads are to be reported as failed.
         self._running_loads: set[str] = set()
@@ -199,7 +199,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler:
             with self._guard:
                 if self._is_in_multi_connector and has_remote_prefill(request):
-                    self._remote_requests.add(request.request_id)
+                    self._remote_requests.add(request)
 
     def may_load_async(self, request: "Request") -> bool:
         """Returns whether a request may have a load. Older releases lack this hook.
@@ -240,7 +240,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         vLLM calls this after it has allocated pages for a waiting request. It calls it again, without external tokens, when the
         request starts after its load.
         """
-        self._remote_requests.discard(request.request_id)
+        self._remote_requests.discard(request)
         # vLLM now waits for this load even if the scheduler part fails. `build_connector_meta` then reports the load as failed.
         if num_external_tokens:
             self._unplanned_loads.add(request.request_id)
@@ -292,7 +292,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
         The result is whether vLLM must keep the pages for a running save, and parameters to add to the request's answer.
         """
-        self._remote_requests.discard(request.request_id)
+        self._remote_requests.discard(request)
         if self._scheduler:
             with self._guard:
                 self._scheduler.forget(request)

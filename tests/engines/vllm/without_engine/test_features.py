@@ -473,7 +473,7 @@ import sys
 from vllm.plugins import load_general_plugins
 load_general_plugins()
 from vllm.v1.worker.worker_base import WorkerWrapperBase
-assert WorkerWrapperBase.init_device.__module__ == "hearth.vllm", "the plugin is not installed"
+assert hasattr(WorkerWrapperBase.init_device, "_hearth_hook"), "the plugin is not installed"
 assert not {"hearth.vllm.connector", "vllm.v1.engine.core", "vllm.v1.worker.gpu_worker"} & sys.modules.keys()
 """
 
