@@ -7,8 +7,10 @@ Hearth's backend are unchanged. The copies end before they return, so the tests 
 
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
+from importlib.metadata import version
 from types import ModuleType
 from typing import Any, NoReturn, Self
 
@@ -96,6 +98,20 @@ def install() -> None:
     for pools in (dsa, mamba, memory_pool_host, mha, mla):
         pools.transfer_kv_per_layer_direct_pf_lf = copy_layer_to_device
         pools.transfer_kv_all_layer_direct_lf_pf = copy_layers_to_host
+    if version("sglang").startswith("0.5."):
+        allocate_without_triton()
+
+
+def allocate_without_triton() -> None:
+    """Replaces the two kernels that assign slots. Unlike later releases, SGLang 0.5 launches them on a CPU too."""
+    from sglang.srt.mem_cache.allocator import paged
+
+    def extend(prefix_lens: Tensor, seq_lens: Tensor, last: Tensor, free: Tensor, slots: Tensor, _: int, page_size: int) -> None:
+        paged.alloc_extend_naive(prefix_lens, seq_lens, last, free, slots, page_size, "cpu")
+
+    # A kernel is indexed by its grid.
+    paged.alloc_extend_kernel = defaultdict(lambda: extend)
+    paged.alloc_decode_kernel = defaultdict(lambda: lambda seq_lens, *others: extend(seq_lens - 1, seq_lens, *others))
 
 
 def allocate_unpinned(shape: tuple[int, ...], dtype: torch.dtype, **_: Any) -> Tensor:

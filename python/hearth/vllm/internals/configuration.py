@@ -7,6 +7,7 @@ from vllm.config import VllmConfig
 
 from ...engine.interface import require_members
 from ...engine.reports.compatibility import report_untested
+from ...patches.table import VLLM_TOKEN_INPUTS
 
 TESTED = "0.31.0", "0.32.0", "0.36.0"
 """The releases that the tests pin."""
@@ -73,3 +74,11 @@ def has_draft_model(config: VllmConfig) -> bool:
 def numbers_media(config: VllmConfig) -> bool:
     """Returns whether vLLM identifies media by a counter, because it has no cache that would need their hashes."""
     return config.model_config.multimodal_config.mm_processor_cache_gb == 0 and not config.cache_config.enable_prefix_caching
+
+
+def mark_as_offloading(connector: str) -> None:
+    """Tells the frontend that a connector receives no prompts from prefill engines."""
+    VLLM_TOKEN_INPUTS.check()
+    from vllm.renderers import online_renderer
+
+    online_renderer._OFFLOAD_ONLY_CONNECTORS |= {connector}

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ...patches.entry import exists
-from ...patches.table import VLLM_EMBEDDING_INPUTS, VLLM_TOKEN_INPUTS, VLLM_TOKEN_INPUTS_FLAG
+from ...patches.table import VLLM_EMBEDDING_INPUTS, VLLM_TOKEN_INPUTS_FLAG
 from ...patches.wrapping import Patch, Patches
 from .process_guards import EMBEDDING_INPUTS, TOKEN_INPUTS
 
@@ -21,10 +21,9 @@ def hide_hearth_from_token_inputs() -> None:
     with TOKEN_INPUTS:
         # A release without the flag accepts the ids with and without a connector.
         if exists(VLLM_TOKEN_INPUTS_FLAG):
-            VLLM_TOKEN_INPUTS.check()
-            from vllm.renderers import online_renderer
+            from ..internals.configuration import mark_as_offloading
 
-            online_renderer._OFFLOAD_ONLY_CONNECTORS |= {"HearthConnector"}
+            mark_as_offloading("HearthConnector")
 
 
 def hide_hearth_from_embedding_inputs() -> None:
