@@ -77,7 +77,7 @@ def numbers_media(config: VllmConfig) -> bool:
 
 
 def mark_as_offloading(connector: str) -> None:
-    """Tells the frontend that a connector receives no prompts from prefill engines."""
+    """Adds a connector to those from which the frontend expects no prompts of prefill engines."""
     VLLM_TOKEN_INPUTS.check()
     from vllm.renderers import online_renderer
 
