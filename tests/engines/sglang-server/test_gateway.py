@@ -34,11 +34,13 @@ def test_the_gateway_sends_a_prompt_to_the_engine_that_has_it_in_its_own_cache(d
             request = new_chat()
             # The gateway does not see this request, so only the engine's KV events show where the prompt is.
             server.post(CHAT_PATH, **request)
-            wait_until_router_finds(deployment, instance, tokens_of(deployment, request))
+            tokens = tokens_of(deployment, request)
+            wait_until_router_finds(deployment, instance, tokens)
+            costs = costs_when_idle(deployment, tokens)
 
             hits_before = server.cached_tokens("device")
             assert check_chat(deployment, gateway, request) == STORED_TOKENS
-            assert server.cached_tokens("device") - hits_before == STORED_TOKENS
+            assert server.cached_tokens("device") - hits_before == STORED_TOKENS, costs
 
 
 def test_the_gateway_answers_while_the_node_stalls(deployment: Deployment):
@@ -83,3 +85,14 @@ def wait_until_router_finds(deployment: Deployment, instance: str, tokens: list[
         return any(each["instance"] == instance and each["gpu_blocks"] == STORED_TOKENS // PAGE_TOKENS for each in workers)
 
     until(is_found)
+
+
+def costs_when_idle(deployment: Deployment, tokens: list[int]) -> list[dict[str, Any]]:
+    """Returns the router's costs of a prompt once no engine has a queue. A report may still show a request that has ended."""
+
+    def candidates() -> list[dict[str, Any]]:
+        query = {"chain": {"model": MODEL, "token_ids": tokens}, "dry_run": True, "explain": True}
+        return httpx.post(f"http://{deployment.node.http}/v1/place", json=query).raise_for_status().json()["candidates"]
+
+    until(lambda: not any(each["terms"].get("queue_s") for each in candidates()))
+    return candidates()
