@@ -18,6 +18,8 @@ _METRICS = "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorProm
 _EMBEDDING_INPUTS = "vllm.config:VllmConfig._resolve_mm_embedding_inputs"
 _ONLINE_RENDERER = "vllm.renderers.online_renderer"
 
+VLLM_SINCE_0_32 = f"{_VLLM_SCHEDULER}._kv_fetch_stages"
+"""A name that vLLM 0.31 lacks."""
 VLLM_TOKEN_INPUTS_FLAG = f"{_ONLINE_RENDERER}:OnlineRenderer.enable_prompt_token_ids"
 
 VLLM_WEIGHT_CHANGES = Entry(
@@ -126,7 +128,7 @@ VLLM_RESETS = Entry(
         Name(f"{_VLLM_SCHEDULER}._handle_blocked_waiting_request"),
         Name(f"{_VLLM_SCHEDULER}._free_request_blocks"),
         Name(f"{_VLLM_SCHEDULER}._inflight_prefills"),
-        Name(f"{_VLLM_SCHEDULER}._set_kv_fetch_stage", "since 0.32", only_with=f"{_VLLM_SCHEDULER}._kv_fetch_stages"),
+        Name(f"{_VLLM_SCHEDULER}._set_kv_fetch_stage", "since 0.32", only_with=VLLM_SINCE_0_32),
         Name(f"{_VLLM_SCHEDULER}._unreserve_parked", "since 0.36", only_with=f"{_VLLM_SCHEDULER}._parked_reservations"),
     ),
 )

@@ -7,6 +7,8 @@ from vllm.v1.request import Request, RequestStatus
 
 from ...engine.hints import Envelope, envelope_of
 from ...engine.interface import InterfaceError
+from ...patches.entry import exists
+from ...patches.table import VLLM_SINCE_0_32
 
 if TYPE_CHECKING:
     from vllm.v1.kv_offload.base import ReqContext
@@ -19,6 +21,15 @@ def is_loading(request: Request) -> bool:
     When the wait is over, vLLM has added the loaded pages to its own cache, where other requests find them.
     """
     return bool(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
+
+
+def may_get_wrong_hashes(request: Request) -> bool:
+    """Returns whether vLLM may cache the blocks of a request under the hashes of other tokens (INV-SAME).
+
+    Each part of a streamed input replaces the last sampled token. vLLM 0.31 keeps the hash of a block that this token has
+    completed, and derives all later hashes from it.
+    """
+    return bool(request.resumable) and not exists(VLLM_SINCE_0_32)
 
 
 def keep_checkpoint(request: Request, tokens: int) -> None:

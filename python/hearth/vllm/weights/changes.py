@@ -27,6 +27,7 @@ from ...patches.table import VLLM_WEIGHT_CHANGES
 from ...patches.wrapping import Patch, Patches
 from ..internals.configuration import has_draft_model
 from ..internals.owners import creating_scheduler, model_in_process, running_core
+from ..internals.requests import may_get_wrong_hashes
 from ..requests.adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from ..settings import Settings
 from .parameters import checksum_worker
@@ -135,7 +136,11 @@ class EngineWeights:
 
         Such results are the blocks of a prompt with the same first block, and the embeddings of media such as images. `is_cached`
         is whether the request may find any blocks in vLLM's cache. The first stale request logs a warning.
+
+        A request with unreliable hashes counts as stale too, so that no later one saves what it leaves in that cache.
         """
+        if may_get_wrong_hashes(request):
+            return True
         is_stale = self._cache.stale.may_supply(
             request.block_hashes[:1], is_cached=is_cached, has_media=bool(request.mm_features)
         )
