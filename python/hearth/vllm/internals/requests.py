@@ -32,6 +32,14 @@ def may_get_wrong_hashes(request: Request) -> bool:
     return bool(request.resumable) and not exists(VLLM_SINCE_0_32)
 
 
+def omits_last_state(request: Request, hash_tokens: int) -> bool:
+    """Returns whether vLLM keeps no state from which a repetition of a prompt could continue.
+
+    If a prompt ends with a whole block, vLLM 0.31 keeps only the state after its last token, which a repetition has to compute.
+    """
+    return request.num_tokens % hash_tokens == 0 and not exists(VLLM_SINCE_0_32)
+
+
 def keep_checkpoint(request: Request, tokens: int) -> None:
     """Makes vLLM keep the windows and states that a request has after `tokens` tokens in its own cache, for other requests.
 

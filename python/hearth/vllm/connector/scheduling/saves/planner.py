@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from .....engine.device.transfer import SegmentTransfer
 from .....engine.identity.identity import EngineIdentity
-from ....internals.requests import keep_checkpoint
+from ....internals.requests import keep_checkpoint, omits_last_state
 from ....requests.media import shared_tokens
 from ...geometry import round_down
 from ..calls.claims import Claims
@@ -134,6 +134,8 @@ class SavePlanner:
     def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
         """Returns the positions at which a request that computes the tokens from `start` on saves checkpoints."""
         branches = [tracked.load.summary.branch, tracked.save.cached_branch or 0]
+        if self._shape.groups.states and omits_last_state(tracked.request, self._shape.hash_tokens):
+            branches.append(self._store.places.prompt_end(tracked.request))
         return self._store.places.choose(tracked.request, start, tracked.hints, branches)
 
     def _queue_lost_blocks(self, tracked: TrackedRequest, *, is_first_step: bool) -> list[int]:
