@@ -41,6 +41,8 @@ if find_spec("vllm.v1.kv_offload.cpu.gpu_worker"):
     gpu_worker.current_platform = DEVICE
     gpu_worker.ops = SimpleNamespace(swap_blocks_batch=copy_blocks)
     spec.current_platform = Mock()
+    # Release 0.31 takes the rank of a worker from its device.
+    torch.accelerator.current_device_index = torch.distributed.get_rank
     handler = gpu_worker.SingleDirectionOffloadingHandler
     handler.__init__ = patch.object(torch.Tensor, "is_cuda", new=True)(handler.__init__)
 else:
