@@ -41,7 +41,7 @@ def served_names(config: Any) -> list[str]:
     if names := command.served_names(name):
         return names
     if repository := _replaced_repository(name, command):
-        return [repository, name]
+        return [repository, name, *other_spellings(name)]
     return [name, *other_spellings(name)]
 
 

@@ -57,7 +57,10 @@ pub(crate) enum ApiError {
     UnknownKeys(String),
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
-    #[error("no engine of this model is running; start one with `hearth run`, or use /register")]
+    #[error(
+        "no engine of this model is running with Hearth; start one with `hearth run`, or use /register. `hearth doctor` \
+         names the engines that serve without it"
+    )]
     NoRunningEngine,
     #[error(
         "{}; engines have stored blocks under these served names: {served_names:?}. A new model is listed after its \

@@ -289,8 +289,8 @@ fn explain_missing_save(
             "{} of {prompt_tokens} tokens are stored after {WAIT_MAX:?}",
             stored_tokens(&lookup)
         ),
-        fix: "search the engine's log for warnings of `hearth`, and `hearth status` for findings. An engine with the role \
-              decode stores nothing",
+        fix: "run `hearth doctor`, which states why an engine serves without Hearth or saves nothing. An engine with the \
+              role decode stores nothing",
     }
 }
 

@@ -69,7 +69,7 @@ def test_an_offline_engine_has_the_repository_id_as_its_first_name(run_as, monke
 
     for command in ("vllm serve org/tiny", "vllm serve --port 1 org/tiny", f"{API_SERVER} --model org/tiny", "ray::actor"):
         run_as(command)
-        assert served_names(config) == ["org/tiny", str(snapshot)]
+        assert served_names(config) == ["org/tiny", str(snapshot), f"{snapshot}/"]
     run_as(f"vllm serve {snapshot}")
     assert served_names(config)[0] == str(snapshot)
 
