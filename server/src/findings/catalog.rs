@@ -86,6 +86,7 @@ pub(crate) const KINDS: &[FindingKind] = &[
     FEW_NODES,
     UPGRADE_UNFINISHED,
     PIN_QUOTA_NEARLY_FULL,
+    CACHE_TOO_SMALL,
     ENGINE_OFF,
     ENGINE_ALONE,
     ENGINE_LIMITED,
@@ -427,6 +428,16 @@ pub(super) const UPGRADE_UNFINISHED: FindingKind = FindingKind {
     title: "An upgrade is not finalized",
     fix: "upgrade and restart the older nodes one at a time. Run `hearth upgrade finalize` once you no longer \
           need to return to the old version",
+};
+
+pub(super) const CACHE_TOO_SMALL: FindingKind = FindingKind {
+    code: "cache_too_small",
+    check: "capacity",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "The sessions exceed the cache",
+    fix: "add the stated capacity, or run fewer sessions at a time. `hearth size` shows the hit rates of other sizes. \
+          The estimate covers about the last six hours",
 };
 
 pub(super) const PIN_QUOTA_NEARLY_FULL: FindingKind = FindingKind {

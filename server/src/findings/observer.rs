@@ -258,6 +258,7 @@ impl NodeObserver {
             finalized_version: self.cluster.policy().finalized_version,
             exhausted_node: self.cluster.exhausted_node(),
             namespaces: self.cluster.namespaces(),
+            hit_rates: self.pool.hit_rates.curve().unwrap_or_default().points,
         }
     }
 }

@@ -15,6 +15,12 @@ use super::{CERTIFICATE_WARNING, format_validity, list};
 const DROPPED_WRITES_SHARE_MAX: f64 = 0.1;
 /// Share of a pin quota from which on it is nearly used up.
 const PIN_QUOTA_SHARE_MAX: f64 = 0.9;
+/// The cache is too small if it has this many times the misses of the largest estimated capacity.
+const MISS_FACTOR_MAX: f64 = 2.0;
+/// It also has to lose this share of all lookups, because doubling few misses costs little.
+const LOST_HIT_RATE_MIN: f64 = 0.05;
+/// A capacity suffices if it has at most this many times the misses of the largest one.
+const SUFFICIENT_MISS_FACTOR: f64 = 1.25;
 /// Number of voters with which a group survives the loss of one.
 const VOTERS_MIN: usize = 3;
 
@@ -80,6 +86,8 @@ pub(super) struct ClusterFacts {
     /// The name of a node that has recently lacked file descriptors.
     pub(super) exhausted_node: Option<String>,
     pub(super) namespaces: Vec<v1::NamespaceUse>,
+    /// The estimated hit rates, from the smallest capacity to the largest.
+    pub(super) hit_rates: Vec<v1::HitRatePoint>,
 }
 
 impl NodeFacts {
@@ -198,7 +206,28 @@ impl ClusterFacts {
             (catalog::FEW_NODES, self.few_nodes()),
             (catalog::UPGRADE_UNFINISHED, self.unfinished_upgrade()),
             (catalog::PIN_QUOTA_NEARLY_FULL, list(self.namespaces.iter().filter_map(nearly_full_quota))),
+            (catalog::CACHE_TOO_SMALL, self.missing_capacity()),
         ])
+    }
+
+    /// Returns the capacity that would keep the blocks of the sessions, as the facts of a finding, if many of them are
+    /// evicted before their next use.
+    fn missing_capacity(&self) -> Option<String> {
+        let now = self.hit_rates.iter().find(|point| point.capacity_factor == 1.0)?;
+        let best = self.hit_rates.last()?;
+        let misses = |point: &v1::HitRatePoint| 1.0 - point.hit_rate;
+        if misses(now) < MISS_FACTOR_MAX * misses(best) || best.hit_rate - now.hit_rate < LOST_HIT_RATE_MIN {
+            return None;
+        }
+        let enough =
+            self.hit_rates.iter().find(|point| misses(point) <= SUFFICIENT_MISS_FACTOR * misses(best))?;
+        Some(format!(
+            "the hit rate is {:.0}%; {} times the capacity, {:.1} GiB, would make it {:.0}%",
+            100.0 * now.hit_rate,
+            enough.capacity_factor,
+            enough.capacity_bytes as f64 / f64::from(1 << 30),
+            100.0 * enough.hit_rate,
+        ))
     }
 
     /// Lists the running nodes that share their name with another running node; `None` if there are none.
@@ -407,11 +436,38 @@ mod tests {
             (|facts| facts.members[0].command_version = 3, "upgrade_unfinished", "{2, 3}"),
             (|facts| facts.finalized_version = 1, "upgrade_unfinished", "at version 1"),
             (fill_pin_quota, "pin_quota_nearly_full", "acme uses 95%"),
+            (
+                |facts| facts.hit_rates = curve([0.5, 0.93, 0.94]),
+                "cache_too_small",
+                "2 times the capacity, 2.0 GiB",
+            ),
+            (
+                |facts| facts.hit_rates = curve([0.5, 0.7, 0.94]),
+                "cache_too_small",
+                "4.0 GiB, would make it 94%",
+            ),
         ];
         for (fault, code, text) in cases {
             let mut facts = healthy_cluster();
             fault(&mut facts);
             assert_only(&facts.findings(), code, text);
+        }
+    }
+
+    /// Returns the points for one, two and four times a capacity of 1 GiB.
+    fn curve(hit_rates: [f64; 3]) -> Vec<v1::HitRatePoint> {
+        let point = |(factor, hit_rate): (u32, f64)| v1::HitRatePoint {
+            capacity_factor: factor.into(),
+            capacity_bytes: u64::from(factor) << 30,
+            hit_rate,
+        };
+        [1, 2, 4].into_iter().zip(hit_rates).map(point).collect()
+    }
+
+    #[test]
+    fn a_cache_is_large_enough_if_more_capacity_would_gain_little() {
+        for hit_rates in [[0.96, 0.98, 0.99], [0.3, 0.35, 0.4], [1.0; 3]] {
+            assert_eq!(ClusterFacts { hit_rates: curve(hit_rates), ..healthy_cluster() }.findings(), []);
         }
     }
 
