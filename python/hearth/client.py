@@ -326,7 +326,7 @@ class Client:
         queue: CompletionQueue | None = None,
     ) -> Job:
         """Starts `lookup` as a job."""
-        job = self._native.submit_lookup([(self._native, self._layout.id, keys, is_use)], self._deadline(deadline_ms))
+        job = self._native.submit_lookup([(self._native, self._layout.id, keys, is_use, False)], self._deadline(deadline_ms))
         return _notify(queue, job)
 
     def submit_remove(
@@ -607,11 +607,15 @@ class LookupChain(NamedTuple):
     keys: list[bytes]
     is_use: bool = True
     """Whether the lookup counts as a use of the blocks, which delays their eviction."""
+    is_refresh: bool = False
+    """Whether the lookup only delays that eviction, so that hit rates do not count it."""
 
 
 def submit_lookups(chains: Sequence[LookupChain], deadline_ms: int) -> Job:
     """Starts one lookup of all `chains`, under the trace of the first. The result has their keys in this order."""
-    native_chains = [(chain.client._native, chain.client.layout.id, chain.keys, chain.is_use) for chain in chains]
+    native_chains = [
+        (chain.client._native, chain.client.layout.id, chain.keys, chain.is_use, chain.is_refresh) for chain in chains
+    ]
     return chains[0].client._native.submit_lookup(native_chains, deadline_ms)
 
 

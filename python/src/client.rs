@@ -47,8 +47,9 @@ pub(crate) struct NativeClient {
 /// The fields of a `ReportEngineResponse`, in their order.
 type ReportResult = (u32, Vec<String>, Option<u64>);
 
-/// A chain of a lookup: a client, a layout id, an iterable of keys, and whether the lookup is a use.
-type PythonChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Bound<'py, PyAny>, bool);
+/// A chain of a lookup: a client, a layout id, an iterable of keys, whether the lookup is a use, and whether hit rates
+/// ignore it.
+type PythonChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Bound<'py, PyAny>, bool, bool);
 
 /// A chain of a load: a client, whose parts apply, a layout id and keys.
 type LoadChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Vec<Bound<'py, PyBytes>>);
@@ -284,8 +285,7 @@ impl NativeClient {
         Ok(epochs.map(|epochs| serde_json::json!(epochs).to_string()))
     }
 
-    /// Starts one lookup of all `chains`. Each consists of a client, whose parts apply, a layout id, keys, and whether the
-    /// lookup is a use of these blocks.
+    /// Starts one lookup of all `chains`. The parts of each chain's client apply.
     fn submit_lookup(
         &self,
         py: Python<'_>,
@@ -294,12 +294,13 @@ impl NativeClient {
     ) -> Result<Job, ClientError> {
         forward_logs(py);
         let mut lookup_chains = Vec::new();
-        for (client, layout, keys, is_use) in chains {
+        for (client, layout, keys, is_use, is_refresh) in chains {
             lookup_chains.push(LookupChain {
                 layout: parse_layout(&layout)?,
                 hashes: prefix_hashes(&keys, LOOKUP_BLOCKS_MAX)?,
                 parts: client.get().parts.clone(),
                 is_use,
+                is_refresh,
             });
         }
         Ok(Job::new(self.jobs.submit_lookup(

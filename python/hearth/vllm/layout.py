@@ -274,10 +274,10 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
     return f"{device.type}: {', '.join(sorted(backends))}"
 
 
-def export_engine_id(
+def export_engine_info(
     vllm_config: VllmConfig, metric_types: dict[type, Any], labelnames: list[str], per_engine_labelvalues: dict[int, list[Any]]
 ) -> None:
-    """Adds a gauge with the id of the engine to its `/metrics`, by which a gateway finds the engine's reports.
+    """Adds gauges for gateways to the engine's `/metrics`: the id by which they find its reports, and the size of its steps.
 
     The parameters are those that vLLM passes to a connector's `build_prom_metrics`.
     """
@@ -289,6 +289,23 @@ def export_engine_id(
     )
     for values in per_engine_labelvalues.values():
         gauge.labels(*values, engine_id_of(vllm_config)).set(1)
+
+    scheduler = vllm_config.scheduler_config
+    limits = {
+        "max_num_batched_tokens": scheduler.max_num_batched_tokens,
+        "max_num_seqs": scheduler.max_num_seqs,
+        "long_prefill_token_threshold": scheduler.long_prefill_token_threshold,
+    }
+    # With pipeline parallelism, each stage computes a step of its own.
+    limits["max_num_batched_tokens"] *= vllm_config.parallel_config.pipeline_parallel_size
+    gauge = metric_types[Gauge](
+        name="vllm:hearth_step_info",
+        documentation="The limits of this engine's steps.",
+        multiprocess_mode="max",
+        labelnames=[*labelnames, *limits],
+    )
+    for values in per_engine_labelvalues.values():
+        gauge.labels(*values, *limits.values()).set(1)
 
 
 def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings) -> EngineReporter:

@@ -98,6 +98,8 @@ pub(crate) struct LookupChain {
     pub(crate) hashes: Vec<PrefixHash>,
     pub(crate) parts: SegmentParts,
     pub(crate) is_use: bool,
+    /// Whether hit rates ignore the lookup, as they ignore that of a transfer.
+    pub(crate) is_refresh: bool,
 }
 
 impl LookupChain {
@@ -115,7 +117,12 @@ impl LookupChain {
     /// Derives the key of each segment's first selected part, from which the node finds the others.
     pub(super) fn to_run(&self) -> LookupRun {
         let keys = self.hashes.iter().filter_map(|hash| self.parts.keys(self.layout, hash).next()).collect();
-        LookupRun { keys, parts: self.parts.selected() as u16, is_use: self.is_use, is_transfer: false }
+        LookupRun {
+            keys,
+            parts: self.parts.selected() as u16,
+            is_use: self.is_use,
+            is_transfer: self.is_refresh,
+        }
     }
 }
 

@@ -32,7 +32,7 @@ from ..internals.configuration import check_release
 from ..internals.owners import running_core, running_worker
 from ..internals.requests import has_remote_prefill
 from ..internals.workers import have_experts_failed, ignores_failed_experts
-from ..layout import export_engine_id
+from ..layout import export_engine_info
 from ..names import names_of
 from ..requests.nan_counts import enable_nan_counts
 from ..requests.process_guards import report_process_problems
@@ -195,11 +195,13 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             self._scheduler.own_cache.manager = kv_cache_manager
 
     def on_new_request(self, request: "Request") -> None:
-        """Records whether a prefill engine has the prompt of a request. vLLM calls this when it adds the request."""
+        """Records a request, and whether a prefill engine has its prompt. vLLM calls this when it adds the request."""
         if self._scheduler:
             with self._guard:
                 if self._is_in_multi_connector and has_remote_prefill(request):
                     self._remote_requests.add(request)
+                else:
+                    self._scheduler.add(request)
 
     def may_load_async(self, request: "Request") -> bool:
         """Returns whether a request may have a load. Older releases lack this hook.
@@ -428,7 +430,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """Creates Hearth's Prometheus metrics. vLLM calls this at its start, and passes all later counters to their `observe`."""
         # This runs in the process of the frontend, which transfers nothing.
         with Guard("vLLM", consequence="has no metrics of Hearth"):
-            export_engine_id(*args, **kwargs)
+            export_engine_info(*args, **kwargs)
             return HearthPromMetrics(*args, **kwargs)
         # The guard has logged and suppressed an error.
         return NoPromMetrics(*args, **kwargs)

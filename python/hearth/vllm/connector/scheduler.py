@@ -2,7 +2,8 @@
 
 `HearthConnector` calls these methods from vLLM's hooks, in this order:
 
-1. `loadable_tokens`, in each step while the request waits. Its `LoadMachine` looks the prompt up, and claims what is missing.
+1. `add`, at its arrival, and `loadable_tokens`, in each step once it is first in vLLM's queue. Its `LoadMachine` then looks the
+   prompt up, and claims what is missing.
 2. `plan_load`, when vLLM has allocated its pages. The next plan starts the load, and `take_output` receives its end.
 3. `plan`, for each step. Its `SaveMachine` declares the computed segments and checkpoints due.
 4. `finish_step`, with the output of each step. The workers store the saves of a step only if it has no NaN.
@@ -50,6 +51,7 @@ from .scheduling.calls.claims import Claims
 from .scheduling.calls.lookups import Lookups
 from .scheduling.loads.admission import LoadAdmission
 from .scheduling.loads.planner import LoadPlanner
+from .scheduling.loads.waiting_prompts import WaitingPrompts
 from .scheduling.machines.load_actions import Need
 from .scheduling.machines.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.machines.load_machine import LoadMachine, LoadRules
@@ -124,6 +126,7 @@ class Scheduler:
         self._cost = LoadCost()
         self._admission = LoadAdmission(config, cache)
         self._load_rules = LoadRules(self._cost, self._steps, self._shape.groups.block_tokens, settings.load_timeout_ms / 1_000)
+        self._waiting_prompts = WaitingPrompts(self._new_state)
         self._held_saves = HeldSaves()
         self._stats = HearthStats()
 
@@ -149,6 +152,11 @@ class Scheduler:
 
     # 1. The request waits.
 
+    def add(self, request: "Request") -> None:
+        """Records the arrival of a request, whose stored blocks are kept while it waits for its turn."""
+        if not must_skip_store(request):
+            self._waiting_prompts.add(request, time.monotonic())
+
     def loadable_tokens(
         self, request: "Request", cached_tokens: int, *, is_remote: bool = False, may_load: bool = True
     ) -> int | None:
@@ -170,6 +178,7 @@ class Scheduler:
         else:
             tokens = self._decide_load(tracked) if may_load else self._refuse_load(tracked)
         if tokens is None:
+            self._waiting_prompts.postpone(tracked.name, time.monotonic())
             return None
 
         if tracked.calls.cached_lookup:
@@ -183,10 +192,12 @@ class Scheduler:
         """Returns the state of a request, which the first call creates."""
         name = request.request_id
         if name not in self._requests:
-            traceparent = traceparent_of(name, request.trace_headers)
-            hints = Hints(hints_of(request))
-            self._requests[name] = TrackedRequest(request, hints, adapter_of(request), traceparent, LoadMachine(self._load_rules))
+            self._requests[name] = self._new_state(request)
         return self._requests[name]
+
+    def _new_state(self, request: "Request") -> TrackedRequest:
+        traceparent = traceparent_of(request.request_id, request.trace_headers)
+        return TrackedRequest(request, Hints(hints_of(request)), adapter_of(request), traceparent, LoadMachine(self._load_rules))
 
     def _record_waiting(self, tracked: TrackedRequest, cached_tokens: int) -> None:
         """Updates what a waiting request knows: its cached tokens, the id of its LoRA adapter, and whether it is stale."""
@@ -261,6 +272,7 @@ class Scheduler:
         `tokens` is the number of tokens to load after the cached ones. It is 0 for a request without a load.
         """
         tracked = self._tracked(request)
+        self._waiting_prompts.remove(tracked.name)
         tracked.calls.lookup = None
         tracked.save.interrupt()
         # A preempted request starts again here, and `_plan_request` must not skip its first step.
@@ -347,6 +359,7 @@ class Scheduler:
                 plan.saves += self._plan_request(tracked, scheduled.first_tokens[index], scheduled.end_tokens[index])
         if sharing:
             self._complete_plan(plan, sharing, output)
+            self._waiting_prompts.attend(sharing.store, time.monotonic())
 
         names = {save.request for save in plan.saves}
         saving = [self._requests[name] for name in names if name in self._requests]
@@ -451,6 +464,7 @@ class Scheduler:
 
     def forget(self, request: "Request") -> None:
         """Removes the state of a request that has ended, cancels its calls, and starts to execute its hints."""
+        self._waiting_prompts.remove(request.request_id)
         self._admission.remove(request.request_id)
         self._idle_until_token.pop(request.request_id, None)
         tracked = self._requests.pop(request.request_id, None)

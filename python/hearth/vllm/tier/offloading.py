@@ -21,7 +21,7 @@ from ..fallback.neighbours import PREFILL_CONNECTORS, check_neighbours, connecto
 from ..fallback.startup import without_hearth_tiers
 from ..internals.caches import begins_with_full_attention
 from ..internals.owners import running_core, running_worker
-from ..layout import export_engine_id
+from ..layout import export_engine_info
 from ..names import names_of
 from ..requests.kv_events import record_host_events
 from ..requests.nan_counts import enable_nan_counts
@@ -77,7 +77,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
         """Adds the engine's id to the Prometheus metrics of vLLM's connector. vLLM calls this at its start."""
         with Guard("vLLM", consequence="has no metrics of Hearth"):
-            export_engine_id(*args, **kwargs)
+            export_engine_info(*args, **kwargs)
         return super().build_prom_metrics(*args, **kwargs)
 
     @staticmethod

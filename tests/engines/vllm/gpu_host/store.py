@@ -165,12 +165,12 @@ class StoreClient:
             raise ClosedError
         return json.dumps({"cluster_formed_at_ms": 1, "latest": 1, "spared": [], "now_ms": 1 << 40})
 
-    def submit_lookup(self, chains: list[tuple[Self, bytes, list[bytes], bool]], deadline_ms: int) -> Job:
+    def submit_lookup(self, chains: list[tuple[Self, bytes, list[bytes], bool, bool]], deadline_ms: int) -> Job:
         def look_up() -> Results:
-            return Results([status for client, layout, keys, _ in chains for status in client._look_up(layout, keys).statuses])
+            return Results([status for client, layout, keys, *_ in chains for status in client._look_up(layout, keys).statuses])
 
-        block_count = sum(len(keys) * len(client._parts) for client, _, keys, _ in chains)
-        return self._answer(sum(len(keys) for _, _, keys, _ in chains), look_up, self._store.lookup_seconds(block_count))
+        block_count = sum(len(keys) * len(client._parts) for client, _, keys, *_ in chains)
+        return self._answer(sum(len(keys) for _, _, keys, *_ in chains), look_up, self._store.lookup_seconds(block_count))
 
     def submit_demote(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
         """Changes nothing, because the model evicts no block."""

@@ -310,8 +310,8 @@ class Busy:
     def with_trace(self, _traceparent: str) -> "Busy":
         return self
 
-    def submit_lookup(self, chains: list[tuple[Any, bytes, list[bytes], bool]], deadline_ms: int) -> SimpleNamespace:
-        keys = [key for _, _, chain_keys, _ in chains for key in chain_keys]
+    def submit_lookup(self, chains: list[tuple[Any, bytes, list[bytes], bool, bool]], deadline_ms: int) -> SimpleNamespace:
+        keys = [key for _, _, chain_keys, *_ in chains for key in chain_keys]
         assert len(keys) * self.parts <= LOOKUP_KEYS_MAX
         self.deadlines_ms.append(deadline_ms)
         outcome = MagicMock(prefix=len(keys), statuses=["host"] * len(keys))
