@@ -18,6 +18,7 @@
 //! | `cost` | models for the duration of prefills, decoding steps and transfers |
 //! | [`placement`] | chooses a worker by its expected cost, and keeps reservations |
 //! | [`workers`] | speed, load and sessions of workers; the entry point for placements |
+//! | [`queue`] | the gateway's queue, which decides when a request is placed |
 //!
 //! Read [`events::EventStream`], [`catalog::Catalog`] and [`workers::Fleet`] first. The index can be used alone:
 //!
@@ -40,6 +41,7 @@ mod index;
 mod keyed_hash;
 pub mod placement;
 pub mod planted_bugs;
+pub mod queue;
 pub mod stored;
 mod sync;
 pub mod workers;

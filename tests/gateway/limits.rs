@@ -75,7 +75,8 @@ async fn an_abandoned_prompt_uses_the_tokens_of_the_waiting_requests() {
     until_counts(&fixture, (1, 0)).await;
     let abandoned = send(&fixture, "a", &"Wait ".repeat(1_000));
     until_counts(&fixture, (1, 1)).await;
-    let waiting = send(&fixture, "a", "Well?");
+    // The shorter prompt starts first.
+    let waiting = send(&fixture, "a", &"Well? ".repeat(2_000));
     until_counts(&fixture, (1, 2)).await;
 
     first.abort();

@@ -3,12 +3,14 @@
 //! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` and `/v1/loads` of SGLang 0.5.23.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use hearth_proto::router::WorkerLoad;
+use hearth_router::queue::QUEUED_REQUESTS_MIN;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::Engine;
+use super::{Engine, EngineRank};
 
 /// Limit of the ranks of an engine.
 const RANKS_MAX: usize = 1_024;
@@ -28,6 +30,19 @@ pub struct EngineTraits {
     pub token_bytes: Option<u64>,
     /// Tokens in a block of the engine.
     pub block_tokens: Option<u32>,
+    /// The size of the engine's steps.
+    pub step: StepLimits,
+}
+
+/// The limits of one step of a rank, as far as the engine reports them. vLLM does so only with Hearth's adapter.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct StepLimits {
+    /// The tokens of all requests.
+    pub tokens: Option<u32>,
+    /// The requests.
+    pub requests: Option<u32>,
+    /// The tokens of one prompt.
+    pub prompt_tokens: Option<u32>,
 }
 
 /// What an engine reports about itself.
@@ -62,6 +77,9 @@ struct SglangInfo {
     enable_kv_cache_sharding: Option<bool>,
     kv_events: Option<SglangEvents>,
     page_size: Option<u32>,
+    /// -1 if prompts are not divided.
+    chunked_prefill_size: Option<i64>,
+    max_running_requests: Option<u32>,
     tool_call_parser: Option<String>,
     enable_priority_scheduling: Option<bool>,
     schedule_low_priority_values_first: Option<bool>,
@@ -90,6 +108,8 @@ struct AdapterNames {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct SglangLoad {
+    dp_rank: u32,
+    num_waiting_reqs: u64,
     num_used_tokens: u64,
     total_prefill_uncached_tokens: u64,
 }
@@ -127,6 +147,22 @@ impl Engine {
             ..description.traits
         };
         Ok(description)
+    }
+
+    /// Returns how many requests wait for the capacity of each rank. The number is 0 if the engine does not report it, and
+    /// an engine with few of this gateway's requests is not asked.
+    pub async fn read_queues(self: &Arc<Self>) -> Vec<(EngineRank, usize)> {
+        let waiting = if self.request_count() < QUEUED_REQUESTS_MIN {
+            BTreeMap::new()
+        } else if self.lists_sglang_models() {
+            let loads = self.read_sglang_loads().await.unwrap_or_default();
+            loads.iter().map(|load| (load.dp_rank, load.num_waiting_reqs)).collect()
+        } else {
+            vllm_queues(&self.get_if_served("/metrics").await.ok().flatten().unwrap_or_default())
+        };
+        let numbers = self.state().ranks.clone();
+        let waiting_in = |index: usize| waiting.get(numbers.get(index).unwrap_or(&0)).copied().unwrap_or(0);
+        EngineRank::all(self).enumerate().map(|(index, rank)| (rank, waiting_in(index) as usize)).collect()
     }
 
     /// Requests the description of an SGLang engine. An engine without the path `/server_info` gets the defaults.
@@ -199,6 +235,16 @@ impl EngineDescription {
             .filter(|bytes| *bytes > 0)
             .max();
         let engine_id = series_of(metrics, "vllm:hearth_engine_info").find_map(engine_id_label);
+        let step_label = |name| {
+            let values = series_of(metrics, "vllm:hearth_step_info{")
+                .filter_map(|series| number_label(series.split_once('{')?.1, name));
+            values.filter(|value| *value > 0).max()
+        };
+        let step = StepLimits {
+            tokens: step_label("max_num_batched_tokens"),
+            requests: step_label("max_num_seqs"),
+            prompt_tokens: step_label("long_prefill_token_threshold"),
+        };
         let is_asleep = series_of(metrics, "vllm:engine_sleep_state{")
             .any(|series| series.contains("sleep_state=\"awake\"") && value_of(series) == Some(0.0));
 
@@ -209,7 +255,7 @@ impl EngineDescription {
             engine_ids: ranks.iter().filter_map(|rank| Some((*rank, engine_id?.to_owned()))).collect(),
             loads: vllm_loads(metrics),
             ranks,
-            traits: EngineTraits { token_bytes, ..EngineTraits::default() },
+            traits: EngineTraits { token_bytes, step, ..EngineTraits::default() },
             is_asleep,
             ..Self::default()
         }
@@ -228,6 +274,14 @@ impl EngineDescription {
             Some(true) if info.schedule_low_priority_values_first == Some(true) => Some(-1),
             Some(true) => Some(1),
         };
+        let step = StepLimits {
+            tokens: info
+                .chunked_prefill_size
+                .and_then(|size| u32::try_from(size).ok())
+                .filter(|size| *size > 0),
+            requests: info.max_running_requests,
+            prompt_tokens: None,
+        };
         let is_cache_sharded = info.enable_kv_cache_sharding == Some(true);
         let cache_tokens = if is_cache_sharded { None } else { info.max_total_num_tokens };
         // An engine without `/server_info` has neither field, and nothing is known about its parser.
@@ -239,7 +293,7 @@ impl EngineDescription {
             cache_tokens,
             tokenizer: info.tokenizer_path,
             ranks,
-            traits: EngineTraits { priority_sign, ..EngineTraits::default() },
+            traits: EngineTraits { priority_sign, step, ..EngineTraits::default() },
             lacks_tool_parser,
             ..Self::default()
         }
@@ -248,20 +302,34 @@ impl EngineDescription {
 
 /// Returns the numbers of waiting and running requests in each rank of vLLM.
 fn vllm_loads(metrics: &str) -> BTreeMap<u32, WorkerLoad> {
-    let counts = |start| {
-        series_of(metrics, start).filter_map(|series| {
-            let (_, labels) = series.split_once('{')?;
-            Some((number_label(labels, "engine")?, value_of(series)? as u64))
-        })
-    };
     let mut loads = BTreeMap::<u32, WorkerLoad>::new();
-    for (rank, count) in counts("vllm:num_requests_waiting{") {
+    for (rank, count) in counts_by_rank(series_of(metrics, "vllm:num_requests_waiting{")) {
         loads.entry(rank).or_default().waiting_requests = count;
     }
-    for (rank, count) in counts("vllm:num_requests_running{") {
+    for (rank, count) in counts_by_rank(series_of(metrics, "vllm:num_requests_running{")) {
         loads.entry(rank).or_default().running_sequences = count;
     }
     loads
+}
+
+/// Returns the number of requests that wait for capacity in each rank of vLLM, and not for a load of their blocks.
+fn vllm_queues(metrics: &str) -> BTreeMap<u32, u64> {
+    let by_reason = series_of(metrics, "vllm:num_requests_waiting_by_reason{");
+    let deferred = counts_by_rank(by_reason.filter(|series| series.contains("reason=\"deferred\"")));
+    let mut waiting = counts_by_rank(series_of(metrics, "vllm:num_requests_waiting{"));
+    for (rank, count) in &mut waiting {
+        *count = count.saturating_sub(deferred.get(rank).copied().unwrap_or(0));
+    }
+    waiting
+}
+
+/// Returns the values of Prometheus lines by their label `engine`.
+fn counts_by_rank<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeMap<u32, u64> {
+    let counts = lines.filter_map(|series| {
+        let (_, labels) = series.split_once('{')?;
+        Some((number_label(labels, "engine")?, value_of(series)? as u64))
+    });
+    counts.collect()
 }
 
 /// Returns the lines of a Prometheus text that begin with `start`. Each has the form `NAME{LABELS} VALUE`.

@@ -99,7 +99,12 @@ impl Engine {
 
     /// Returns for how long the engine has shown no progress on its requests.
     pub fn silence(&self) -> Duration {
-        self.state().health.silent_since.elapsed()
+        self.silent_since().elapsed()
+    }
+
+    /// Returns when the engine has last shown progress, or has received a request while it had none.
+    pub fn silent_since(&self) -> Instant {
+        self.state().health.silent_since
     }
 
     /// Asks the engine whether it accepts new requests. Only the status 503 of SGLang's `/ready` counts as a refusal.

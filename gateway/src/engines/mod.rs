@@ -31,7 +31,7 @@ pub use answer::AnswerStream;
 pub use client::EngineClient;
 pub(crate) use client::crypto_provider;
 use client::{CONNECT_TIMEOUT, is_connect_error, read_start};
-pub use description::{EngineDescription, EngineTraits};
+pub use description::{EngineDescription, EngineTraits, StepLimits};
 use health::EngineHealth;
 pub use health::{ProbeOutcome, SilenceLimits};
 pub use rank::{EngineRank, SpeculationPermit};

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hearth_router::queue::RankId;
 use uuid::Uuid;
 
 use super::{AnswerStream, Engine, EngineBody};
@@ -93,6 +94,11 @@ impl EngineRank {
     /// Returns all ranks of an engine.
     pub fn all(engine: &Arc<Engine>) -> impl Iterator<Item = Self> {
         (0..engine.rank_count()).map(|index| Self { engine: Arc::clone(engine), index })
+    }
+
+    /// Returns the name of the rank in queues.
+    pub fn id(&self) -> RankId {
+        RankId { engine: self.engine.name.as_str().into(), index: self.index }
     }
 
     /// Returns the number of this gateway's requests that are in flight on the rank.

@@ -22,9 +22,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::engines::{Engine, EngineClient, EngineDescription, EngineModel, SilenceLimits};
+use crate::engines::{Engine, EngineClient, EngineDescription, EngineModel, SilenceLimits, StepLimits};
 use crate::model::{Model, TemplateCheck};
-use crate::placement::Placement;
+use crate::placement::{Placement, RankSettings};
 pub use capacity::StoreCapacity;
 pub use discovery::NamedEngine;
 use discovery::Resolver;
@@ -45,6 +45,8 @@ const _: () = assert!(
 /// Interval at which an engine that has left the settings is checked for remaining requests. It is also the time that a placed
 /// request has to reach that engine.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the queues of a busy engine are read.
+const QUEUE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of reporting a rank to the router. It is short, because the next health check of the engine waits for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
@@ -67,8 +69,8 @@ pub struct FleetSettings {
     pub authorities: Vec<CertificateDer<'static>>,
     /// Folder with the tokenizer and the template, or with a subfolder for each model.
     pub model_folder: Option<PathBuf>,
-    /// Requests that each rank of an engine serves at a time.
-    pub engine_requests: usize,
+    /// The limits of each rank of an engine.
+    pub ranks: RankSettings,
     /// For how long an engine that has requests may show no progress.
     pub silence_limits: SilenceLimits,
 }
@@ -113,7 +115,8 @@ struct Assignment {
     served: Vec<EngineServing>,
     is_available: bool,
     rank_count: usize,
-    requests_max: usize,
+    step: StepLimits,
+    ranks: RankSettings,
 }
 
 /// What [`Fleet::follow`] keeps of a [`FollowedEngine`] whose task runs.
@@ -231,7 +234,7 @@ impl Fleet {
             self.forget_departed_engines();
             // An engine that fails or stalls changes the capacity of its models without a successful health check.
             for model in self.models.read().values() {
-                model.placement.set_engines(model.placement.engines(), current.engine_requests);
+                model.placement.set_engines(model.placement.engines(), current.ranks);
             }
             *self.engines.lock() = followed.values().map(|handle| Arc::clone(&handle.engine)).collect();
 
@@ -274,12 +277,23 @@ impl Fleet {
         }
     }
 
+    /// Reports to the queues of all models how many requests wait in an engine. Never returns.
+    async fn follow_queues(&self, engine: &Arc<Engine>) {
+        loop {
+            tokio::time::sleep(QUEUE_INTERVAL).await;
+            let queues = engine.read_queues().await;
+            for placement in self.placements.lock().values() {
+                placement.report_engine_queues(&queues);
+            }
+        }
+    }
+
     /// Records that an engine now serves exactly the models in `served`, and updates the placements and queues of all
-    /// models. Each rank serves `requests_max` requests at a time.
+    /// models.
     ///
     /// A model that loses its last engine is removed, unless an engine of the model has recently left the settings and
     /// may be replaced.
-    fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], requests_max: usize) {
+    fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], ranks: RankSettings) {
         // The lock makes changes of several engines wait for each other.
         let mut models = self.models.write();
         let mut names: BTreeSet<String> = models.keys().cloned().collect();
@@ -297,7 +311,7 @@ impl Fleet {
             let serving = served.iter().find(|serving| serving.name == name);
             replace_serving(&mut engines, engine, serving);
 
-            if let Some(model) = self.with_engines(&name, old.as_deref(), engines, requests_max) {
+            if let Some(model) = self.with_engines(&name, old.as_deref(), engines, ranks) {
                 models.insert(name, Arc::new(model));
             } else {
                 models.remove(&name);
@@ -316,7 +330,7 @@ impl Fleet {
         name: &str,
         old: Option<&ServedModel>,
         engines: Vec<EngineServing>,
-        requests_max: usize,
+        ranks: RankSettings,
     ) -> Option<ServedModel> {
         let base = match engines.first() {
             Some(first) => &first.base,
@@ -324,7 +338,7 @@ impl Fleet {
         };
         let placement = self.find_or_create_placement(name, base);
         let placed_engines = engines.iter().map(|serving| Arc::clone(&serving.engine)).collect();
-        placement.set_engines(placed_engines, requests_max);
+        placement.set_engines(placed_engines, ranks);
 
         let departed = old.map(|old| old.departed.clone()).unwrap_or_default();
         if !engines.is_empty() {
@@ -354,7 +368,7 @@ impl Fleet {
 
     /// Removes an engine that has left the settings from all its models. The models record the engine's name and the
     /// time, and stay known for a while, so that their requests can wait for an engine that replaces it.
-    fn remove_engine(&self, engine: &Arc<Engine>, requests_max: usize) {
+    fn remove_engine(&self, engine: &Arc<Engine>, ranks: RankSettings) {
         for model in self.models.write().values_mut() {
             if model.has_engine(engine) {
                 let departed = &mut Arc::make_mut(model).departed;
@@ -362,7 +376,7 @@ impl Fleet {
                 departed.push(DepartedEngine { name: engine.name.clone(), at: Instant::now() });
             }
         }
-        self.assign(engine, &[], requests_max);
+        self.assign(engine, &[], ranks);
     }
 
     /// Stops expecting successors for engines that left the settings long ago. Then removes the models that neither have
@@ -439,7 +453,7 @@ impl FollowedEngine {
             removed.cancelled().await;
             tracing::info!(engine = engine.name, "an engine has left the settings");
             let current = Arc::clone(&settings.borrow());
-            fleet.remove_engine(&engine, current.engine_requests);
+            fleet.remove_engine(&engine, current.ranks);
             // A request that was just placed on the engine may not have been sent yet.
             tokio::time::sleep(DRAIN_INTERVAL).await;
             while engine.request_count() > 0 {
@@ -449,6 +463,7 @@ impl FollowedEngine {
         tokio::select! {
             () = drained => {}
             () = Arc::clone(&engine).watch_progress(|| settings.borrow().silence_limits) => {}
+            () = fleet.follow_queues(&engine) => {}
             () = self.check_until_removed() => {}
         }
     }
@@ -521,10 +536,11 @@ impl FollowedEngine {
             served,
             is_available: self.engine.is_available(),
             rank_count: self.engine.rank_count(),
-            requests_max: settings.engine_requests,
+            step: self.engine.traits().step,
+            ranks: settings.ranks,
         };
         if self.assigned.as_ref() != Some(&assignment) {
-            self.fleet.assign(&self.engine, &assignment.served, assignment.requests_max);
+            self.fleet.assign(&self.engine, &assignment.served, assignment.ranks);
             self.assigned = Some(assignment);
         }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_client::current_trace;
+use hearth_proto::router::Stage;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +48,7 @@ pub(super) struct Attempts {
     served: Arc<ServedModel>,
     /// The engines that may still get the request.
     filter: EngineFilter,
-    /// The queue's permission to run. A request has none while no engine can take it, so that it delays no other request.
+    /// The place in the queue. A request has none while no engine can take it, so that it delays no other request.
     turn: Option<Turn>,
     /// The registration of the prompt, until its first token.
     prefill: Option<Prefill>,
@@ -84,12 +85,7 @@ impl Attempts {
         mut writer: Option<&mut EventWriter>,
     ) -> Result<StartedAnswer, ApiError> {
         loop {
-            // While the request waits for an engine, pings are sent only if the response has begun already. A first ping
-            // would send the status 200. The request could then no longer end with an error status and `Retry-After`, and
-            // the client's own timeout would not expire.
-            let open_writer = writer.as_deref_mut().filter(|writer| writer.has_responded());
-            let placing = self.wait_for_engine(prepared, clock.deadline());
-            let placed = EventWriter::with_pings(open_writer, answer, placing).await;
+            let placed = self.wait_for_rank(prepared, clock, answer, writer.as_deref_mut()).await;
             let placed = placed.map_err(|error| self.end_wait(error))?;
 
             let engine = Arc::clone(&placed.rank.engine);
@@ -116,45 +112,84 @@ impl Attempts {
     ///
     /// The request waits for a usable engine, then for its turn in the queue, and then for other requests that compute a
     /// prefix of its prompt. The turn and the registration of the prompt are stored in `self`, so a later attempt does
-    /// not wait for them again. The turn is released while no engine is usable.
+    /// not wait for them again.
     ///
-    /// Fails if no engine or no turn is available by the `deadline`, or if too many of the tenant's requests wait.
-    async fn wait_for_engine(
+    /// Fails at the limit of the `clock`, or if too many requests wait.
+    async fn wait_for_rank(
         &mut self,
         prepared: &EngineRequest,
-        deadline: Instant,
+        clock: &mut WaitClock<'_>,
+        answer: &Answer,
+        mut writer: Option<&mut EventWriter>,
     ) -> Result<PlacedRequest, ApiError> {
         let placement = Arc::clone(&self.served.placement);
         let request = prepared.to_placement();
         let tenant = &prepared.tenant;
-        let size_bytes = prepared.body_bytes.max(prepared.conversation.len());
+        // The limits of running requests bound the memory of the others.
+        let is_extra = !placement.has_usable_engine(&self.filter) || placement.exceeds_request_limits(tenant);
+        let size_bytes = if is_extra { prepared.body_bytes.max(prepared.conversation.len()) } else { 0 };
         let _memory = tenant.memory().reserve_waiting(size_bytes)?;
-        loop {
-            while !placement.has_usable_engine(&self.filter) {
-                self.turn = None;
-                if Instant::now() >= deadline {
-                    return Err(self.timeout_error());
-                }
-                let _waiting = placement.count_wait_for_engine();
-                tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
-            }
 
-            if self.turn.is_none() {
-                self.turn = Some(placement.enter(tenant, &request, deadline).await?);
+        loop {
+            // Without an engine, pings are sent only if the response has begun already. A first ping would send the status
+            // 200. The request could then no longer end with an error status and `Retry-After`, and the client's own timeout
+            // would not expire.
+            let open_writer = writer.as_deref_mut().filter(|writer| writer.has_responded());
+            EventWriter::with_pings(open_writer, answer, self.wait_for_usable_engine(clock.deadline()))
+                .await?;
+
+            let turn = match &mut self.turn {
+                Some(turn) => &*turn,
+                None => &*self.turn.insert(placement.enter(tenant, &request, &self.filter)?),
+            };
+            let prefill = self.prefill.get_or_insert_with(|| placement.open_prefill(&request));
+            let filter = &self.filter;
+            let queueing = async {
+                loop {
+                    turn.resume();
+                    placement.wait_for_turn(turn, &request, filter).await;
+                    if !turn.is_started() {
+                        break;
+                    }
+                    let Err(prefix) = placement.register_prefill(&request, prefill).await else { break };
+                    turn.suspend();
+                    prefill.wait_for(prefix).await;
+                }
+            };
+            let waiting = async {
+                let result =
+                    clock.wait_while_engines_work(|| placement.last_progress(filter), queueing).await;
+                result.ok_or_else(no_progress_error)
+            };
+            if let Some(writer) = &mut writer {
+                writer.await_acceptance(prepared.request.conversation.has_media());
             }
-            if self.prefill.is_none() {
-                self.prefill = Some(placement.begin_prefill(&request, deadline).await);
-            }
+            EventWriter::with_pings(writer.as_deref_mut(), answer, waiting).await?;
 
             // The last usable engine may have failed during these waits. The loop then starts again.
-            let prefill = self.prefill.as_ref().expect("it was just set");
             let placing_since = Instant::now();
-            if let Some(placed) = placement.place(&request, &self.filter, prefill).await {
+            if turn.is_started()
+                && let Some(placed) = placement.place(&request, filter, prefill, turn).await
+            {
                 record_stage("place", placing_since.elapsed());
                 metrics::counter!("hearth_gateway_placements_total", "by" => placed.by.name()).increment(1);
                 return Ok(placed);
             }
         }
+    }
+
+    /// Waits until an engine may get the request, and fails at the `deadline`.
+    async fn wait_for_usable_engine(&mut self, deadline: Instant) -> Result<(), ApiError> {
+        let placement = Arc::clone(&self.served.placement);
+        while !placement.has_usable_engine(&self.filter) {
+            self.turn = None;
+            if Instant::now() >= deadline {
+                return Err(self.timeout_error());
+            }
+            let _waiting = placement.count_wait_for_engine();
+            tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
+        }
+        Ok(())
     }
 
     /// Sends the request to the rank in `placed`, and waits for the first chunk of the answer. Reports the first token to
@@ -168,19 +203,20 @@ impl Attempts {
         placed: PlacedRequest,
         wait_max: Duration,
     ) -> Result<StartedAnswer, ApiError> {
-        let Self { served, filter, prefill, .. } = self;
+        let Self { served, filter, prefill, turn, .. } = self;
+        let queued = turn.as_ref().expect("a placed request has a turn");
         tracing::Span::current().record("hearth.engine", &placed.rank.engine.name);
         let tokens = placed.computed_tokens.unwrap_or(prepared.prompt.tokens.len());
         let mut usage = UnfinishedUsage::begin(&prepared.tenant, tokens)?;
-        let session = prepared.session.clone();
         let is_streamed = prepared.request.is_streamed;
 
         // An answer that is not streamed does not show its first token, for which other requests may wait. The token is
         // therefore reported at its expected time. This future never ends, so it does not end the attempt.
         let report_in_time = async {
             sleep(placed.first_token_after).await;
+            queued.release_tokens();
             if let Some(prefill) = prefill.take() {
-                served.placement.report_first_token(&session, &placed, prefill);
+                served.placement.report_first_token(&placed, prefill, Stage::PrefillExpected);
             }
             std::future::pending().await
         };
@@ -198,10 +234,11 @@ impl Attempts {
             }
         };
 
+        queued.record_output();
         match prefill.take() {
-            Some(prefill) => served.placement.report_first_token(&session, &placed, prefill),
+            Some(prefill) => served.placement.report_first_token(&placed, prefill, Stage::PrefillDone),
             // `report_in_time` has reported the first token already.
-            None => served.placement.record_session_rank(&session, &placed),
+            None => served.placement.record_turn(&placed),
         }
         let turn = self.turn.take().expect("a placed request has a turn");
         Ok(StartedAnswer { turn, placed, usage, stream, first })
@@ -277,6 +314,12 @@ impl Attempts {
             format!("no engine for the model {} is available{cause}; retry later", self.served.name);
         ApiError { message, kind: ErrorKind::Overloaded }
     }
+}
+
+/// Returns the error for a request that has reached its limit in the queue.
+fn no_progress_error() -> ApiError {
+    let message = "the engines make no progress, and the request has waited too long; retry later".into();
+    ApiError { message, kind: ErrorKind::Overloaded }
 }
 
 /// Returns the error for a request that is not sent again, after its last attempt has failed with `cause`.

@@ -279,6 +279,8 @@ impl EngineRequest {
         PlacementRequest {
             tokens: &self.prompt.tokens,
             is_estimate: self.prompt.source == PromptSource::Estimate,
+            is_exact: self.prompt.is_exact,
+            digests: &self.turn.digests,
             session: &self.session,
             parent: self.parent.as_deref(),
             is_first_turn,

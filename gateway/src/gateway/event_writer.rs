@@ -61,7 +61,8 @@ impl EventWriter {
         self.has_responded
     }
 
-    /// Postpones the first ping, because the request is about to be sent to an engine. A ping would send the status 200,
+    /// Postpones the first ping, because the request enters the queue or is about to be sent to an engine.
+    /// A ping would send the status 200,
     /// so an immediate refusal by the engine could no longer determine the HTTP status. The call does not wait.
     pub(super) fn await_acceptance(&mut self, has_media: bool) {
         if !self.has_responded {

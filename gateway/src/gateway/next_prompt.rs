@@ -44,6 +44,8 @@ struct Prefetch {
     served: Arc<ServedModel>,
     tenant: Arc<Tenant>,
     session: String,
+    /// The digests of the previous request's conversation.
+    digests: Vec<u64>,
     hints: RequestHints,
     prompt: Prompt,
     due_at: Instant,
@@ -135,9 +137,7 @@ impl SpeculativePrefill {
         let placement_request = self.prepared.to_placement();
         let deadline = Instant::now() + policy.wait_limit;
         let (permit, _turn) = loop {
-            if let Some(permissions) =
-                served.placement.take_idle_rank(tenant, &placement_request, &filter).await
-            {
+            if let Some(permissions) = served.placement.take_idle_rank(tenant, &placement_request, &filter) {
                 break permissions;
             }
             if Instant::now() >= deadline {
@@ -176,6 +176,7 @@ impl Prefetch {
             served: Arc::clone(&prepared.served),
             tenant: Arc::clone(&prepared.tenant),
             session: prepared.session.clone(),
+            digests: prepared.turn.digests.clone(),
             hints: prepared.request.hints.clone(),
             prompt: prepared.prompt.clone(),
             due_at,
@@ -185,7 +186,7 @@ impl Prefetch {
     /// Prefetches the prompt when it is due, unless the `next_turn` begins first. Returns when the prefetch no longer
     /// counts against the tenant's budget.
     async fn run(&self, fleet: &Fleet, next_turn: &CancellationToken) {
-        let Self { served, tenant, session, hints, prompt, due_at } = self;
+        let Self { served, tenant, session, digests, hints, prompt, due_at } = self;
         if prompt.source == PromptSource::Estimate {
             return count_prefetch("failed");
         }
@@ -201,9 +202,12 @@ impl Prefetch {
         let request = PlacementRequest {
             tokens: &prompt.tokens,
             is_estimate: false,
+            is_exact: false,
+            digests,
             session,
             parent: None,
-            is_first_turn: false,
+            // The turn is then recorded under the whole conversation alone.
+            is_first_turn: true,
             hints,
             output_tokens: None,
             tokens_over_retention_budget: 0,

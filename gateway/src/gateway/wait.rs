@@ -8,12 +8,14 @@ use super::AccessRecord;
 
 /// Measures the wait of one request: in the queue, for a shared prefix, between attempts, and on engines that did nothing.
 ///
-/// Dropping it records the time in the access log and in the metrics.
+/// The limit does not apply to time in the queue during which the engines make progress. Dropping the clock records the time in the access log and in the metrics.
 pub(super) struct WaitClock<'a> {
     record: &'a AccessRecord,
     limit: Duration,
     /// The length of the waits that have ended.
     waited: Duration,
+    /// The part of all waits that does not count against the limit.
+    excused: Duration,
     /// The start of the current wait; `None` while an engine has the request.
     waiting_since: Option<Instant>,
     /// Whether the request has ended with an answer or an error. Otherwise its client has given up.
@@ -23,17 +25,44 @@ pub(super) struct WaitClock<'a> {
 impl<'a> WaitClock<'a> {
     /// Starts the clock of a request that waits from now on, and may wait for `limit` in total.
     pub(super) fn start(record: &'a AccessRecord, limit: Duration) -> Self {
-        Self { record, limit, waited: Duration::ZERO, waiting_since: Some(Instant::now()), has_result: false }
+        Self {
+            record,
+            limit,
+            waited: Duration::ZERO,
+            excused: Duration::ZERO,
+            waiting_since: Some(Instant::now()),
+            has_result: false,
+        }
     }
 
     /// Returns for how much longer the request may wait.
     pub(super) fn remaining(&self) -> Duration {
-        self.limit.saturating_sub(self.total())
+        self.limit.saturating_sub(self.total().saturating_sub(self.excused))
     }
 
     /// Returns when the limit is reached if the request keeps waiting.
     pub(super) fn deadline(&self) -> Instant {
         Instant::now() + self.remaining()
+    }
+
+    /// Returns the result of `waiting`; `None` at the limit. Only the time after the engines' `last_progress` counts.
+    pub(super) async fn wait_while_engines_work<T>(
+        &mut self,
+        last_progress: impl Fn() -> Option<Instant>,
+        waiting: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut waiting = std::pin::pin!(waiting);
+        let mut counted_from = Instant::now();
+        loop {
+            let result = tokio::time::timeout_at(self.deadline(), &mut waiting).await.ok();
+            if let Some(progress_at) = last_progress().filter(|at| *at > counted_from) {
+                self.excused += progress_at - counted_from;
+                counted_from = progress_at;
+            }
+            if result.is_some() || self.remaining().is_zero() {
+                return result;
+            }
+        }
     }
 
     /// Stops the clock, because the request is sent to an engine. The time for which an engine works on it is no wait.

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use hearth_client::RouteError;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint};
-use tokio::time::Instant;
 
+use super::last_turns::LastTurn;
 use super::{
     EngineFilter, Placement, PlacementRequest, Turn, are_available, find_rank, is_on_candidate, rank_by_name,
 };
@@ -52,7 +52,7 @@ impl Placement {
         let prefetch = PrefetchHint {
             session: request.session.to_owned(),
             instances: candidates.iter().flat_map(|engine| engine.router_names()).collect(),
-            previous: self.previous_turn(request.session),
+            previous: self.last_turns.continued_by(request).map(LastTurn::into_previous),
             instances_are_healthy: are_available(&candidates),
         };
         let hint = HintPromptRequest {
@@ -65,7 +65,7 @@ impl Placement {
         if let Some(rank) = find_rank(&candidates, &response.instance, response.dp_rank)
             && (rank.engine.is_known_to_router() || rank.engine.rank_count() == 1)
         {
-            self.expect_session_on(request.session, rank);
+            self.expect_next_turn_on(request, rank);
         }
         Some(response)
     }
@@ -73,8 +73,9 @@ impl Placement {
     /// Returns the permissions to compute the start of a session's next prompt, on its last rank if possible. The session
     /// then stays there. Returns `None` while that rank or the tenant has no capacity to spare.
     ///
-    /// Such work gets a rank only while no request waits, and while the rank runs less than half of its requests.
-    pub async fn take_idle_rank(
+    /// Such work gets a rank only while no request waits, and while the rank computes no prompt and runs less than half of
+    /// its requests.
+    pub fn take_idle_rank(
         &self,
         tenant: &Tenant,
         request: &PlacementRequest<'_>,
@@ -83,25 +84,26 @@ impl Placement {
         let engines = self.engines();
         let usable: Vec<_> =
             engines.iter().filter(|engine| engine.is_available() && filter.allows(engine)).collect();
-        let rank = match self.last_rank(request.session) {
+        let rank = match self.previous_rank(request) {
             Some(rank) if is_on_candidate(&rank, &usable) => rank,
             _ if usable.is_empty() => return None,
             _ => rank_by_name(request.session, &usable),
         };
 
-        let (_, waiting_count) = self.queue.read().counts();
-        if waiting_count > 0 || 2 * rank.request_count() >= self.rank_requests.load(Ordering::Relaxed) {
+        let is_idle = self.queue.read().read(|requests| requests.is_idle(&rank.id()));
+        if !is_idle || 2 * rank.request_count() >= self.rank_requests.load(Ordering::Relaxed) {
             return None;
         }
         let permit = rank.try_speculate()?;
-        // Without any time to wait, the queue grants a turn only within the tenant's limits.
-        let turn = self.enter(tenant, request, Instant::now()).await.ok()?;
-        self.expect_session_on(request.session, rank);
+        // The turn starts only within the tenant's limits. It is charged no tokens, so that it holds no request back.
+        let turn = self.enter(tenant, request, filter).ok().filter(Turn::is_started)?;
+        turn.place(rank.id(), 0);
+        self.expect_next_turn_on(request, rank);
         Some((permit, turn))
     }
 
     /// Calls the router's `HintPrompt`, and counts the result.
-    async fn call_hint(&self, request: HintPromptRequest) -> Option<HintPromptResponse> {
+    pub(super) async fn call_hint(&self, request: HintPromptRequest) -> Option<HintPromptResponse> {
         let answer = self.hearth.as_ref()?.routing().hint(request, Some(PEER_CALL_TIMEOUT)).await;
         count_call(if answer.is_ok() { "accepted" } else { "failed" });
         match &answer {

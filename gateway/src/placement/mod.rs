@@ -1,34 +1,36 @@
 //! Chooses an engine for each request.
 //!
 //! Hearth's router knows which engines and nodes have which blocks, and estimates the cost of the request on each engine. If the
-//! router does not answer in time, a session stays on its last engine. A new session then begins on the engine of its
+//! router does not answer in time, a conversation stays on its last engine. A new session then begins on the engine of its
 //! parent, or on an engine that a hash of its name selects. A request leaves that rank if it is much busier than another one.
 
 mod filter;
 mod hints;
+mod last_turns;
 mod prefills;
 mod queue;
+mod reservation;
+mod waiting;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
-use hearth_proto::limits::{BREAKER_PAUSE_MS_MIN, PEER_CALL_TIMEOUT};
 use hearth_proto::router::{self, Stage};
-use moka::policy::EvictionPolicy;
-use moka::sync::Cache;
 use parking_lot::RwLock;
 
 use crate::engines::{Engine, EngineRank, is_called};
-use crate::protocols::ApiError;
 use crate::protocols::hints::{EngineChoice, RequestHints};
-use crate::tenants::Tenant;
 pub use filter::EngineFilter;
-pub use prefills::Prefill;
+use last_turns::{LastTurn, LastTurns, TurnKeys};
 use prefills::{PLAN_TIME, PLAN_TIME_PER_TOKEN, PrefillPlan, Prefills};
+pub use prefills::{Prefill, SharedPrefix};
+use queue::SharedQueue;
 pub use queue::Turn;
-use queue::{FairQueue, QueuedRequest};
+use reservation::Reservation;
+pub use waiting::RankSettings;
+use waiting::WaitingCalls;
 
 /// Timeout of the router's answer. It is short, because the request is then placed without the router (INV-HARMLESS).
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -36,21 +38,11 @@ const _: () = assert!(
     PLACE_TIMEOUT.as_millis() < PLAN_TIME.as_millis(),
     "a prompt has a plan only after the router's answer or timeout"
 );
-/// Attempts to report the end of a request. Without the report, it counts as load of its engine for ten minutes.
-const COMPLETE_ATTEMPTS: u32 = 3;
-/// Pause between two attempts of a report. The client skips a node for a moment after a failure.
-const COMPLETE_RETRY_PAUSE: Duration = Duration::from_millis(500);
-const _: () = assert!(
-    BREAKER_PAUSE_MS_MIN * 2_u64.pow(COMPLETE_ATTEMPTS - 2) < COMPLETE_RETRY_PAUSE.as_millis() as u64,
-    "the client's pause doubles with each failure, and must have ended before the last attempt"
-);
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
 /// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
 const SHORT_ANSWER_TOKENS: u32 = 256;
 /// Time in which a GPU typically computes a token of a prompt. It applies if the router has no estimate.
 const TOKEN_TIME: Duration = Duration::from_micros(100);
-/// Limit of the sessions whose last engine is remembered.
-const SESSIONS_MAX: u64 = 65_536;
 /// Without the router, a request leaves its rank if that has 1.5 times the requests of the least busy rank, plus this number.
 /// A smaller difference is not worth the session's cached blocks.
 const IMBALANCE_REQUESTS: usize = 8;
@@ -71,20 +63,12 @@ pub struct Placement {
     /// Whether the router is expected to place the next request. It is true after a placement, and false after the router
     /// has answered that it knows no engine of the model or that none accepts requests. Other failures do not change it.
     is_routed: AtomicBool,
-    last_turns: Cache<String, LastTurn>,
+    last_turns: LastTurns,
     prefills: Prefills,
-    own_queue: FairQueue,
+    own_queue: SharedQueue,
     /// The queue for new requests: `own_queue`, or that of another model on its engines.
-    queue: RwLock<FairQueue>,
-}
-
-/// The last request of a session. Placements repeat it, so that a new router keeps the session on its rank.
-#[derive(Clone)]
-struct LastTurn {
-    /// The rank that has answered the request, or that is expected to get the next one.
-    rank: EngineRank,
-    /// The router's description of a prompt that this rank has computed, if there is one.
-    prompt: Option<router::SessionTurn>,
+    queue: RwLock<SharedQueue>,
+    waiting_calls: WaitingCalls,
 }
 
 /// What a placement needs to know about a request.
@@ -93,6 +77,10 @@ pub struct PlacementRequest<'a> {
     pub tokens: &'a Arc<[u32]>,
     /// Whether `tokens` only stand for the bytes of the prompt, so that the router knows none of their blocks.
     pub is_estimate: bool,
+    /// Whether the engine is expected to count exactly these tokens.
+    pub is_exact: bool,
+    /// A digest of the tools, and one of each item of the conversation.
+    pub digests: &'a [u64],
     /// The name of the request's session.
     pub session: &'a str,
     /// The name of the session that has started this session as a subagent.
@@ -119,8 +107,9 @@ pub struct PlacedRequest {
     pub first_token_after: Duration,
     /// Whether the rank probably has blocks of the prompt that its KV events have not shown to the router.
     pub has_unknown_blocks: bool,
-    /// The router's description of the prompt, or else of the session's previous one.
-    prompt: Option<router::SessionTurn>,
+    /// What later requests need to stay on this rank.
+    turn: LastTurn,
+    turn_keys: TurnKeys,
     reservation: Option<Reservation>,
 }
 
@@ -145,17 +134,11 @@ struct RouterChoice {
     reservation: Reservation,
 }
 
-/// A request that the router counts as load of an engine, until this is dropped.
-struct Reservation {
-    hearth: Client,
-    request_id: String,
-}
-
 impl Placement {
     /// Returns the placement for a model, or one of its LoRA adapters. It has no engines yet.
     pub fn new(model: String, adapter: Option<String>, hearth: Option<Client>) -> Self {
         let adapter = adapter.unwrap_or_default();
-        let queue = FairQueue::new();
+        let queue = SharedQueue::new();
         Self {
             model,
             adapter,
@@ -165,25 +148,12 @@ impl Placement {
             hearth,
             router_timeout: RwLock::new(PLACE_TIMEOUT),
             is_routed: AtomicBool::new(false),
-            last_turns: Cache::builder()
-                .max_capacity(SESSIONS_MAX)
-                .eviction_policy(EvictionPolicy::lru())
-                .build(),
+            last_turns: LastTurns::default(),
             prefills: Prefills::default(),
             own_queue: queue.clone(),
             queue: RwLock::new(queue),
+            waiting_calls: WaitingCalls::default(),
         }
-    }
-
-    /// Replaces the engines of the model, and sets the capacity of its queue to `requests_max` running requests for each
-    /// rank of the available engines. Further requests wait in the queue.
-    pub fn set_engines(&self, engines: Vec<Arc<Engine>>, requests_max: usize) {
-        self.rank_requests.store(requests_max, Ordering::Relaxed);
-        let available = engines.iter().filter(|engine| engine.is_available());
-        let rank_count: usize = available.map(|engine| engine.rank_count()).sum();
-        *self.engines.write() = engines;
-        // Without an available engine, some requests still try those that are down.
-        self.own_queue.set_capacity(rank_count.max(1).saturating_mul(requests_max));
     }
 
     /// Lets new requests wait in the queue of `owner`. Earlier ones stay in their queue.
@@ -199,8 +169,8 @@ impl Placement {
 
     /// Returns how long a request waits for the router's answer. The time grows with the prompt, because the router has
     /// to receive and hash its tokens.
-    fn router_timeout(&self, chain: &router::Chain) -> Duration {
-        let token_count = chain.token_ids.len() as u32;
+    fn router_timeout(&self, request: &PlacementRequest<'_>) -> Duration {
+        let token_count = if request.is_estimate { 0 } else { request.tokens.len() as u32 };
         *self.router_timeout.read() + PLAN_TIME_PER_TOKEN * token_count
     }
 
@@ -221,7 +191,7 @@ impl Placement {
 
     /// The numbers of running and of waiting requests in the model's own queue, which other models may use too.
     pub fn request_counts(&self) -> (usize, usize) {
-        self.own_queue.counts()
+        self.own_queue.read(|requests| requests.counts())
     }
 
     /// The number of this model's requests that wait outside of the queue for an engine that works.
@@ -240,68 +210,43 @@ impl Placement {
         self.hearth.is_some()
     }
 
-    /// Waits in the model's queue until a request may run, and returns its turn. The request counts as running until the
-    /// turn is dropped.
-    ///
-    /// Tenants take turns. A tenant that is restricted to some engines runs at most as many requests as these engines
-    /// serve at a time.
-    ///
-    /// # Errors
-    /// [`Overloaded`](crate::protocols::ErrorKind::Overloaded): too many requests wait, or the `deadline` has passed.
-    pub async fn enter(
-        &self,
-        tenant: &Tenant,
-        request: &PlacementRequest<'_>,
-        deadline: tokio::time::Instant,
-    ) -> Result<Turn, ApiError> {
-        let mut share = tenant.share();
-        let allowed = &tenant.settings.engines;
-        if !allowed.is_empty() {
-            let engines = self.engines();
-            let tenant_engines = engines.iter().filter(|engine| engine.is_among(allowed));
-            let rank_count: usize = tenant_engines.map(|engine| engine.rank_count()).sum();
-            let requests_per_rank = self.rank_requests.load(Ordering::Relaxed);
-            let engine_capacity = rank_count.max(1).saturating_mul(requests_per_rank);
-            share.running_max = share.running_max.min(engine_capacity);
-        }
-
-        let queued = QueuedRequest { tenant: &tenant.name, share, precedence: request.hints.precedence };
-        let queue = self.queue.read().clone();
-        queue.enter(queued, deadline).await
-    }
-
     /// Whether a prompt fits into the context window of an engine.
     fn fits(&self, request: &PlacementRequest<'_>, engine: &Engine) -> bool {
         engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
     }
 
+    /// Returns the prompt of a request for [`register_prefill`](Self::register_prefill).
+    pub fn open_prefill(&self, request: &PlacementRequest<'_>) -> Prefill {
+        self.prefills.open(request.tokens, request.hints.cache_salt.as_deref(), request.is_first_turn)
+    }
+
     /// Registers the prompt of a request as being computed, so that later requests with the same new prefix wait for it.
-    /// If other requests are computing a prefix of this prompt, the call first waits for them, but not beyond the
-    /// `deadline`.
-    ///
     /// A later turn of a conversation neither waits nor is registered while the router places no requests for this model.
-    pub async fn begin_prefill(
+    ///
+    /// # Errors
+    /// Another request is computing a prefix of this prompt. The caller waits for that prefix, and then repeats the call.
+    pub async fn register_prefill(
         &self,
         request: &PlacementRequest<'_>,
-        deadline: tokio::time::Instant,
-    ) -> Prefill {
-        let salt = request.hints.cache_salt.as_deref();
-        let prefill = self.prefills.open(request.tokens, salt, request.is_first_turn);
+        prefill: &Prefill,
+    ) -> Result<(), SharedPrefix> {
         // In a later turn, only the router knows which part of the prompt is new.
         let is_routed = self.is_routed.load(Ordering::Relaxed);
-        if request.is_first_turn || is_routed { prefill.register(deadline.into_std()).await } else { prefill }
+        if request.is_first_turn || is_routed { prefill.register().await } else { Ok(()) }
     }
 
     /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now.
     ///
     /// The router chooses among the most suitable engines. If it does not answer in time, the session and the load
     /// decide. A request that has waited for a shared prefix prefers the rank that computed the prefix. The choice and
-    /// the expected time are recorded in `prefill`, for the requests that wait for this prompt.
+    /// the expected time are recorded in `prefill`, for the requests that wait for this prompt, and in the request's
+    /// `turn`.
     pub async fn place(
         &self,
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
         prefill: &Prefill,
+        turn: &Turn,
     ) -> Option<PlacedRequest> {
         let engines = self.engines();
         let mut candidates = self.find_candidates(&engines, request, filter);
@@ -317,11 +262,13 @@ impl Placement {
             candidates.retain(|engine| Arc::ptr_eq(engine, &rank.engine));
             prefix_tokens = prefill.followed_tokens;
         }
+        let previous = self.last_turns.continued_by(request);
+        prefer_capacity(&mut candidates, turn, previous.as_ref());
 
         let mut plan = None;
         let mut reservation = None;
         let mut has_unknown_blocks = false;
-        let mut prompt = self.last_turns.get(request.session).and_then(|turn| turn.prompt);
+        let mut prompt = previous.and_then(|turn| turn.prompt);
         let (mut rank, by) = match self.ask_router(request, &candidates).await {
             Some(choice) => {
                 plan = routed_plan(&choice.response, prefix_tokens);
@@ -347,17 +294,23 @@ impl Placement {
 
         let prompt_tokens = request.tokens.len();
         let computed_tokens = plan.map(|plan| prompt_tokens.saturating_sub(plan.cached_tokens));
+        let uncached_tokens = match computed_tokens {
+            Some(tokens) if !has_unknown_blocks => tokens,
+            _ => self.guess_uncached_tokens(request).min(prompt_tokens.saturating_sub(prefix_tokens)),
+        };
+        turn.place(rank.id(), uncached_tokens);
         let first_token_after = match plan {
             Some(plan) => plan.compute_time,
-            None => TOKEN_TIME * prompt_tokens as u32,
+            None => TOKEN_TIME * uncached_tokens as u32,
         };
         Some(PlacedRequest {
+            turn: LastTurn { rank: rank.clone(), prompt, prompt_tokens },
+            turn_keys: self.last_turns.keys(request),
             rank,
             by,
             computed_tokens,
             first_token_after,
             has_unknown_blocks,
-            prompt,
             reservation,
         })
     }
@@ -402,7 +355,7 @@ impl Placement {
 
     /// Returns the rank among the `candidates` that probably has the blocks of a request, without asking the router.
     ///
-    /// The first choice is the rank of the prompt for which the request has waited, then the last rank of the session,
+    /// The first choice is the rank of the prompt for which the request has waited, then that of the prompt that it continues,
     /// and then the last rank of a new subagent's parent. If none of these is a candidate, a hash of the session's name
     /// decides.
     fn rank_of_session(
@@ -411,20 +364,23 @@ impl Placement {
         prefill: &Prefill,
         candidates: &[&Arc<Engine>],
     ) -> EngineRank {
-        let last_rank = self.last_rank(request.session);
         // A new subagent begins on the engine of its parent, because their prompts may share blocks.
-        let session = match request.parent {
-            Some(parent) if last_rank.is_none() => parent,
-            _ => request.session,
-        };
+        let parent = self.parent_of_new_session(request);
+        let parent_rank = parent.and_then(|parent| self.last_turns.of_session(parent)).map(|turn| turn.rank);
 
-        let preferred_ranks = [prefill.followed.clone(), last_rank, self.last_rank(session)];
+        let preferred_ranks = [prefill.followed.clone(), self.previous_rank(request), parent_rank];
         for rank in preferred_ranks.into_iter().flatten() {
             if is_on_candidate(&rank, candidates) {
                 return rank;
             }
         }
-        rank_by_name(session, candidates)
+        rank_by_name(parent.unwrap_or(request.session), candidates)
+    }
+
+    /// Returns the parent of a subagent that no engine has served yet.
+    fn parent_of_new_session<'a>(&self, request: &PlacementRequest<'a>) -> Option<&'a str> {
+        let parent = request.parent?;
+        self.last_turns.of_session(request.session).is_none().then_some(parent)
     }
 
     /// Records that no request will continue these `prompts` of a session. The next request to the session's last rank
@@ -434,46 +390,56 @@ impl Placement {
         if prompts.is_empty() || !self.has_router() {
             return;
         }
-        let Some(rank) = self.last_rank(session) else { return };
+        let Some(LastTurn { rank, .. }) = self.last_turns.of_session(session) else { return };
         for prompt in prompts {
             rank.record_ended_prompt(*prompt);
         }
     }
 
     /// Records that the engine has computed the prompt of a request. The router is notified in the background, the
-    /// session remembers its rank, and the requests that wait for this prompt continue.
-    pub fn report_first_token(&self, session: &str, placed: &PlacedRequest, prefill: Prefill) {
+    /// conversation remembers its rank, and the requests that wait for this prompt continue. `stage` states whether the
+    /// first token was received, or is only expected by now.
+    pub fn report_first_token(&self, placed: &PlacedRequest, prefill: Prefill, stage: Stage) {
         if let Some(reservation) = &placed.reservation {
-            reservation.report(Stage::PrefillDone);
+            reservation.report(stage);
         }
-        self.record_session_rank(session, placed);
+        self.record_turn(placed);
         prefill.complete();
     }
 
-    /// Records the rank that has the blocks of a session.
-    pub fn record_session_rank(&self, session: &str, placed: &PlacedRequest) {
-        self.last_turns.insert(
-            session.to_owned(),
-            LastTurn { rank: placed.rank.clone(), prompt: placed.prompt.clone() },
-        );
+    /// Records the rank that has the blocks of a conversation.
+    pub fn record_turn(&self, placed: &PlacedRequest) {
+        self.last_turns.record(&placed.turn_keys, &placed.turn);
     }
 
-    /// Records the rank that is expected to get the next request of a session.
-    fn expect_session_on(&self, session: &str, rank: EngineRank) {
-        if self.last_rank(session).is_none_or(|last_rank| last_rank != rank) {
-            self.last_turns.insert(session.to_owned(), LastTurn { rank, prompt: None });
+    /// Records the rank that is expected to get the request that continues `request`.
+    fn expect_next_turn_on(&self, request: &PlacementRequest<'_>, rank: EngineRank) {
+        if self.previous_rank(request).is_none_or(|previous_rank| previous_rank != rank) {
+            let turn = LastTurn { rank, prompt: None, prompt_tokens: request.tokens.len() };
+            self.last_turns.record(&self.last_turns.keys(request), &turn);
         }
     }
 
-    fn last_rank(&self, session: &str) -> Option<EngineRank> {
-        self.last_turns.get(session).map(|turn| turn.rank)
+    /// Returns the rank of the prompt that a request continues.
+    fn previous_rank(&self, request: &PlacementRequest<'_>) -> Option<EngineRank> {
+        self.last_turns.continued_by(request).map(|turn| turn.rank)
     }
 
-    /// Returns the last turn of a session for the router.
-    fn previous_turn(&self, session: &str) -> Option<router::SessionTurn> {
-        let LastTurn { rank, prompt } = self.last_turns.get(session)?;
-        let (instance, dp_rank) = rank.router_name();
-        Some(router::SessionTurn { instance, dp_rank, ..prompt.unwrap_or_default() })
+    /// Returns the call that places a request among the `candidates`, without a request id.
+    fn router_request(
+        &self,
+        request: &PlacementRequest<'_>,
+        candidates: &[&Arc<Engine>],
+    ) -> router::PlacePromptRequest {
+        // Estimated tokens are left out, because they match no stored block.
+        let tokens: &[u32] = if request.is_estimate { &[] } else { request.tokens };
+        router::PlacePromptRequest {
+            chain: Some(self.chain(tokens, request.hints.cache_salt.as_deref())),
+            instances: candidates.iter().flat_map(|engine| engine.router_names()).collect(),
+            instances_are_healthy: are_available(candidates),
+            previous: self.last_turns.continued_by(request).map(LastTurn::into_previous),
+            ..request.to_router_request()
+        }
     }
 
     /// Lets the router choose a rank among the `candidates`, and returns the choice with the reservation that counts the
@@ -489,36 +455,27 @@ impl Placement {
     ) -> Option<RouterChoice> {
         let hearth = self.hearth.as_ref()?;
         // Without the blocks of a prompt, the router knows only the load of the engines, and would move running sessions.
-        if request.is_estimate && self.last_turns.contains_key(request.session) {
+        if request.is_estimate && self.last_turns.continued_by(request).is_some() {
             return None;
         }
 
-        // Estimated tokens are left out, because they match no stored block.
-        let tokens: &[u32] = if request.is_estimate { &[] } else { request.tokens };
-        let chain = self.chain(tokens, request.hints.cache_salt.as_deref());
-        let deadline = Instant::now() + self.router_timeout(&chain);
+        let deadline = Instant::now() + self.router_timeout(request);
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
         let reservation =
             Reservation { hearth: hearth.clone(), request_id: uuid::Uuid::new_v4().simple().to_string() };
         let mut router_request = router::PlacePromptRequest {
-            chain: Some(chain),
             request_id: reservation.request_id.clone(),
-            instances: candidates.iter().flat_map(|engine| engine.router_names()).collect(),
-            instances_are_healthy: are_available(candidates),
-            previous: self.previous_turn(request.session),
-            ..request.to_router_request()
+            ..self.router_request(request, candidates)
         };
 
         let routing = hearth.routing();
-        if let Some(parent) = request.parent
-            && !self.last_turns.contains_key(request.session)
-        {
+        if let Some(parent) = self.parent_of_new_session(request) {
             // A new subagent is placed as its parent would be. The call is a dry run, so that it does not change the
             // parent's affinity.
             let trial = router::PlacePromptRequest {
                 session: parent.to_owned(),
-                previous: self.previous_turn(parent),
+                previous: self.last_turns.of_session(parent).map(LastTurn::into_previous),
                 dry_run: true,
                 ..router_request.clone()
             };
@@ -616,6 +573,18 @@ fn prefer(engines: &mut Vec<&Arc<Engine>>, is_preferred: impl Fn(&Arc<Engine>) -
     }
 }
 
+/// While requests wait, keeps only the `engines` that have capacity for the request with this `turn`, and the engine of its
+/// `previous` turn. The request would otherwise wait in an engine, and the queue would start others for the idle rank.
+fn prefer_capacity(engines: &mut Vec<&Arc<Engine>>, turn: &Turn, previous: Option<&LastTurn>) {
+    let Some(ranks) = turn.contested_ranks() else { return };
+    let has_capacity = |engine: &Arc<Engine>| ranks.iter().any(|rank| *rank.engine == engine.name);
+    if engines.iter().any(|engine| has_capacity(engine)) {
+        engines.retain(|engine| {
+            has_capacity(engine) || previous.is_some_and(|turn| Arc::ptr_eq(engine, &turn.rank.engine))
+        });
+    }
+}
+
 /// Keeps only the engines to which the client gives the highest weight.
 fn prefer_client_choice(engines: &mut Vec<&Arc<Engine>>, choice: &EngineChoice) {
     let weights = engines.iter().map(|engine| client_weight(engine, choice));
@@ -692,30 +661,6 @@ impl Drop for WaitForEngine<'_> {
     }
 }
 
-impl Reservation {
-    /// Starts a background task that reports to the router that the request has reached a `stage`. The task retries while
-    /// the router does not answer. If all attempts fail, the router's reservation expires by itself.
-    fn report(&self, stage: Stage) {
-        let hearth = self.hearth.clone();
-        let request_id = self.request_id.clone();
-        tokio::spawn(async move {
-            for _ in 0..COMPLETE_ATTEMPTS {
-                let outcome = hearth.routing().complete(&request_id, stage, Some(PEER_CALL_TIMEOUT)).await;
-                if !matches!(outcome, Err(RouteError::Unanswered(_))) {
-                    return;
-                }
-                tokio::time::sleep(COMPLETE_RETRY_PAUSE).await;
-            }
-        });
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.report(Stage::Complete);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use hearth_client::ClientConfig;
@@ -728,6 +673,8 @@ mod tests {
         PlacementRequest {
             tokens,
             is_estimate: false,
+            is_exact: true,
+            digests: &[],
             session: "s",
             parent: None,
             is_first_turn: true,

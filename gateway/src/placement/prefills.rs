@@ -101,6 +101,12 @@ pub struct Prefill {
     pub(super) followed_tokens: usize,
 }
 
+/// The start of a prompt, which another request is computing.
+pub struct SharedPrefix {
+    other: Arc<RunningPrefill>,
+    timeout: Duration,
+}
+
 impl Default for Prefills {
     fn default() -> Self {
         let computed = Cache::builder().max_capacity(PREFIXES_MAX).eviction_policy(EvictionPolicy::lru());
@@ -129,39 +135,42 @@ impl Prefills {
 }
 
 impl Prefill {
-    /// Adds the prompt to those that are being computed, so that later prompts with the same new prefix wait for it.
+    /// Adds the prompt to those that are being computed, so that later prompts with the same new prefix wait for it. A
+    /// repeated call has no effect. The call waits briefly for the plans of prompts with the same prefix.
     ///
-    /// If another request is computing a long prefix of this prompt, the call first waits for that request, so that the
-    /// prefix is computed only once. The wait ends when the expected time has passed, and at the latest at the
-    /// `deadline`.
-    pub(super) async fn register(mut self, deadline: Instant) -> Self {
-        while let Err((other, wait)) = self.try_register(deadline) {
-            let timeout = wait.timeout.min(deadline.saturating_duration_since(Instant::now()));
-            match wait.until {
+    /// # Errors
+    /// Another request is computing a long prefix of this prompt. The caller [waits](Self::wait_for) for that request, so
+    /// that the prefix is computed only once.
+    pub(super) async fn register(&self) -> Result<(), SharedPrefix> {
+        while let Err((other, PrefixWait { until, timeout })) = self.try_register() {
+            match until {
                 AwaitedEvent::Planned => {
                     let _timed_out = tokio::time::timeout(timeout, other.planned.cancelled()).await;
                 }
-                AwaitedEvent::Done => {
-                    let _timed_out = tokio::time::timeout(timeout, other.done.cancelled()).await;
-                    self.follow(&other);
-                }
+                AwaitedEvent::Done => return Err(SharedPrefix { other, timeout }),
             }
         }
-        self
+        Ok(())
     }
 
-    /// Registers the prompt, unless it should first wait for another prompt and the `deadline` has not passed. The error
-    /// is the other prompt with the longest wait, and that wait. If the list of prompts is full, the call succeeds
-    /// without registering.
+    /// Waits until a shared prefix is computed, or its expected time has passed.
+    pub async fn wait_for(&mut self, prefix: SharedPrefix) {
+        let _timed_out = tokio::time::timeout(prefix.timeout, prefix.other.done.cancelled()).await;
+        self.follow(&prefix.other);
+    }
+
+    /// Registers the prompt, unless it should first wait for another prompt. The error is the other prompt with the longest
+    /// wait, and that wait. If the list of prompts is full, the call succeeds without registering.
     ///
     /// The check and the registration happen under one lock, so that of two prompts that arrive together, one waits for
     /// the other.
-    fn try_register(&self, deadline: Instant) -> Result<(), (Arc<RunningPrefill>, PrefixWait)> {
+    fn try_register(&self) -> Result<(), (Arc<RunningPrefill>, PrefixWait)> {
+        if self.prefill.began.get().is_some() {
+            return Ok(());
+        }
         let mut running = self.prefills.running.lock();
         let waits = running.iter().filter_map(|other| Some((other, other.wait_of(&self.prefill)?)));
-        if let Some((other, wait)) = waits.max_by_key(|(_, wait)| wait.timeout)
-            && Instant::now() < deadline
-        {
+        if let Some((other, wait)) = waits.max_by_key(|(_, wait)| wait.timeout) {
             return Err((Arc::clone(other), wait));
         }
 
@@ -319,8 +328,14 @@ mod tests {
 
     const WAIT_MAX: Duration = Duration::from_secs(60);
 
-    fn end() -> Instant {
-        Instant::now() + WAIT_MAX
+    impl Prefill {
+        /// Registers the prompt after all of its waits.
+        async fn registered(mut self) -> Self {
+            while let Err(prefix) = self.register().await {
+                self.wait_for(prefix).await;
+            }
+            self
+        }
     }
 
     /// A first turn with 5,000 shared tokens, and `own` others.
@@ -329,14 +344,14 @@ mod tests {
     }
 
     fn waits(prefill: Prefill) -> bool {
-        prefill.register(end()).now_or_never().is_none()
+        prefill.registered().now_or_never().is_none()
     }
 
     #[tokio::test]
     async fn requests_wait_only_for_what_the_router_reports_as_new() {
         for (cached, is_new) in [(0, true), (4_500, false)] {
             let prefills = Prefills::default();
-            let first = first_turn(&prefills, 1, 100).register(end()).await;
+            let first = first_turn(&prefills, 1, 100).registered().await;
             first.set_plan(Some(PrefillPlan {
                 cached_tokens: cached,
                 compute_time: WAIT_MAX,
@@ -344,7 +359,7 @@ mod tests {
             }));
             assert!(!waits(prefills.open(&first.prefill.tokens, Some("salt"), true)));
             assert_eq!(waits(prefills.open(&first.prefill.tokens, None, false)), is_new);
-            let mut second = Box::pin(first_turn(&prefills, 2, 100).register(end()));
+            let mut second = Box::pin(first_turn(&prefills, 2, 100).registered());
             assert_eq!((&mut second).now_or_never().is_none(), is_new);
             drop(first);
             assert!(!is_new || second.now_or_never().is_some(), "the first token ends the wait");
@@ -355,7 +370,7 @@ mod tests {
     async fn without_a_router_only_first_turns_wait_and_only_for_a_new_prefix() {
         let prefills = Prefills::default();
         let start = async |name, own| {
-            let prefill = first_turn(&prefills, name, own).register(end()).await;
+            let prefill = first_turn(&prefills, name, own).registered().await;
             prefill.set_plan(None);
             prefill
         };
@@ -381,11 +396,11 @@ mod tests {
             (true, 100, false, false),
         ] {
             let prefills = Prefills::default();
-            let first = first_turn(&prefills, 1, 100).register(end()).await;
+            let first = first_turn(&prefills, 1, 100).registered().await;
             first.set_rank(&EngineRank::by_hash(&engine, 0));
             first.set_plan(Some(PrefillPlan { cached_tokens: 0, compute_time: WAIT_MAX, is_routed: true }));
             let tokens = (0..5_000).chain(vec![2; own]).collect();
-            let mut second = Box::pin(prefills.open(&tokens, None, is_first_turn).register(end()));
+            let mut second = Box::pin(prefills.open(&tokens, None, is_first_turn).registered());
             assert!((&mut second).now_or_never().is_none());
             if is_computed {
                 first.complete();
@@ -399,9 +414,9 @@ mod tests {
     #[tokio::test]
     async fn the_time_of_a_prompt_begins_after_its_own_wait() {
         let prefills = Prefills::default();
-        let first = first_turn(&prefills, 1, 100).register(end()).await;
+        let first = first_turn(&prefills, 1, 100).registered().await;
         first.set_plan(Some(PrefillPlan { cached_tokens: 0, compute_time: WAIT_MAX, is_routed: true }));
-        let mut second = Box::pin(first_turn(&prefills, 2, 100).register(end()));
+        let mut second = Box::pin(first_turn(&prefills, 2, 100).registered());
         assert!((&mut second).now_or_never().is_none());
         let disconnected = Instant::now();
         drop(first);

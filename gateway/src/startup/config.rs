@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use rustls::sign::CertifiedKey;
 use crate::engines::{SilenceLimits, crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
 use crate::gateway::{ModelAlias, Policy, PriorityOrder};
+use crate::placement::RankSettings;
 use crate::protocols::{MediaHost, is_own_field};
 use crate::tenants::{KeyFile, TenantSettings, Tenants};
 
@@ -85,11 +86,14 @@ pub struct Settings {
     /// How the engines order requests by `priority`.
     #[arg(long, default_value = "auto")]
     pub engine_priority: PriorityOrder,
-    /// Requests that an engine, or each of its data-parallel ranks, serves at a time. Others wait, and tenants take turns.
+    /// Most requests that an engine, or each of its data-parallel ranks, serves at a time. Others wait, and tenants take turns.
     // vLLM runs up to 256 sequences at a time by default.
     #[arg(long, value_name = "N", default_value = "256")]
     pub engine_requests: usize,
-    /// Seconds for which a request waits for an engine that works. The client then receives the status 503.
+    /// Prompt tokens in a step of an engine. Each rank receives two steps' worth at a time [default: as reported, or 16384].
+    #[arg(long, value_name = "TOKENS")]
+    pub engine_step_tokens: Option<NonZeroU32>,
+    /// Seconds for which a request waits while no engine makes progress. The client then receives the status 503.
     #[arg(long, value_name = "SECONDS", default_value = "60")]
     pub wait_limit_s: NonZeroU64,
     /// Seconds without any progress after which the requests of an engine go to others. At most a third of --wait-limit-s applies.
@@ -178,7 +182,10 @@ impl Settings {
             authorities,
             engines: self.engine.clone(),
             model_folder: self.model_folder.clone(),
-            engine_requests: self.engine_requests.max(1),
+            ranks: RankSettings {
+                requests_max: self.engine_requests.max(1),
+                step_tokens: self.engine_step_tokens.map(NonZeroU32::get),
+            },
             silence_limits: SilenceLimits { stall: stall_limit, requests: self.wait_limit() },
         })
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use hearth_client::{SaltSecret, combine_salts};
+use hearth_router::queue::TenantShare;
 use serde::Deserialize;
 
 use crate::protocols::{ApiError, ErrorKind};
@@ -239,15 +240,6 @@ impl Tenants {
         let message = "the API key is missing or unknown; send it as `Authorization: Bearer KEY`".into();
         Err(ApiError { message, kind: ErrorKind::Unauthorized })
     }
-}
-
-/// What a tenant may use of the engines.
-#[derive(Debug, Clone, Copy)]
-pub struct TenantShare {
-    /// The tenant's share of the engines while requests wait, relative to the weights of the other tenants.
-    pub weight: f64,
-    /// Limit of requests at a time.
-    pub running_max: usize,
 }
 
 impl Tenant {

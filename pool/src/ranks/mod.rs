@@ -183,6 +183,19 @@ impl<H: Host> RankExchange<H> {
             }
         }
 
+        self.record_remote_uses(remote);
+    }
+
+    /// Counts blocks as used, wherever they are. Replicas on other nodes receive the use in the next round.
+    pub fn mark_used_everywhere(&self, mut ids: Vec<BlockId>, request: TraceParent) {
+        for id in &ids {
+            self.node.store.mark_used(id, Some(request));
+        }
+        ids.retain(|id| !self.has_replica(id));
+        self.record_remote_uses(ids);
+    }
+
+    fn record_remote_uses(&self, mut remote: Vec<BlockId>) {
         let now = Instant::now();
         let mut looked_up = self.looked_up.lock();
         // A use that exceeds the limit is dropped. The block still counts as used when it is read.

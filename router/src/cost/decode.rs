@@ -3,42 +3,47 @@
 use super::PLACEMENT_SECONDS_MAX;
 use super::range::{RangeError, check};
 
-/// The duration of one decoding step: `fixed + sequences * per sequence + blocks * per block` seconds.
+/// The duration of one decoding step: `fixed + sequences * per sequence + tokens * per token` seconds.
 ///
-/// Sequences and blocks are all that the worker decodes at the time. A step reads the weights once for all sequences,
+/// Sequences and cached tokens are all that the worker decodes at the time. A step reads the weights once for all sequences,
 /// and the cache of each sequence.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct DecodeSpeed {
     fixed_s: f64,
     sequence_s: f64,
-    block_s: f64,
+    cached_token_s: f64,
 }
 
 impl DecodeSpeed {
     /// Assumption for an unknown worker: that of [`PrefillCurve::PRIOR`](super::PrefillCurve), with weights of 16 GB
-    /// and blocks of 2 MiB in a memory of 3.3e12 bytes per second.
-    pub const PRIOR: Self = Self { fixed_s: 5e-3, sequence_s: 4e-5, block_s: 6e-7 };
+    /// and 128 KiB for each token in a memory of 3.3e12 bytes per second.
+    pub const PRIOR: Self = Self { fixed_s: 5e-3, sequence_s: 4e-5, cached_token_s: 3.75e-8 };
 
     /// Creates a speed from its coefficients.
     ///
-    /// *Units*: seconds for each token; in addition seconds for each sequence, and for each occupied block.
+    /// *Units*: seconds for each token; in addition seconds for each sequence, and for each cached token.
     ///
     /// # Errors
     /// [`RangeError`] if a coefficient is not a number from zero to `PLACEMENT_SECONDS_MAX`; the caller corrects it.
-    pub fn new(fixed_s: f64, sequence_s: f64, block_s: f64) -> Result<Self, RangeError> {
+    pub fn new(fixed_s: f64, sequence_s: f64, cached_token_s: f64) -> Result<Self, RangeError> {
         Ok(Self {
             fixed_s: check("seconds for each token", fixed_s, 0.0, PLACEMENT_SECONDS_MAX)?,
             sequence_s: check("seconds for each token and sequence", sequence_s, 0.0, PLACEMENT_SECONDS_MAX)?,
-            block_s: check("seconds for each token and block", block_s, 0.0, PLACEMENT_SECONDS_MAX)?,
+            cached_token_s: check(
+                "seconds for each token and cached token",
+                cached_token_s,
+                0.0,
+                PLACEMENT_SECONDS_MAX,
+            )?,
         })
     }
 
-    /// Returns the time in which a worker generates one token of a sequence. `sequences` and `blocks` are the size of
+    /// Returns the time in which a worker generates one token of a sequence. `sequences` and `cached_tokens` are the size of
     /// the worker's whole batch, including that sequence.
     ///
     /// *Units*: seconds.
     #[inline]
-    pub fn token_s(&self, sequences: u64, blocks: u64) -> f64 {
-        self.fixed_s + self.sequence_s * sequences as f64 + self.block_s * blocks as f64
+    pub fn token_s(&self, sequences: u64, cached_tokens: u64) -> f64 {
+        self.fixed_s + self.sequence_s * sequences as f64 + self.cached_token_s * cached_tokens as f64
     }
 }

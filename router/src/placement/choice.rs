@@ -341,8 +341,9 @@ fn cost_terms(
     // The request joins the worker's batch.
     let batch_sequences = worker.load.sequences.saturating_add(1);
     let batch_blocks = worker.load.blocks.saturating_add(blocks);
+    let batch_tokens = batch_blocks.saturating_mul(request.prompt.block_tokens().into());
     let output_tokens = expected_output(request, settings);
-    let decode_s = f64::from(output_tokens) * worker.decode.token_s(batch_sequences, batch_blocks);
+    let decode_s = f64::from(output_tokens) * worker.decode.token_s(batch_sequences, batch_tokens);
 
     // The preferred worker, such as the one that served the session before, may have blocks that it has not reported
     // yet. Its bonus stands for these blocks, which save at most `restore_s`.

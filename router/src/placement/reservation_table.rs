@@ -30,6 +30,8 @@ pub struct ReservationTable {
     live: BTreeSet<(u64, RequestId)>,
     /// Live reservations by worker, and then by the time at which they were made.
     by_worker: BTreeSet<(WorkerId, u64, RequestId)>,
+    /// The live reservations whose caller has only guessed the end of the prefill.
+    guessed: BTreeSet<RequestId>,
     /// Remembered requests by the time at which they are forgotten.
     marks: BTreeSet<(u64, RequestId)>,
 }
@@ -90,6 +92,7 @@ impl ReservationTable {
     /// requests. An unknown request is remembered, because its reservation may still arrive.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
+        self.guessed.remove(&request);
         match self.states.get_mut(&request) {
             Some(
                 ReservationState::Live { work: PrefillWork::NONE, .. } | ReservationState::Prefilled { .. },
@@ -107,6 +110,46 @@ impl ReservationTable {
                 self.remember(request, forget_ms, ReservationState::Prefilled { forget_ms });
                 ChangeOutcome::Changed
             }
+        }
+    }
+
+    /// Applies a caller's guess that a prompt is computed as [`Self::prefill_done`], until [`Self::correct_guesses`].
+    pub fn prefill_expected(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
+        let was_guessed = self.guessed.contains(&request);
+        let outcome = self.prefill_done(request, now_ms);
+        if (was_guessed || outcome == ChangeOutcome::Changed) && self.get(request).is_some() {
+            self.guessed.insert(request);
+        }
+        outcome
+    }
+
+    /// Replaces the guesses about a worker's prefills by its report that `prefill_count` of them are waiting or running. An
+    /// engine serves in the order of arrival, so these are the latest requests.
+    pub fn correct_guesses(&mut self, worker: WorkerId, prefill_count: u64) {
+        if self.guessed.is_empty() {
+            return;
+        }
+        let mut guessed = self.reserved_until(worker, u64::MAX);
+        guessed.retain(|request| self.guessed.contains(request));
+        for request in &guessed {
+            self.set_pending(*request, false);
+        }
+        let unexplained_count = prefill_count.saturating_sub(self.load(worker).queue.total().requests());
+        for request in guessed.iter().rev().take(unexplained_count as usize) {
+            self.set_pending(*request, true);
+        }
+    }
+
+    /// Sets whether the prefill of a live reservation counts in the queue of its worker.
+    fn set_pending(&mut self, request: RequestId, is_pending: bool) {
+        let Some(ReservationState::Live { reservation, work, .. }) = self.states.get_mut(&request) else {
+            return;
+        };
+        let Some(load) = self.loads.get_mut(&reservation.worker) else { return };
+        load.queue.remove(reservation.urgency, std::mem::take(work));
+        if is_pending {
+            *work = PrefillWork::new(reservation.new_tokens, reservation.cached_tokens).unwrap_or_default();
+            load.queue.add(reservation.urgency, *work);
         }
     }
 
@@ -233,6 +276,7 @@ impl ReservationTable {
     /// Subtracts a live reservation from its worker's load. The caller replaces the state of the request.
     fn release(&mut self, reservation: &Reservation, work: PrefillWork, reserved_ms: u64) {
         self.by_worker.remove(&(reservation.worker, reserved_ms, reservation.request));
+        self.guessed.remove(&reservation.request);
         let was_live = self.live.remove(&(reservation.expires_ms, reservation.request));
         debug_assert!(was_live, "the load of a reservation is subtracted once");
 

@@ -30,8 +30,8 @@ pub use self::load_speeds::SourceTier;
 use self::loads_in_flight::{LinkLoad, LoadsInFlight, RequestLoads};
 pub use self::prompt_samples::PromptSamples;
 pub use self::request::{RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
-pub use self::sessions::SessionTurn;
 use self::sessions::Sessions;
+pub use self::sessions::{Conversation, NewPrompt, SessionTurn};
 pub use self::shortlist::shortlist;
 use self::worker_state::WorkerState;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
@@ -104,6 +104,7 @@ impl Fleet {
             for request in self.reservations.find_lost(worker.id, load.request_count(), arrived_ms) {
                 self.complete(request, now_ms);
             }
+            self.reservations.correct_guesses(worker.id, load.waiting_requests);
         }
 
         let mut prior_model = PrefillModel::new(PrefillCurve::PRIOR);
@@ -214,14 +215,20 @@ impl Fleet {
         })
     }
 
-    /// Returns the last turn of a session, if the fleet remembers it.
-    pub fn last_turn(&self, session: u64) -> Option<&SessionTurn> {
-        self.sessions.last_turn(session)
+    /// Returns the conversation of a session that a prompt continues, or else a new one. `stated` is the previous turn if the
+    /// caller knows it.
+    pub fn find_conversation(
+        &self,
+        session: u64,
+        prompt: &NewPrompt<'_>,
+        stated: Option<SessionTurn>,
+    ) -> Conversation {
+        self.sessions.find_conversation(session, prompt, stated)
     }
 
-    /// Replaces the last turn of a session, whose worker the next placement prefers. A placement records only the worker.
-    pub fn record_turn(&mut self, session: u64, turn: SessionTurn) {
-        self.sessions.record(session, turn);
+    /// Replaces the last turn of a conversation.
+    pub fn record_turn(&mut self, conversation: u64, turn: SessionTurn) {
+        self.sessions.record(conversation, turn);
     }
 
     /// Records that the prompt of a request is computed, so that its prefill and its transfers no longer count as a
@@ -230,6 +237,13 @@ impl Fleet {
         self.expire(now_ms);
         self.loads_in_flight.end(request, &mut self.load_speeds);
         self.reservations.prefill_done(request, now_ms)
+    }
+
+    /// Records a caller's guess that the prompt of a request is computed. The worker's reports override the guess.
+    pub fn prefill_expected(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
+        self.expire(now_ms);
+        self.loads_in_flight.end(request, &mut self.load_speeds);
+        self.reservations.prefill_expected(request, now_ms)
     }
 
     /// Records that a request is complete, successfully or not.
@@ -314,8 +328,8 @@ impl Fleet {
 
     /// Collects the inputs for the choice of a worker: the request, the settings, and the state of each candidate.
     ///
-    /// The preferred worker is `earlier_worker`, on which this request was placed before. Without one, it is the last
-    /// worker of the session, or else a worker whose host stores much of the prompt.
+    /// The preferred worker is `earlier_worker`, on which this request was placed before. Without one, it is the
+    /// worker of the previous turn, or else a worker whose host stores much of the prompt.
     fn prepare(
         &self,
         routing_request: &RoutingRequest,
@@ -341,11 +355,6 @@ impl Fleet {
         }
 
         let mut preferred = earlier_worker.or(routing_request.previous_worker);
-        if preferred.is_none()
-            && let Some(session) = routing_request.session
-        {
-            preferred = self.sessions.worker(session);
-        }
         if preferred.is_none()
             && let Some(worker) = worker_on_storing_host(prompt, &workers, worker_candidates)
         {
@@ -428,7 +437,7 @@ impl Fleet {
     }
 
     /// Records the effects of a placement, unless the request is a dry run: reserves the chosen worker, counts the
-    /// planned loads as bytes in flight, and remembers the worker of the session. `node` is the storage node on that
+    /// planned loads as bytes in flight, and adds the conversation to the worker's working set. `node` is the storage node on that
     /// worker's host.
     fn record_placement(
         &mut self,
@@ -461,9 +470,8 @@ impl Fleet {
         RoutingDecision { placement, reservation: is_reserved.then_some(reservation) }
     }
 
-    /// Records the worker of a session, and adds the request to that worker's working set.
+    /// Adds the request of a conversation to its worker's working set.
     fn record_session(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
-        self.sessions.record(session, SessionTurn::on(reservation.worker));
         self.working_sets.record(session, reservation, now_ms);
         // The completion of a request can arrive before its placement.
         if self.reservations.is_over(reservation.request) {

@@ -28,6 +28,11 @@ impl PromptSamples {
         }
     }
 
+    /// Returns whether the only sample is the end of the prompt, which a chat template may change.
+    pub(super) fn is_short(&self) -> bool {
+        self.prompt_tokens <= SAMPLE_TOKENS
+    }
+
     /// Returns a number of tokens with which both this prompt and a later one probably begin. It is too low by at most
     /// `SAMPLE_TOKENS`, or by the length of the part that has changed.
     pub fn repeated_tokens(&self, later_tokens: &[u32], later_prompt_tokens: u32) -> u32 {

@@ -26,9 +26,9 @@ pub struct RoutingRequest {
     pub output_tokens: Option<u32>,
     /// Urgency of the request. Background prefills delay only background requests.
     pub urgency: Urgency,
-    /// The id of the session.
+    /// The id of the request's [`Conversation`](super::Conversation).
     pub session: Option<u64>,
-    /// The worker that has served the session before. Default: the one that the fleet remembers.
+    /// The worker that has served the prompt that the request continues.
     pub previous_worker: Option<WorkerId>,
     /// Tokens from the start of the prompt that `previous_worker` probably has, even if its events do not show them.
     pub assumed_tokens: u32,

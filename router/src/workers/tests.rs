@@ -66,7 +66,8 @@ fn a_dry_run_changes_nothing() {
     let (outcome, explanation) = fleet.explain(&dry, &idle(3), NOW_MS).unwrap();
     assert_eq!((outcome.reservation, explanation.candidates.len()), (None, 3));
     assert_eq!(Ok(outcome.placement), explanation.placement);
-    assert_eq!((fleet.reservation_count(), fleet.sessions.worker(5)), (0, None));
+    assert_eq!(fleet.reservation_count(), 0);
+    assert!((0..3).all(|number| fleet.worker(worker(number), NOW_MS).working_set_tokens == 0));
 }
 
 #[test]
@@ -76,15 +77,11 @@ fn a_session_stays_with_its_worker() {
     let first = first.unwrap().placement.worker;
     fleet.complete(RequestId(1), NOW_MS);
     for request in 2..20 {
-        let again = RoutingRequest { session: Some(7), ..ask(request) };
+        let again = RoutingRequest { session: Some(7), previous_worker: Some(first), ..ask(request) };
         let placed = fleet.place(&again, &idle(8), NOW_MS).unwrap().placement;
         assert_eq!((placed.worker, placed.terms.affinity_s > 0.0), (first, true));
         fleet.complete(RequestId(request), NOW_MS);
     }
-    // A session that has moved stays with its new worker.
-    let elsewhere = idle(8).into_iter().find(|candidate| candidate.worker.id != first).unwrap();
-    serve(&mut fleet, 7, &[elsewhere], NOW_MS);
-    assert_eq!(fleet.sessions.worker(7), Some(elsewhere.worker.id));
 }
 
 #[test]
@@ -246,6 +243,7 @@ fn a_session_stays_where_the_router_knows_nothing_of_its_prompt() {
     let next_turn = |session: u64, assumed_tokens| RoutingRequest {
         session: Some(session),
         prompt_tokens: 100_500,
+        output_tokens: Some(64),
         previous_worker: Some(worker(2).id),
         assumed_tokens,
         ..ask(session.into())
@@ -321,6 +319,33 @@ fn each_request_counts_once_whether_it_is_reported_or_reserved() {
     assert_eq!((both.queue.total().tokens(), both.sequences, both.blocks), (40_000, 13, 500));
     let stale = fleet.worker(worker(0), NOW_MS + 11_000).load;
     assert_eq!((stale.queue.total().tokens(), stale.sequences), (6_400, 1));
+}
+
+#[test]
+fn a_report_overrides_the_guess_that_prompts_are_computed() {
+    let mut fleet = fleet();
+    for request in 0..20 {
+        fleet.place(&ask(request), &idle(1), NOW_MS).unwrap();
+        fleet.prefill_expected(RequestId(request), NOW_MS);
+    }
+    let queued_tokens = |fleet: &Fleet| fleet.worker(worker(0), NOW_MS).load.queue.total().tokens();
+    assert_eq!(queued_tokens(&fleet), 0);
+
+    for waiting_requests in [18, 5, 0] {
+        let running_sequences = 20 - waiting_requests;
+        let load = ReportedLoad { waiting_requests, running_sequences, ..ReportedLoad::default() };
+        fleet.apply_report(worker(0), &WorkerReport { load: Some(load), ..WorkerReport::default() }, NOW_MS);
+        assert_eq!(queued_tokens(&fleet), waiting_requests * 6_400);
+    }
+}
+
+#[test]
+fn the_cost_of_decoding_does_not_depend_on_the_size_of_blocks() {
+    let decode_s = |block_tokens| {
+        let request = RoutingRequest::new(RequestId(1), 127_744, block_tokens);
+        fleet().place(&request, &idle(1), NOW_MS).unwrap().placement.terms.decode_s
+    };
+    assert_eq!(decode_s(16), decode_s(1_024));
 }
 
 #[test]

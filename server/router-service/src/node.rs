@@ -27,6 +27,9 @@ pub trait HintTarget: Send + Sync {
     /// Demotes blocks on the nodes that store them.
     fn demote(&self, keys: Vec<BlockKey>) -> BoxFuture<'_, ()>;
 
+    /// Counts blocks as used by the request with this `trace`.
+    fn mark_used(&self, keys: &[BlockKey], trace: TraceParent);
+
     /// Carries out a prefetch, and returns the outcome for each block.
     fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>>;
 }

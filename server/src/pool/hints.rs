@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use hearth_pool::{Host, PrefetchTarget};
 use hearth_proto::v1::PrefetchOutcome;
-use hearth_proto::{BlockId, BlockKey, NamespaceId, Retention};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, Retention, TraceParent};
 use hearth_router_service::{HintTarget, PrefetchCall};
 use hearth_store::LocalTier;
 
@@ -23,6 +23,10 @@ impl HintTarget for PoolHints {
 
     fn demote(&self, keys: Vec<BlockKey>) -> BoxFuture<'_, ()> {
         Box::pin(async move { self.pool.ranks.demote_everywhere(&ids_of(&keys)).await })
+    }
+
+    fn mark_used(&self, keys: &[BlockKey], trace: TraceParent) {
+        self.pool.ranks.mark_used_everywhere(ids_of(keys), trace);
     }
 
     fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>> {

@@ -218,6 +218,31 @@ async fn a_prefetch_fills_the_memory_of_the_host_that_gets_the_next_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_prompt_outlasts_newer_idle_blocks_and_comes_into_memory_before_its_turn() {
+    let site = Site::start().await;
+    let waiting = prompt(1, 4);
+    let control = prompt(2, 4);
+    site.store(&waiting).await;
+    site.store(&control).await;
+    site.flood(0..30).await;
+
+    let mut seed = 30;
+    wait_until("the control is evicted", async || {
+        site.hint(&waiting, json!({ "waiting": {} })).await;
+        seed += 1;
+        site.flood(seed..seed + 1).await;
+        site.count(&control, 1, Tier::Nvme).await == 0
+    })
+    .await;
+    assert_eq!(site.count(&waiting, 1, Tier::Nvme).await, 4 * PARTS);
+
+    assert_eq!(site.count(&waiting, 1, Tier::Host).await, 0);
+    site.hint(&waiting, json!({ "waiting": { "is_next": true } })).await;
+    wait_until("all parts are in memory", async || site.count(&waiting, 1, Tier::Host).await == 4 * PARTS)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_prefetched_prompt_is_still_evicted_from_its_end() {
     let site = Site::start().await;
     let tokens = prompt(1, 30);

@@ -1,5 +1,6 @@
 //! Tests of the gateway against the behaviour of vLLM 0.32 and SGLang 0.5.23: errors, ranks, discovery and placement.
 
+mod overload;
 mod retries;
 mod states;
 
@@ -469,7 +470,7 @@ async fn a_router_keeps_subagents_near_their_parents() {
     tokio::join!(ask(0), async {
         until(async || engines.received().len() > before).await;
         tokio::join!(futures::future::join_all((1..6).map(ask)), async {
-            until(async || placement.request_counts().0 == 6).await;
+            until(async || placement.request_counts() == (1, 5)).await;
             release.send_replace(true);
         })
     });
@@ -646,7 +647,7 @@ async fn without_a_router_a_new_prefix_is_computed_once_and_later_turns_do_not_w
     let first_turns = futures::future::join_all((0..6).map(|session| ask(session, 1)));
     let later_turn = async {
         let served = engines.gateway.gateway().fleet.model(MODEL).expect("the model is served");
-        until(async || !engines.received().is_empty() && served.placement.request_counts().0 == 6).await;
+        until(async || !engines.received().is_empty() && served.placement.request_counts() == (1, 5)).await;
         ask(6, 2).await;
         assert_eq!(engines.received().len(), 2, "the other first turns still wait");
         release.send_replace(true);

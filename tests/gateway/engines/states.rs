@@ -174,16 +174,15 @@ async fn a_request_waits_while_the_last_engine_of_its_model_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_with_the_status_and_the_error_of_each_protocol_and_without_pings() {
-    let (_release, released) = watch::channel(false);
-    // The limit is longer than the time after which a request that an engine has gets its first ping.
-    let settings = "engine_requests = 1\nwait_limit_s = 6";
-    let engines =
-        RawEngines::start(1, settings, plain, move |request| answer_when(released.clone(), request)).await;
+async fn a_wait_for_a_stalled_engine_ends_with_the_status_and_the_error_of_each_protocol_and_without_pings() {
+    // The limit is longer than the time after which a request that waits for a working engine gets its first ping.
+    let settings = "engine_requests = 1\nwait_limit_s = 6\nengine_stall_s = 1";
+    let engines = RawEngines::start(1, settings, plain, |_| std::future::pending()).await;
     let Fixture { client, address, .. } = &engines.gateway;
     let send = |path| client.post(format!("{address}{path}")).json(&question_for(path)).send();
     let _running = tokio::spawn(send(PATHS[0]));
-    until(async || !engines.received().is_empty()).await;
+    let served = engines.gateway.gateway().fleet.model(MODEL).expect("the model is served");
+    until(async || served.placement.engines()[0].is_stalled()).await;
     let waiting = PATHS.map(send);
     let responses = futures::future::try_join_all(waiting).await.expect("the gateway answers");
     for (response, kind) in responses.into_iter().zip(["server_error", "server_error", "overloaded_error"]) {

@@ -45,8 +45,10 @@ pub(super) struct Arrivals {
     pub(super) sessions: Vec<Range<u32>>,
     /// Number of requests that exceed the memory of a worker. They are omitted.
     pub(super) skipped_requests: usize,
-    /// Number of answers after which sessions send no further request.
-    pub(super) answers_max: usize,
+    /// The answers during which the fleet is measured, by their number. Sessions stop soon after the last one.
+    pub(super) measured_answers: Range<usize>,
+    /// The requests that were answered before the start, and whose prompts are in the store.
+    pub(super) earlier_jobs: Vec<Job>,
     /// The previous block of each block in its chain, indexed by block number.
     parents: Vec<BlockNumber>,
     /// The hash of each block, indexed by block number. It is 0 for a block that no request has.
@@ -89,7 +91,8 @@ impl Arrivals {
             jobs: Vec::with_capacity(workload.request_count()),
             sessions: Vec::with_capacity(workload.sessions.len()),
             skipped_requests: 0,
-            answers_max: usize::MAX,
+            measured_answers: 0..usize::MAX,
+            earlier_jobs: Vec::new(),
             parents: vec![0; blocks],
             hashes: vec![0; blocks],
         };
@@ -173,19 +176,28 @@ impl Arrivals {
         }
     }
 
-    /// Extends the workload so that its load stays constant for `answers` answers, and limits the measurement to those.
-    /// The sessions are repeated with new blocks, so that a session that ends can always be replaced. A workload with
-    /// recorded times is returned unchanged.
-    pub(super) fn sustained(mut self, answers: usize) -> Self {
+    /// Changes the workload so that its load is constant from the start to the last of the `measured_answers`. The first
+    /// sessions start at a random request with a warm store. All sessions are repeated with new blocks, so that a session that
+    /// ends can always be replaced. A workload with recorded times is returned unchanged.
+    pub(super) fn sustained(mut self, measured_answers: Range<usize>, seed: u64) -> Self {
         let ArrivalModel::Closed { sessions: concurrent_sessions } = self.arrival_model else { return self };
         let original = self.clone();
-        let copies_for_answers = answers / self.jobs.len();
+        let copies_for_answers = 2 * measured_answers.end / self.jobs.len();
         // Long sessions stay unfinished, so the short ones alone may have to supply the answers.
         let spare_copies = (3 * concurrent_sessions).div_ceil(self.sessions.len());
         for copy_number in 1..=(copies_for_answers + spare_copies) as u64 {
             self.append_copy(&original, copy_number);
         }
-        Self { answers_max: answers, ..self }
+
+        let mut rng = ChaCha12Rng::seed_from_u64(seed);
+        for jobs in &mut self.sessions[..concurrent_sessions] {
+            let first_job = rng.random_range(jobs.clone());
+            if first_job > jobs.start {
+                self.earlier_jobs.push(self.jobs[first_job as usize - 1]);
+            }
+            jobs.start = first_job;
+        }
+        Self { measured_answers, ..self }
     }
 
     /// Appends a copy of all sessions of `original`. The copy has its own block numbers and hashes, so that it shares no
@@ -226,6 +238,16 @@ impl Arrivals {
         // A trace may contain the last block although it is incomplete.
         chain.truncate(complete_blocks);
         chain
+    }
+
+    /// Returns the tokens of the request `number`, whose blocks are `chain`, that the previous one of its session did not have.
+    pub(super) fn new_tokens(&self, number: u32, chain: &[BlockNumber]) -> u32 {
+        let job = &self.jobs[number as usize];
+        let previous = self.jobs[..number as usize].last().filter(|previous| previous.session == job.session);
+        let previous_chain = previous.map(|previous| self.chain(previous)).unwrap_or_default();
+        let common_blocks =
+            chain.iter().zip(&previous_chain).take_while(|(block, other)| block == other).count();
+        job.input_tokens - common_blocks as u32 * self.block_tokens
     }
 
     /// Returns the hashes by which engines identify blocks.

@@ -90,7 +90,7 @@ impl CaseOptions {
 
     /// Returns a fleet with `router`, without priorities.
     pub(super) fn fleet(&self, router: RouterKind) -> Fleet {
-        Fleet { workers: self.workers, router, priorities: false, seed: self.seed }
+        Fleet { workers: self.workers, router, priorities: false, refreshes_waiting: true, seed: self.seed }
     }
 
     /// Returns the fleets that a case with `storage` compares: one for each router. Under memory pressure, the case is

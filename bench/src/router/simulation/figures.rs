@@ -19,7 +19,7 @@ const GOAL_WORKERS: usize = 8;
 const FIRST_LOAD_CASES: usize = 3;
 
 /// The assumptions of the simulation, for the report.
-pub(super) const MODEL: [&str; 12] = [
+pub(super) const MODEL: [&str; 14] = [
     "a prefill of n new tokens after c cached ones takes a + b*n + d*n*(c + n/2) seconds, in chunks with random noise",
     "a step with a prefill chunk also decodes one token for each sequence after its prefill; both times add up",
     "the time of a decoding step has a fixed part, a part for each sequence, and a part for each cached token that is read",
@@ -29,6 +29,8 @@ pub(super) const MODEL: [&str; 12] = [
     "a connection serves one transfer after another; workers share the bandwidth of the store",
     "routers receive events about the engines' blocks immediately; Hearth derives queue lengths from its own reservations, overlap only and Dynamo's rule know the exact lengths",
     "Hearth's router is that of a node, with its priors; it finds complete segments in the store, and does not know the length of answers; once a second, engines report their loads from the store, and their prefills only if they use no host memory, as Hearth's integrations do",
+    "with Hearth's router, requests wait in the queue of its gateway, which reads the engines' queues once a second; a refused request is repeated, and its times count from the first attempt",
+    "the stored blocks of a request that waits in the gateway or in an engine are marked as used at growing intervals",
     "answers leave no blocks in the cache, because traces do not record them",
     "a session sends its next request after the answer and the recorded think time, up to the maximum; when a session ends, the next one starts",
     "urgent requests overtake others that arrived up to 30 s earlier, and their blocks are evicted last for 10 minutes",

@@ -77,10 +77,10 @@ impl Hardware {
         PrefillCurve::new(base_s, token_s, pair_s)
     }
 
-    /// Returns the model that gives the time of a decoding step on this hardware, for blocks of `block_tokens`.
-    pub(super) fn decode(&self, block_tokens: u32) -> Result<DecodeSpeed, RangeError> {
+    /// Returns the model that gives the time of a decoding step on this hardware.
+    pub(super) fn decode(&self) -> Result<DecodeSpeed, RangeError> {
         let [fixed_s, sequence_s, token_s] = self.decode_s;
-        DecodeSpeed::new(fixed_s, sequence_s, token_s * f64::from(block_tokens))
+        DecodeSpeed::new(fixed_s, sequence_s, token_s)
     }
 
     /// Returns the minimum time of a prefill, with the most favourable noise.

@@ -1,7 +1,7 @@
-//! `router-simulation`: Hearth's router with a simulated fleet of engines, compared with round robin,
+//! `router-simulation`: Hearth's router with a simulated fleet of engines, compared with round robin, least requests,
 //! sticky sessions, prefix overlap, and the rules of SMG and Dynamo.
 //!
-//! The simulation has virtual time, no bytes and no threads. Hearth's router consists of the real index,
+//! The simulation has virtual time, no bytes and no threads. Hearth's router consists of the real queue, index,
 //! placement, models and reservations. Engines, connections and the store are models with documented
 //! parameters ([`hardware`]). All routers get the same requests on the same fleet. Independent of the router,
 //! engines load stored blocks if this is faster than computing them.
@@ -55,7 +55,7 @@ pub(crate) struct SimulationArgs {
     /// repeated. A GPU has space for 832,000.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pressed_tokens: Vec<u64>,
-    /// Measures throughput against the time to the first token at eight loads, and writes the chart as SVG.
+    /// Measures the throughput and the time to the first token at five loads, and writes the chart as SVG.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["sessions", "pressed_tokens", "quick"])]
     sweep: Option<PathBuf>,
     /// Factor for the speed of traces that record when sessions start.

@@ -24,7 +24,7 @@ pub(super) struct RouterResult {
     /// Prompt tokens that were in GPU memory.
     pub(super) resident_percent: f64,
     pub(super) computed_tokens: u64,
-    /// Tokens of prompts and answers per second and worker.
+    /// Output tokens per second and worker.
     pub(super) throughput: f64,
     /// Computation time of the busiest worker relative to the mean.
     pub(super) imbalance: f64,
@@ -40,6 +40,7 @@ pub(super) struct TimeQuantiles {
     pub(super) p50: f64,
     pub(super) p90: f64,
     pub(super) p99: f64,
+    pub(super) max: f64,
     /// The mean includes the few longest times, which the quantiles do not show.
     mean: f64,
 }
@@ -52,12 +53,13 @@ impl TimeQuantiles {
             p50: percentile(&times_s, 0.5).unwrap_or(f64::NAN),
             p90: percentile(&times_s, 0.9).unwrap_or(f64::NAN),
             p99: percentile(&times_s, 0.99).unwrap_or(f64::NAN),
+            max: percentile(&times_s, 1.0).unwrap_or(f64::NAN),
             mean: times_s.iter().sum::<f64>() / times_s.len() as f64,
         }
     }
 
     fn to_json(self) -> serde_json::Value {
-        serde_json::json!({ "p50": self.p50, "p90": self.p90, "p99": self.p99, "mean": self.mean })
+        serde_json::json!({ "p50": self.p50, "p90": self.p90, "p99": self.p99, "max": self.max, "mean": self.mean })
     }
 }
 
@@ -127,7 +129,7 @@ impl RouterResult {
             "hit_percent": self.hit_percent,
             "resident_percent": self.resident_percent,
             "computed_tokens": self.computed_tokens,
-            "tokens_per_s_and_worker": self.throughput,
+            "output_tokens_per_s_and_worker": self.throughput,
             "busy_percent": self.busy_percent,
             "imbalance": self.imbalance,
             "router_details": self.details,

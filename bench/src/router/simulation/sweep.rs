@@ -1,4 +1,4 @@
-//! `--sweep`: throughput against the time to the first token, from a light load to four times the sessions that fit.
+//! `--sweep`: throughput and the time to the first token, from half to four times the sessions that fit into the store.
 
 use anyhow::ensure;
 use hearth_workload::plot::{self, Curve, Panel, Scale, SeriesLabelPosition};
@@ -12,20 +12,20 @@ use super::hardware::Hardware;
 use super::routers::RouterKind;
 use super::summary::RouterResult;
 
-/// Concurrent sessions, relative to those whose average prompts fill the small store. Round robin needs the light loads.
-const LOADS: [f64; 8] = [0.0625, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 4.0];
+/// Concurrent sessions, relative to those whose average prompts fill the small store.
+const LOADS: [f64; 5] = [0.5, 1.0, 1.5, 2.0, 4.0];
 /// Tokens of the small store for each worker: about 100 GB of memory.
 const SMALL_STORE_TOKENS: u64 = 1_500_000;
-/// Answers of each worker in a run. They take one to several simulated hours.
-const WORKER_ANSWERS: usize = 1_500;
-/// Limits of the p90 of the first token at which throughputs are compared.
-const P90_LIMITS_S: [f64; 2] = [10.0, 60.0];
-/// Goal for the throughput at the same p90, relative to round robin.
-const ROUND_ROBIN_GOAL: f64 = 7.0;
-/// Goal for the throughput at the same p90, relative to sticky sessions.
-const STICKY_GOAL: f64 = 1.5;
-/// Goal for the throughput at each load, relative to sticky sessions.
+/// Answers of each worker before the measurement, in which its GPU memory fills.
+const WARM_UP_ANSWERS: usize = 125;
+/// Measured answers of each worker. They take one to several simulated hours.
+const MEASURED_ANSWERS: usize = 875;
+/// Goal for the throughput at the highest load, relative to the peak.
+const OVERLOAD_GOAL: f64 = 0.9;
+/// Goal for the throughput at each load, relative to that without the queue.
 const ANY_LOAD_GOAL: f64 = 0.98;
+/// Goal for the p99 of the first token at each load, relative to that without the queue.
+const P99_GOAL: f64 = 1.25;
 /// Requests count as queueing if the p90 of the first token exceeds this.
 const QUEUEING_P90_S: f64 = 10.0;
 
@@ -38,10 +38,18 @@ pub(super) struct LoadSweep {
     panels: Vec<Panel>,
 }
 
+/// A workload on a fleet with one size of the store.
+struct SweptStore<'a> {
+    options: &'a CaseOptions,
+    workload: &'a Workload,
+    hardware: Hardware,
+    /// The concurrent sessions at each of the [`LOADS`].
+    sessions: [usize; LOADS.len()],
+}
+
 impl LoadSweep {
-    /// Measures `workload` at all [`LOADS`] with round robin, sticky sessions and Hearth, and adds the figures and the
-    /// panels of the chart. The last two routers run both with a small store in memory, and with a store on NVMe that
-    /// keeps all sessions.
+    /// Measures `workload` at all [`LOADS`], and adds the figures and the panels of the chart. All routers have the same
+    /// store: a small one in memory, and then one on NVMe that keeps all sessions.
     ///
     /// Fails if the workload has recorded times, because its load cannot be varied.
     pub(super) fn add(&mut self, options: &CaseOptions, workload: &Workload) -> anyhow::Result<()> {
@@ -52,157 +60,147 @@ impl LoadSweep {
             workload.name
         );
 
-        // Without a store, each engine offloads to the same amount of its own host's memory.
-        let without_store = Hardware { host_tokens: SMALL_STORE_TOKENS, store_tokens: 0, ..options.hardware };
-        let round_robin =
-            self.measure(options, workload, options.fleet(RouterKind::RoundRobin), &without_store)?;
-
-        let hearth_fleet = options.fleet(RouterKind::Hearth);
-        let prioritized_fleet = Fleet { priorities: true, ..hearth_fleet };
+        let fitting_sessions = super::count_sessions(workload, SMALL_STORE_TOKENS * options.workers as u64);
+        let sessions = LOADS.map(|load| (load * fitting_sessions as f64).ceil() as usize);
         for store_tokens in [SMALL_STORE_TOKENS, options.hardware.store_tokens] {
             let hardware = Hardware { host_tokens: 0, store_tokens, ..options.hardware };
-            let sticky = self.measure(options, workload, options.fleet(RouterKind::Sticky), &hardware)?;
-            let ours = self.measure(options, workload, hearth_fleet, &hardware)?;
-            let prioritized = self.measure(options, workload, prioritized_fleet, &hardware)?;
-
-            let store_gb = store_tokens * hardware.token_bytes / 1_000_000_000;
-            let title = format!("{}, store of {store_gb} GB per GPU", workload.name);
-            self.compare_at_p90_limits(&title, &ours, &round_robin, ROUND_ROBIN_GOAL);
-            self.compare_at_p90_limits(&title, &ours, &sticky, STICKY_GOAL);
-            for (index, load) in LOADS.iter().enumerate() {
-                let name = format!("{title}, load {load}");
-                self.compare_at_load(&name, &ours[index], &prioritized[index], &sticky[index]);
-            }
-            self.add_panel(title, &round_robin, &sticky, &ours);
+            self.add_store(&SweptStore { options, workload, hardware, sessions })?;
         }
         Ok(())
     }
 
     /// Returns the chart as SVG.
     pub(super) fn chart(&self) -> String {
-        let lines = [
-            "Each curve runs from a light load to four times the sessions that fit into the small store."
-                .into(),
-            "Round robin has no store. Times count from the arrival at the gateway.".into(),
-        ];
-        plot::render_page("Simulated fleet: throughput against TTFT", &lines, &self.panels)
+        let lines = ["All routers have the same store, which starts warm.".into()];
+        plot::render_page("Simulated fleet: throughput against sessions", &lines, &self.panels)
     }
 
-    /// Runs `fleet` at each of the [`LOADS`], and returns the results in that order. Also adds each run to `runs`, and
-    /// its violated invariants to `wrong`.
+    /// Compares Hearth with the other routers over one store.
+    fn add_store(&mut self, store: &SweptStore<'_>) -> anyhow::Result<()> {
+        let SweptStore { options, hardware, .. } = store;
+        let store_gb = hardware.store_tokens * hardware.token_bytes / 1_000_000_000;
+        let title = format!("{}, store of {store_gb} GB per GPU", store.workload.name);
+        let with_plain_lru = |router| Fleet { refreshes_waiting: false, ..options.fleet(router) };
+
+        let ours = self.measure_all(store, options.fleet(RouterKind::Hearth))?;
+        let unqueued = self.measure_all(store, with_plain_lru(RouterKind::HearthWithoutQueue))?;
+        let dynamo = self.measure_all(store, options.fleet(RouterKind::Dynamo))?;
+        let least_requests = self.measure_all(store, options.fleet(RouterKind::LeastRequests))?;
+        // Refreshes change nothing in a store that keeps all sessions.
+        let is_small = hardware.store_tokens == SMALL_STORE_TOKENS;
+        let dynamo_with_lru =
+            if is_small { self.measure_all(store, with_plain_lru(RouterKind::Dynamo))? } else { Vec::new() };
+
+        for (index, sessions) in store.sessions.into_iter().enumerate() {
+            let name = format!("{title}, {sessions} sessions");
+            self.compare_routers(
+                &name,
+                &ours[index],
+                &unqueued[index],
+                [&dynamo[index], &least_requests[index]],
+            );
+            if let Some(plain) = dynamo_with_lru.get(index) {
+                let name = format!("{name}: throughput beneath {}", plain.router);
+                let figure = Figure::new(name, "tokens/s", dynamo[index].throughput);
+                self.figures.push(figure.with_peer("plain LRU", plain.throughput));
+            }
+            if ours[index].ttft_s.p90 >= QUEUEING_P90_S {
+                let fleet = Fleet { priorities: true, ..options.fleet(RouterKind::Hearth) };
+                let prioritized = self.measure(store, fleet, sessions)?;
+                self.compare_priorities(&name, &prioritized, &ours[index]);
+            }
+        }
+
+        let peak = ours.iter().map(|run| run.throughput).fold(0.0, f64::max);
+        let name = format!("{title}: throughput at the highest load");
+        let overloaded =
+            Figure::new(name, "tokens/s", ours[LOADS.len() - 1].throughput).with_peer("peak", peak);
+        self.figures.push(overloaded.with_goal(Goal::RatioAtLeast(OVERLOAD_GOAL)));
+
+        let curve = |runs: &[RouterResult], colour, dashed| {
+            let points =
+                store.sessions.iter().zip(runs).map(|(sessions, run)| (*sessions as f64, run.throughput));
+            Curve { name: runs[0].router.into(), colour, dashed, points: points.collect() }
+        };
+        self.panels.push(Panel {
+            title,
+            x_label: "concurrent sessions",
+            y_label: "output tokens/s per GPU",
+            x_scale: Scale::Logarithmic(2.0),
+            legend: SeriesLabelPosition::UpperLeft,
+            y_range: None,
+            curves: vec![
+                curve(&least_requests, plot::GREY, false),
+                curve(&dynamo, plot::BLUE, false),
+                curve(&unqueued, plot::VERMILION, true),
+                curve(&ours, plot::VERMILION, false),
+            ],
+        });
+        Ok(())
+    }
+
+    /// Runs `fleet` at each of the [`LOADS`], and returns the results in that order.
+    fn measure_all(&mut self, store: &SweptStore<'_>, fleet: Fleet) -> anyhow::Result<Vec<RouterResult>> {
+        store.sessions.into_iter().map(|sessions| self.measure(store, fleet, sessions)).collect()
+    }
+
+    /// Runs `fleet` with a number of concurrent `sessions`. Also adds the run to `runs`, and its violated invariants to
+    /// `wrong`.
     fn measure(
         &mut self,
-        options: &CaseOptions,
-        workload: &Workload,
+        store: &SweptStore<'_>,
         fleet: Fleet,
-        hardware: &Hardware,
-    ) -> anyhow::Result<Vec<RouterResult>> {
-        let fitting_sessions = super::count_sessions(workload, SMALL_STORE_TOKENS * options.workers as u64);
-        let mut results = Vec::new();
-        for load in LOADS {
-            let sessions = (load * fitting_sessions as f64).ceil() as usize;
-            let arrivals = options.arrivals(workload, sessions)?.sustained(WORKER_ANSWERS * options.workers);
-            let outcome = fleet.run(&arrivals, hardware)?;
-            let result = RouterResult::of(&fleet, outcome);
+        sessions: usize,
+    ) -> anyhow::Result<RouterResult> {
+        let SweptStore { options, workload, hardware, .. } = store;
+        let first_answer = WARM_UP_ANSWERS * options.workers;
+        let measured_answers = first_answer..first_answer + MEASURED_ANSWERS * options.workers;
+        let arrivals = options.arrivals(workload, sessions)?.sustained(measured_answers, options.seed);
+        let result = RouterResult::of(&fleet, fleet.run(&arrivals, hardware)?);
 
-            eprintln!("{sessions:4} sessions, {}", result.line());
-            self.wrong += result.wrong;
-            self.runs.push(serde_json::json!({
-                "workload": workload.name,
-                "load": load,
-                "sessions": sessions,
-                "store_tokens": hardware.store_tokens,
-                "result": result.to_json(),
-            }));
-            results.push(result);
-        }
-        Ok(results)
+        eprintln!("{sessions:4} sessions, {:5.1} tokens/s, {}", result.throughput, result.line());
+        self.wrong += result.wrong;
+        self.runs.push(serde_json::json!({
+            "workload": workload.name,
+            "sessions": sessions,
+            "store_tokens": hardware.store_tokens,
+            "refreshes_waiting": fleet.refreshes_waiting,
+            "result": result.to_json(),
+        }));
+        Ok(result)
     }
 
-    /// Adds a figure for each of the [`P90_LIMITS_S`]: the highest throughput of Hearth and of `peer` at which the p90 of
-    /// the first token stays within the limit. The goal is a ratio of at least `ratio_min`. A limit that the peer misses
-    /// at every load gets no figure.
-    fn compare_at_p90_limits(
-        &mut self,
-        title: &str,
-        ours: &[RouterResult],
-        peer: &[RouterResult],
-        ratio_min: f64,
-    ) {
-        for limit_s in P90_LIMITS_S {
-            let Some(peer_throughput) = throughput_at(peer, limit_s) else { continue };
-            let throughput = throughput_at(ours, limit_s).unwrap_or(0.0);
-            let name = format!("{title}: throughput at a p90 of {limit_s} s");
-            let figure = Figure::new(name, "tokens/s", throughput).with_peer(peer[0].router, peer_throughput);
-            self.figures.push(figure.with_goal(Goal::RatioAtLeast(ratio_min)));
-        }
-    }
-
-    /// Adds a figure that compares Hearth's throughput at one load with that of sticky sessions. If requests queue at
-    /// that load, also compares the p99 of the first token, and the times of urgent requests with and without priorities.
-    fn compare_at_load(
+    /// Adds the figures that compare Hearth at one load with itself without the queue, and with the `peers`.
+    fn compare_routers(
         &mut self,
         name: &str,
         ours: &RouterResult,
-        prioritized: &RouterResult,
-        sticky: &RouterResult,
+        unqueued: &RouterResult,
+        peers: [&RouterResult; 2],
     ) {
-        let throughput = Figure::new(format!("{name}: throughput"), "tokens/s", ours.throughput)
-            .with_peer(sticky.router, sticky.throughput)
-            .with_goal(Goal::RatioAtLeast(ANY_LOAD_GOAL));
-        self.figures.push(throughput);
+        let throughput = |peer: &RouterResult| {
+            Figure::new(format!("{name}: throughput"), "tokens/s", ours.throughput)
+                .with_peer(peer.router, peer.throughput)
+        };
+        self.figures.push(throughput(unqueued).with_goal(Goal::RatioAtLeast(ANY_LOAD_GOAL)));
+        self.figures.extend(peers.map(throughput));
 
-        if ours.ttft_s.p90 >= QUEUEING_P90_S {
-            let p99 = Figure::new(format!("{name}: TTFT p99"), "s", ours.ttft_s.p99)
-                .with_peer(sticky.router, sticky.ttft_s.p99);
-            let urgent_p50 = Figure::new(format!("{name}: urgent p50"), "s", prioritized.tagged_ttft_s.p50)
-                .with_peer("without priorities", ours.tagged_ttft_s.p50)
-                .with_goal(Goal::RatioAtMost(TAGGED_GOAL));
-            let urgent_p99 = Figure::new(format!("{name}: urgent p99"), "s", prioritized.tagged_ttft_s.p99)
-                .with_peer("without priorities", ours.tagged_ttft_s.p99)
-                .with_goal(Goal::RatioAtMost(1.0));
-            self.figures.extend([p99, urgent_p50, urgent_p99]);
-        }
+        let p99 = Figure::new(format!("{name}: TTFT p99"), "s", ours.ttft_s.p99)
+            .with_peer(unqueued.router, unqueued.ttft_s.p99)
+            .with_goal(Goal::RatioAtMost(P99_GOAL));
+        let longest = Figure::new(format!("{name}: longest TTFT"), "s", ours.ttft_s.max)
+            .with_peer(unqueued.router, unqueued.ttft_s.max);
+        self.figures.extend([p99, longest]);
     }
 
-    /// Adds a panel to the chart, with a curve for each router.
-    fn add_panel(
-        &mut self,
-        title: String,
-        round_robin: &[RouterResult],
-        sticky: &[RouterResult],
-        ours: &[RouterResult],
-    ) {
-        let mut curves = Vec::new();
-        for (runs, colour) in [(round_robin, plot::GREY), (sticky, plot::BLUE), (ours, plot::VERMILION)] {
-            let points = runs.iter().map(|run| (run.ttft_s.p90, run.throughput / 1e3)).collect();
-            curves.push(Curve { name: runs[0].router.into(), colour, dashed: false, points });
-        }
-        self.panels.push(Panel {
-            title,
-            x_label: "TTFT, p90 (s)",
-            y_label: "1,000 tokens/s per GPU",
-            x_scale: Scale::Logarithmic(10.0),
-            legend: SeriesLabelPosition::UpperRight,
-            y_range: None,
-            curves,
-        });
+    /// Adds the figures that compare the times of urgent requests with and without priorities.
+    fn compare_priorities(&mut self, name: &str, prioritized: &RouterResult, ours: &RouterResult) {
+        let p50 = Figure::new(format!("{name}: urgent p50"), "s", prioritized.tagged_ttft_s.p50)
+            .with_peer("without priorities", ours.tagged_ttft_s.p50)
+            .with_goal(Goal::RatioAtMost(TAGGED_GOAL));
+        let p99 = Figure::new(format!("{name}: urgent p99"), "s", prioritized.tagged_ttft_s.p99)
+            .with_peer("without priorities", ours.tagged_ttft_s.p99)
+            .with_goal(Goal::RatioAtMost(1.0));
+        self.figures.extend([p50, p99]);
     }
-}
-
-/// Returns the highest throughput at which the p90 of the first token is at most `limit_s`, or `None` if every run
-/// exceeds the limit. `runs` are in order of load, and the throughput between two of them is interpolated as in the
-/// chart.
-fn throughput_at(runs: &[RouterResult], limit_s: f64) -> Option<f64> {
-    let within_limit = runs.iter().filter(|run| run.ttft_s.p90 <= limit_s);
-    let mut throughputs: Vec<f64> = within_limit.map(|run| run.throughput).collect();
-
-    for (lighter, heavier) in runs.iter().zip(&runs[1..]) {
-        // The position of the limit between the two runs, on the logarithmic axis of the chart.
-        let position = (limit_s / lighter.ttft_s.p90).ln() / (heavier.ttft_s.p90 / lighter.ttft_s.p90).ln();
-        if (0.0..1.0).contains(&position) {
-            throughputs.push(lighter.throughput + position * (heavier.throughput - lighter.throughput));
-        }
-    }
-    throughputs.into_iter().max_by(f64::total_cmp)
 }

@@ -275,6 +275,8 @@ impl Partition {
     ) -> Result<AppliedBlocks, ChangeError> {
         debug_assert_eq!(blocks.len(), stored.hashes.len());
         let is_token_hash = !stored.tokens.is_empty();
+        // A report from the first block on may only repeat what is cached, as for `kv_cache_report_mode`.
+        let is_computed_again = tier == Tier::Gpu && is_token_hash && stored.parent.is_some();
         let mut applied = AppliedBlocks::default();
         // Hashes in the index that no longer have a name.
         let mut outdated = Vec::new();
@@ -295,6 +297,9 @@ impl Partition {
             }
             if update == NameUpdate::Unchanged {
                 applied.unchanged += 1;
+                if is_computed_again {
+                    state.names.add_gpu_copy(*hash);
+                }
             } else {
                 applied.changed += 1;
             }
@@ -400,6 +405,9 @@ impl Partition {
         state.names.prefetch_first(hashes);
         for (at, hash) in hashes.iter().enumerate() {
             state.names.prefetch_next(hashes, at);
+            if tier == Tier::Gpu && state.names.remove_gpu_copy(*hash) {
+                continue;
+            }
             if let Some(block) = state.names.drop_tier(*hash, tier) {
                 dropped.push(block);
             }

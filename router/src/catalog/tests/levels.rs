@@ -16,6 +16,8 @@ struct HeldBlock {
     block: u64,
     tiers: BTreeSet<Tier>,
     is_token_hash: bool,
+    /// Its further copies in GPU memory.
+    copies: u32,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +40,12 @@ impl Oracle {
                 block,
                 tiers: BTreeSet::new(),
                 is_token_hash: false,
+                copies: 0,
             });
+            let is_in_gpu_again = tier == Tier::Gpu && held.tiers.contains(&tier) && held.block == block;
+            if is_in_gpu_again && is_token_hash && stored.parent.is_some() {
+                held.copies += 1;
+            }
             if is_token_hash {
                 (held.block, held.is_token_hash) = (block, true);
             }
@@ -48,7 +55,13 @@ impl Oracle {
 
     fn remove(&mut self, worker: u32, tier: Tier, hashes: &[u64]) -> usize {
         let held = self.of(worker);
-        let drop = |hash: &&u64| held.get_mut(hash).is_some_and(|held| held.tiers.remove(&tier));
+        let drop = |hash: &&u64| match held.get_mut(hash) {
+            Some(held) if tier == Tier::Gpu && held.copies > 0 => {
+                held.copies -= 1;
+                false
+            }
+            held => held.is_some_and(|held| held.tiers.remove(&tier)),
+        };
         let dropped = hashes.iter().filter(drop).count();
         held.retain(|_, held| !held.tiers.is_empty());
         dropped
@@ -184,6 +197,9 @@ fn apply_step(
         }
         Step::ClearTier { worker: number, tier } => {
             let hashes: Vec<u64> = oracle.of(number).keys().copied().collect();
+            for held in oracle.of(number).values_mut().filter(|_| tier == Tier::Gpu) {
+                held.copies = 0;
+            }
             let changed = oracle.remove(number, tier, &hashes);
             let applied = partition.clear_tier(&worker(number), tier, 0);
             prop_assert_eq!(applied, Ok(AppliedBlocks { changed, unchanged: 0 }));
@@ -234,7 +250,8 @@ proptest! {
         for number in 0..WORKERS {
             let held = std::mem::take(oracle.of(number));
             for (hash, held) in held {
-                for tier in held.tiers {
+                let copies = std::iter::repeat_n(Tier::Gpu, held.copies as usize);
+                for tier in copies.chain(held.tiers) {
                     partition.remove_blocks(&worker(number), tier, &[hash], 0).unwrap();
                 }
             }
@@ -333,4 +350,22 @@ fn the_blocks_of_a_tier_can_be_listed() {
         (vec![], vec![])
     );
     assert!(partition.held_blocks(&worker(7), Tier::Gpu).is_empty());
+}
+
+#[test]
+fn a_block_stays_until_its_last_copy_has_left_the_gpu() {
+    let (_catalog, partition) = partition(1);
+    let tokens = tokens(&[1, 2, 3]);
+    let hashes = engine_hashes(7, &tokens);
+    let whole = StoredBlocks { hashes: &hashes, tokens: &tokens, parent: None, salt: None };
+    let copy =
+        StoredBlocks { hashes: &hashes[1..2], tokens: &tokens[4..8], parent: Some(hashes[0]), ..whole };
+    // The repetition of a whole prefix is no copy.
+    for stored in [whole, copy, whole, copy] {
+        partition.add_blocks(&worker(0), Tier::Gpu, &stored, 0).unwrap();
+    }
+    for expected_blocks in [3, 3, 1] {
+        partition.remove_blocks(&worker(0), Tier::Gpu, copy.hashes, 0).unwrap();
+        assert_eq!(token_prefixes(&partition, &tokens)[&worker(0)][0], expected_blocks);
+    }
 }

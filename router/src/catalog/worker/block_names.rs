@@ -11,7 +11,7 @@ use super::tiers::Tiers;
 
 /// Flag beside the tiers of a name: the block is identified by its tokens.
 const TOKEN_HASH: u8 = 1;
-/// The flags of a seed. They have no meaning, but the table takes zero for an empty slot.
+/// The flags of a seed and of a count of copies. They have no meaning, but the table takes zero for an empty slot.
 const SEED_FLAGS: u8 = 1;
 
 /// Names that are prefetched together: about as many memory accesses as a processor handles at once.
@@ -64,6 +64,9 @@ pub(in crate::catalog) struct BlockNames {
     by_hash: LinearHashTable,
     /// The seeds for blocks of chains with a salt, by the worker's hash.
     seeds: LinearHashTable,
+    /// The number of further copies in GPU memory, by the worker's hash. vLLM keeps a copy for each request that has computed
+    /// a block, and reports the removal of each.
+    gpu_copies: LinearHashTable,
 }
 
 impl BlockName {
@@ -110,7 +113,11 @@ impl BlockName {
 
 impl BlockNames {
     pub(in crate::catalog) fn new(keys: [u64; 2]) -> Self {
-        Self { by_hash: LinearHashTable::new(keys), seeds: LinearHashTable::new(keys) }
+        Self {
+            by_hash: LinearHashTable::new(keys),
+            seeds: LinearHashTable::new(keys),
+            gpu_copies: LinearHashTable::new(keys),
+        }
     }
 
     #[inline]
@@ -131,7 +138,7 @@ impl BlockNames {
 
     /// Returns the memory in bytes.
     pub(in crate::catalog) fn bytes(&self) -> usize {
-        self.by_hash.bytes() + self.seeds.bytes()
+        self.by_hash.bytes() + self.seeds.bytes() + self.gpu_copies.bytes()
     }
 
     /// Returns all names, in no particular order.
@@ -196,6 +203,22 @@ impl BlockNames {
         })
     }
 
+    /// Records a further copy of a block that is in GPU memory already.
+    pub(in crate::catalog) fn add_gpu_copy(&mut self, hash: u64) {
+        let count = self.gpu_copies.get(hash).map_or(0, |value| value.word);
+        self.gpu_copies.set(hash, Some(TableValue { word: count + 1, flags: SEED_FLAGS }));
+    }
+
+    /// Removes a further copy of a block from GPU memory. Returns false if the block has none.
+    pub(in crate::catalog) fn remove_gpu_copy(&mut self, hash: u64) -> bool {
+        if self.gpu_copies.len() == 0 {
+            return false;
+        }
+        let Some(value) = self.gpu_copies.get(hash) else { return false };
+        self.gpu_copies.set(hash, (value.word > 1).then(|| TableValue { word: value.word - 1, ..value }));
+        true
+    }
+
     /// Records that the block with the engine's `hash` has left `tier`. If no tier is left, the block's name is
     /// removed. Returns `None` if the block was not known to be in the tier.
     pub(in crate::catalog) fn drop_tier(&mut self, hash: u64, tier: Tier) -> Option<DroppedBlock> {
@@ -227,7 +250,7 @@ impl BlockNames {
             }
             name.without_tier(tier).map(BlockName::to_value)
         });
-        self.forget_seeds();
+        self.forget_stale_values();
         dropped
     }
 
@@ -253,7 +276,7 @@ impl BlockNames {
             }
             Some(value)
         });
-        self.forget_seeds();
+        self.forget_stale_values();
         forgotten
     }
 
@@ -261,11 +284,15 @@ impl BlockNames {
     pub(in crate::catalog) fn clear(&mut self) {
         self.by_hash.clear();
         self.seeds.clear();
+        self.gpu_copies.clear();
     }
 
-    /// Removes the seeds of blocks that have no names any more.
-    fn forget_seeds(&mut self) {
-        let Self { by_hash, seeds } = self;
+    /// Removes the seeds of blocks that have no names any more, and the copies of those that have left GPU memory.
+    fn forget_stale_values(&mut self) {
+        let Self { by_hash, seeds, gpu_copies } = self;
+        let is_in_gpu =
+            |hash| by_hash.get(hash).is_some_and(|value| BlockName::from_value(value).tiers.has(Tier::Gpu));
+        gpu_copies.update_all(|hash, count| is_in_gpu(hash).then_some(count));
         seeds.update_all(|hash, seed| if by_hash.get(hash).is_some() { Some(seed) } else { None });
     }
 }

@@ -170,7 +170,7 @@ fn idle(id: u64) -> Worker {
     Worker {
         id: WorkerId(id),
         prefill: PrefillCurve::PRIOR,
-        decode: DecodeSpeed::new(0.01, 1e-4, 1e-7).unwrap(),
+        decode: DecodeSpeed::new(0.01, 1e-4, 1e-7 / 16.0).unwrap(),
         load: WorkerLoad::default(),
         working_set_tokens: 0,
         blocks_max: 10_000,
@@ -221,7 +221,7 @@ fn decode_load_is_weighted_by_the_output_length() {
     assert_eq!(chosen(&short, &workers, &strict()), WorkerId(1));
     assert_eq!(chosen(&long, &workers, &strict()), WorkerId(2));
     let terms = place(&long, &candidates(&workers[..1]), &strict()).unwrap().terms;
-    // 65 sequences, and 5,000 blocks beside its own 625.
+    // 65 sequences, and 5,000 blocks of 16 tokens beside its own 625.
     assert!((terms.decode_s - 2_000.0 * (0.01 + 65.0 * 1e-4 + 5_625.0 * 1e-7)).abs() < 1e-9);
 }
 

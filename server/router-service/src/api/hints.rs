@@ -1,4 +1,4 @@
-//! The `HintPrompt` call: retention, demotion and prefetch of a prompt's blocks, without its engine.
+//! The `HintPrompt` call: retention, demotion, refresh and prefetch of a prompt's blocks, without its engine.
 //!
 //! The router computes the keys, and answers at once. A task then passes the hint to the nodes that store the blocks.
 //! Hints are optional, so those that a router has not carried out are lost when it stops.
@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use hearth_cluster::{Cluster, ReplicaLocation};
 use hearth_proto::limits::RAISED_PRIORITY_MS_MAX;
-use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint, RetainedPrefix};
+use hearth_proto::router::{
+    HintPromptRequest, HintPromptResponse, PrefetchHint, RetainedPrefix, WaitingHint,
+};
 use hearth_proto::v1::PrefetchOutcome;
 use hearth_proto::{BlockKey, NamespaceId, NodeId, Priority, Retention, Tier, TraceId, TraceParent};
 use hearth_router::stored::{PromptKeys, SeriesBlocks};
@@ -106,7 +108,17 @@ impl Hinter {
             if let Some(hint) = &request.prefetch {
                 prefetch = self.plan_prefetch(hint, &chain_query, &lookup, &mut response)?;
             }
-            self.spawn(changes, prefetch)?;
+            let mut used = Vec::new();
+            if let Some(WaitingHint { is_next }) = request.waiting {
+                used = loadable_blocks(&lookup);
+                if is_next {
+                    prefetch.get_or_insert_with(|| Prefetch {
+                        series: loadable_blocks(&lookup),
+                        destination: None,
+                    });
+                }
+            }
+            self.spawn(changes, used, prefetch)?;
             Ok(response)
         })
     }
@@ -144,11 +156,18 @@ impl Hinter {
         Ok(Some(Prefetch { series: keys.loaded_for(tokens), destination }))
     }
 
-    /// Starts the task that carries out the hints of one request. Fails if too many hints are in progress.
-    fn spawn(&self, changes: Vec<RankChange>, prefetch: Option<Prefetch>) -> Result<(), ApiError> {
+    /// Starts the task that carries out the hints of one request, and marks the blocks in `used` as used. Fails if too many
+    /// hints are in progress.
+    fn spawn(
+        &self,
+        changes: Vec<RankChange>,
+        used: Vec<SeriesBlocks>,
+        prefetch: Option<Prefetch>,
+    ) -> Result<(), ApiError> {
         let changed = changes.iter().map(|change| &change.blocks);
         let prefetched = prefetch.iter().flat_map(|prefetch| &prefetch.series);
-        let key_count: usize = changed.chain(prefetched).map(|blocks| blocks.keys.capacity()).sum();
+        let key_count: usize =
+            changed.chain(&used).chain(prefetched).map(|blocks| blocks.keys.capacity()).sum();
         let size_bytes = u32::try_from(TASK_BYTES + key_count * size_of::<BlockKey>()).unwrap_or(u32::MAX);
         let memory = Arc::clone(&self.memory).try_acquire_many_owned(size_bytes);
         let memory = memory.map_err(|_| ApiError::TooManyHints)?;
@@ -158,9 +177,16 @@ impl Hinter {
             let _memory = memory;
             let (Some(cluster), Some(target)) = (node.cluster(), node.hint_target()) else { return };
             let deadline = Instant::now() + HINT_TIMEOUT;
+            let trace_id = TraceId(uuid::Uuid::new_v4().into_bytes());
+            let trace = TraceParent { trace_id, span_id: TraceParent::NO_SPAN, is_sampled: false };
+            for blocks in &used {
+                for batch in blocks.keys.chunks(blocks.batch_len()) {
+                    target.mark_used(&blocks.parts_of(batch), trace);
+                }
+            }
             let prefetching = async {
                 if let Some(prefetch) = &prefetch {
-                    prefetch.run(cluster, target, deadline).await;
+                    prefetch.run(cluster, target, trace, deadline).await;
                 }
             };
             let changing = change_ranks(changes, cluster, target);
@@ -210,6 +236,12 @@ fn keys_in_all_layouts<'a>(lookup: &LookupResult<'a>) -> Result<Vec<&'a PromptKe
         return Err(ApiError::UnknownKeys(problem.to_owned()));
     }
     Ok(all_keys)
+}
+
+/// Returns the blocks that an engine would load for a prompt, in the layout that has most of it.
+fn loadable_blocks(lookup: &LookupResult<'_>) -> Vec<SeriesBlocks> {
+    let Some(stored) = lookup.store.best() else { return Vec::new() };
+    stored.prompt_keys.as_ref().map(|keys| keys.loaded_for(stored.prefix.tokens())).unwrap_or_default()
 }
 
 /// Returns the changes for a prompt in one layout. `retentions` are the ends of prefixes in ascending order.
@@ -303,9 +335,7 @@ impl RankChange {
 
 impl Prefetch {
     /// Asks the nodes with the blocks to bring them into memory, in the order of the prompt.
-    async fn run(&self, cluster: &Cluster, target: &dyn HintTarget, deadline: Instant) {
-        let trace_id = TraceId(uuid::Uuid::new_v4().into_bytes());
-        let trace = TraceParent { trace_id, span_id: TraceParent::NO_SPAN, is_sampled: false };
+    async fn run(&self, cluster: &Cluster, target: &dyn HintTarget, trace: TraceParent, deadline: Instant) {
         for blocks in &self.series {
             for batch in blocks.keys.chunks(blocks.batch_len()) {
                 let mut calls = Vec::new();

@@ -2,6 +2,7 @@
 //! time.
 
 mod cache;
+mod gateway;
 mod state;
 mod store;
 #[cfg(test)]
@@ -10,20 +11,27 @@ mod worker;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::ops::Range;
+use std::time::Duration;
 
 use hearth_proto::Urgency;
 use hearth_router::placement::{PrefillReport, PrefillWork};
+use hearth_router::queue::refresh_pause;
 
+use self::cache::BlockRetention;
+use self::gateway::SimulatedGateway;
 use self::state::{FleetState, ScheduledEvent};
 use self::store::SimulatedStore;
 use self::worker::SimulatedWorker;
 use super::arrivals::{ArrivalModel, Arrivals, ns, seconds};
 use super::hardware::Hardware;
-use super::notification::FleetNotification;
+use super::notification::{BlockLocation, FleetNotification};
 use super::routers::{IncomingRequest, RequestRouter, RouterKind};
 
 /// Seconds between the starts of the first concurrent sessions.
 const SESSION_INTERVAL_S: f64 = 2.0;
+/// Seconds after which a client repeats a request that the gateway has refused.
+const RETRY_S: f64 = 5.0;
 /// A prefill may be this much faster than the hardware, because the time of each step is rounded to nanoseconds.
 const ROUNDING_TOLERANCE_S: f64 = 1e-6;
 
@@ -34,6 +42,8 @@ pub(super) struct Fleet {
     pub(super) router: RouterKind,
     /// Whether router and workers give priority to tagged sessions.
     pub(super) priorities: bool,
+    /// Whether the stored blocks of waiting requests are marked as used. Otherwise the store is a plain LRU cache.
+    pub(super) refreshes_waiting: bool,
     pub(super) seed: u64,
 }
 
@@ -53,7 +63,7 @@ pub(super) struct ServedRequest {
     pub(super) loaded_tokens: u32,
     /// How many times the request has ended. Anything but 1 is a violated invariant.
     end_count: u32,
-    /// Whether the request arrived before the fleet had given [`Arrivals::answers_max`] answers.
+    /// Whether the request arrived while the fleet gave its [`Arrivals::measured_answers`].
     is_measured: bool,
 }
 
@@ -64,7 +74,7 @@ pub(super) struct FleetOutcome {
     /// Computation time of each worker.
     pub(super) busy_ns: Vec<u64>,
     pub(super) elapsed_ns: u64,
-    /// Tokens of prompts and answers per second, while sessions sent requests.
+    /// Output tokens per second during the measurement.
     pub(super) tokens_per_second: f64,
     /// Number of violated invariants: requests that did not end exactly once, that ended earlier than
     /// possible or used more cached tokens than there were, and memories above their capacity.
@@ -86,14 +96,18 @@ struct FleetRun<'a> {
     state: FleetState<'a>,
     workers: Vec<SimulatedWorker>,
     router: Box<dyn RequestRouter>,
-    /// The answers up to [`Arrivals::answers_max`]: their number, their tokens, and the time of the last one.
+    /// `None` if the router places each request at its arrival.
+    gateway: Option<SimulatedGateway>,
+    /// The number of answers so far.
     answers: usize,
+    /// The output tokens of the measured answers, and the times before the first and after the last one.
     answered_tokens: u64,
-    answered_ns: u64,
+    measured_ns: Range<u64>,
     /// Measured requests that have not ended. The load continues for them, so that no wait is cut short.
     unfinished_count: usize,
     served: Vec<ServedRequest>,
-    arrived_ns: Vec<u64>,
+    /// The first arrival of each request; `None` before it.
+    arrived_ns: Vec<Option<u64>>,
     /// Future events, the earliest first.
     events: BinaryHeap<Reverse<QueuedEvent>>,
     scheduled_count: u64,
@@ -127,12 +141,13 @@ impl Fleet {
             fleet: self,
             workers,
             router: self.router.start(self.workers, hardware, arrivals.block_tokens),
+            gateway: self.router.has_queue().then(|| SimulatedGateway::new(self.workers, hardware)),
             answers: 0,
             answered_tokens: 0,
-            answered_ns: 0,
+            measured_ns: 0..0,
             unfinished_count: 0,
             served: vec![ServedRequest::default(); arrivals.jobs.len()],
-            arrived_ns: vec![0; arrivals.jobs.len()],
+            arrived_ns: vec![None; arrivals.jobs.len()],
             events: BinaryHeap::new(),
             scheduled_count: 0,
             started_sessions: 0,
@@ -140,6 +155,7 @@ impl Fleet {
             state,
         };
 
+        run.store_earlier_prompts();
         run.schedule_first_requests();
         let mut now_ns = 0;
         while let Some(Reverse(QueuedEvent { at_ns, event, .. })) = run.events.pop() {
@@ -154,6 +170,16 @@ impl FleetRun<'_> {
     fn schedule(&mut self, at_ns: u64, event: ScheduledEvent) {
         self.scheduled_count += 1;
         self.events.push(Reverse(QueuedEvent { at_ns, number: self.scheduled_count, event }));
+    }
+
+    /// Stores the prompts that sessions have sent before the simulation starts.
+    fn store_earlier_prompts(&mut self) {
+        let arrivals = self.state.arrivals;
+        for job in &arrivals.earlier_jobs {
+            let changes = self.state.store.put(&arrivals.chain(job), 0, BlockRetention::Default, 0);
+            self.state.notify_changes(BlockLocation::Store, changes);
+        }
+        self.handle_effects(0);
     }
 
     /// Schedules the arrivals with which the simulation begins. If requests have recorded times, these are all arrivals.
@@ -184,6 +210,7 @@ impl FleetRun<'_> {
     fn handle_event(&mut self, event: ScheduledEvent, now_ns: u64) {
         match event {
             ScheduledEvent::Arrival(job) => self.handle_arrival(job, now_ns),
+            ScheduledEvent::Refresh(job) => self.refresh(job, now_ns),
             ScheduledEvent::Loaded { worker, job } => {
                 self.workers[worker].finish_load(job, now_ns, &mut self.state);
             }
@@ -192,6 +219,13 @@ impl FleetRun<'_> {
             }
         }
         self.handle_effects(now_ns);
+
+        while let Some(gateway) = &mut self.gateway
+            && let Some(job) = gateway.start_next(&self.workers, now_ns)
+        {
+            self.place(job, now_ns);
+            self.handle_effects(now_ns);
+        }
     }
 
     /// Finishes the handling of an event: moves the events that workers have scheduled into the queue, and passes their
@@ -204,46 +238,106 @@ impl FleetRun<'_> {
         }
         for notification in std::mem::take(&mut self.state.notifications) {
             self.router.observe(&notification, self.state.arrivals, now_ns);
+            if let Some(gateway) = &mut self.gateway {
+                gateway.observe(&notification, now_ns);
+            }
             self.record(&notification, now_ns);
         }
     }
 
-    /// Starts the request `number`: records its arrival, and places it on a worker. A request after the end of the
-    /// measurement only keeps up the load, and is dropped once all measured requests have ended.
+    /// Passes the request `number` to the gateway, or else to a worker. A request after the end of the measurement only keeps
+    /// up the load, and is dropped once all measured requests have ended.
     fn handle_arrival(&mut self, number: u32, now_ns: u64) {
-        let arrivals = self.state.arrivals;
-        let is_measured = self.answers < arrivals.answers_max;
-        if is_measured {
-            self.unfinished_count += 1;
-        } else if self.unfinished_count == 0 {
-            // The measurement is complete, so no further load is needed.
+        if self.has_measured_all() {
             return;
         }
+        if self.arrived_ns[number as usize].is_none() {
+            self.record_arrival(number, now_ns);
+        }
 
+        let incoming = self.describe(number, now_ns);
+        let Some(gateway) = &mut self.gateway else { return self.place(number, now_ns) };
+        let uncached_tokens = self.router.estimate_uncached_tokens(&incoming, self.state.arrivals);
+        let new_tokens = self.state.arrivals.new_tokens(number, &incoming.chain);
+        let is_queued = gateway.add(number, incoming.urgency, uncached_tokens, new_tokens);
+        if !is_queued {
+            self.schedule(now_ns + ns(RETRY_S), ScheduledEvent::Arrival(number));
+        }
+    }
+
+    fn has_measured_all(&self) -> bool {
+        self.answers >= self.state.arrivals.measured_answers.end && self.unfinished_count == 0
+    }
+
+    fn record_arrival(&mut self, number: u32, now_ns: u64) {
+        let arrivals = self.state.arrivals;
+        let is_measured = arrivals.measured_answers.contains(&self.answers);
+        if is_measured {
+            self.unfinished_count += 1;
+        }
         let job = &arrivals.jobs[number as usize];
-        self.arrived_ns[number as usize] = now_ns;
+        self.arrived_ns[number as usize] = Some(now_ns);
         self.served[number as usize] = ServedRequest {
             is_tagged: job.is_tagged,
             prompt_tokens: job.input_tokens,
             is_measured,
             ..ServedRequest::default()
         };
-        self.place(number, now_ns);
+        if self.fleet.refreshes_waiting {
+            self.schedule_refresh(number, now_ns);
+        }
+    }
+
+    /// Returns the nanoseconds since the first arrival of a request.
+    fn waited_ns(&self, number: u32, now_ns: u64) -> u64 {
+        now_ns - self.arrived_ns[number as usize].expect("the request has arrived")
+    }
+
+    fn schedule_refresh(&mut self, number: u32, now_ns: u64) {
+        let pause = refresh_pause(Duration::from_nanos(self.waited_ns(number, now_ns)));
+        self.schedule(now_ns + pause.as_nanos() as u64, ScheduledEvent::Refresh(number));
+    }
+
+    /// Marks the stored blocks of a request as used, if it still waits in the gateway or in its worker.
+    fn refresh(&mut self, number: u32, now_ns: u64) {
+        let served = &self.served[number as usize];
+        // A refused request that is not repeated any more has no end.
+        let is_over = served.end_count > 0 || self.has_measured_all();
+        if is_over || self.workers[served.worker].has_admitted(number) {
+            return;
+        }
+        let chain = self.state.arrivals.chain(&self.state.arrivals.jobs[number as usize]);
+        self.state.store.put(&chain, chain.len(), BlockRetention::Default, now_ns);
+        self.schedule_refresh(number, now_ns);
+    }
+
+    /// Returns what a router knows about the request `number`.
+    fn describe(&self, number: u32, now_ns: u64) -> IncomingRequest {
+        let arrivals = self.state.arrivals;
+        let job = arrivals.jobs[number as usize];
+        let is_urgent = job.is_tagged && self.fleet.priorities;
+        IncomingRequest {
+            number,
+            job,
+            chain: arrivals.chain(&job),
+            urgency: if is_urgent { Urgency::Urgent } else { Urgency::Normal },
+            queued_tokens: self.workers.iter().map(SimulatedWorker::queued_tokens).collect(),
+            request_counts: self.workers.iter().map(SimulatedWorker::len).collect(),
+            now_ns,
+            contested_workers: self.gateway.as_ref().and_then(|gateway| gateway.contested_workers(number)),
+        }
     }
 
     /// Lets the router choose a worker for the request `number`, and queues the request on that worker.
     fn place(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
-        let job = &arrivals.jobs[number as usize];
-        let is_urgent = job.is_tagged && self.fleet.priorities;
-        let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Normal };
-        let queued_tokens: Vec<u64> = self.workers.iter().map(SimulatedWorker::queued_tokens).collect();
-        let chain = arrivals.chain(job);
-        let incoming =
-            IncomingRequest { number, job, chain: &chain, urgency, queued_tokens: &queued_tokens, now_ns };
+        let incoming = self.describe(number, now_ns);
         let worker = self.router.choose_worker(&incoming, arrivals);
+        if let Some(gateway) = &mut self.gateway {
+            gateway.place(number, worker, self.router.placed_tokens());
+        }
         self.served[number as usize].worker = worker;
-        self.workers[worker].add_request(number, urgency, now_ns, &mut self.state);
+        self.workers[worker].add_request(number, incoming.urgency, now_ns, &mut self.state);
     }
 
     /// Records the first token or the end of a request in its result, and ignores other notifications. The end of a
@@ -251,8 +345,9 @@ impl FleetRun<'_> {
     fn record(&mut self, notification: &FleetNotification, now_ns: u64) {
         match notification {
             FleetNotification::Prefilled { job, report, resident_tokens, loaded_tokens, .. } => {
+                let ttft_ns = self.waited_ns(*job, now_ns);
                 let served = &mut self.served[*job as usize];
-                served.ttft_ns = now_ns - self.arrived_ns[*job as usize];
+                served.ttft_ns = ttft_ns;
                 served.resident_tokens = *resident_tokens;
                 served.loaded_tokens = *loaded_tokens;
                 if !served.is_possible(report, self.state.hardware) {
@@ -269,19 +364,22 @@ impl FleetRun<'_> {
 
     /// Records the end of a request, and counts it for the throughput while the measurement lasts.
     fn record_answer(&mut self, number: u32, now_ns: u64) {
+        let answer_ns = self.waited_ns(number, now_ns);
         let served = &mut self.served[number as usize];
         served.end_count += 1;
-        served.answer_ns = now_ns - self.arrived_ns[number as usize];
+        served.answer_ns = answer_ns;
         if served.is_measured {
             self.unfinished_count -= 1;
         }
 
-        if self.answers < self.state.arrivals.answers_max {
-            let job = &self.state.arrivals.jobs[number as usize];
-            self.answers += 1;
-            self.answered_tokens += u64::from(job.input_tokens + job.output_tokens);
-            self.answered_ns = now_ns;
+        let arrivals = self.state.arrivals;
+        if self.answers < arrivals.measured_answers.start {
+            self.measured_ns.start = now_ns;
+        } else if self.answers < arrivals.measured_answers.end {
+            self.answered_tokens += u64::from(arrivals.jobs[number as usize].output_tokens);
+            self.measured_ns.end = now_ns;
         }
+        self.answers += 1;
     }
 
     /// Schedules the request that follows the answer to `ended`: the next one of its session after the think time, or
@@ -305,7 +403,7 @@ impl FleetRun<'_> {
     /// Returns the results of the measured requests, and counts the requests that did not end exactly once as violations.
     /// The caller must have handled all events.
     fn outcome(mut self, elapsed_ns: u64) -> FleetOutcome {
-        if self.answers == self.state.arrivals.answers_max {
+        if self.answers >= self.state.arrivals.measured_answers.end {
             self.served.retain(|served| served.is_measured);
         }
         let not_ended_once = self.served.iter().filter(|served| served.end_count != 1).count() as u64;
@@ -313,7 +411,8 @@ impl FleetRun<'_> {
         FleetOutcome {
             busy_ns: self.workers.iter().map(SimulatedWorker::busy_ns).collect(),
             elapsed_ns,
-            tokens_per_second: self.answered_tokens as f64 / seconds(self.answered_ns),
+            tokens_per_second: self.answered_tokens as f64
+                / seconds(self.measured_ns.end - self.measured_ns.start),
             wrong: self.wrong + not_ended_once + still_on_workers as u64,
             details: self.router.to_json(),
             served: self.served,

@@ -19,6 +19,8 @@ pub(super) struct FleetState<'a> {
 pub(super) enum ScheduledEvent {
     /// A request arrives.
     Arrival(u32),
+    /// The stored blocks of a request are marked as used if it still waits.
+    Refresh(u32),
     /// The blocks that a request loads have arrived.
     Loaded { worker: usize, job: u32 },
     /// A step of a worker ends, unless another one has replaced it.

@@ -35,7 +35,7 @@ fn arrivals(sessions: usize, hardware: &Hardware) -> Arrivals {
 }
 
 fn run(router: RouterKind, workers: usize, priorities: bool, hardware: &Hardware) -> FleetOutcome {
-    let fleet = Fleet { workers, router, priorities, seed: 7 };
+    let fleet = Fleet { workers, router, priorities, refreshes_waiting: true, seed: 7 };
     fleet.run(&arrivals(12, hardware), hardware).unwrap()
 }
 
@@ -61,15 +61,16 @@ fn outcomes_depend_on_the_seed_alone() {
     let outcome = || run(RouterKind::Hearth, 3, true, &small());
     assert_eq!(outcome(), outcome());
     let arrivals = arrivals(12, &small());
-    let fleet = Fleet { workers: 3, router: RouterKind::Hearth, priorities: true, seed: 8 };
+    let fleet =
+        Fleet { workers: 3, router: RouterKind::Hearth, priorities: true, refreshes_waiting: true, seed: 8 };
     assert_ne!(outcome(), fleet.run(&arrivals, &small()).unwrap());
 }
 
 #[test]
-fn with_one_worker_all_routers_are_equal() {
+fn with_one_worker_all_routers_without_a_queue_are_equal() {
     let of = |router| run(router, 1, false, &small()).served;
     let first = of(RouterKind::RoundRobin);
-    for router in RouterKind::ALL {
+    for router in RouterKind::ALL.into_iter().filter(|router| !router.has_queue()) {
         assert_eq!(of(router), first, "{router:?}");
     }
 }
@@ -93,7 +94,8 @@ fn with_enough_memory_no_block_is_computed_twice() {
     let hardware =
         Hardware { gpu_tokens: 50_000_000, host_tokens: 0, store_tokens: 0, ..Hardware::default() };
     let arrivals = arrivals(4, &hardware);
-    let fleet = Fleet { workers: 1, router: RouterKind::Sticky, priorities: false, seed: 7 };
+    let fleet =
+        Fleet { workers: 1, router: RouterKind::Sticky, priorities: false, refreshes_waiting: true, seed: 7 };
     let outcome = fleet.run(&arrivals, &hardware).unwrap();
     let computed: u64 =
         outcome.served.iter().map(|served| u64::from(served.prompt_tokens - served.resident_tokens)).sum();

@@ -112,7 +112,7 @@ impl SimulatedWorker {
             host_link: SimulatedLink::new(hardware.host_link),
             store_link: SimulatedLink::new(hardware.store_link),
             prefill: hardware.prefill()?,
-            decode: hardware.decode(block_tokens)?,
+            decode: hardware.decode()?,
             rng,
             sequences: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -141,6 +141,17 @@ impl SimulatedWorker {
     /// Returns the number of requests on the worker.
     pub(super) fn len(&self) -> usize {
         self.sequences.len()
+    }
+
+    /// Returns the number of requests that wait for memory, or for the prefills of others.
+    pub(super) fn waiting_count(&self) -> usize {
+        let computed_count = self.step.as_ref().map_or(0, |step| step.parts.len());
+        self.waiting.len() + self.ready.len() - computed_count
+    }
+
+    /// Returns whether the request `job` has started to load its blocks.
+    pub(super) fn has_admitted(&self, job: u32) -> bool {
+        self.sequences.get(&job).is_some_and(|sequence| !self.waiting.contains(&(sequence.order, job)))
     }
 
     /// Returns whether a memory contains more than its capacity.
@@ -377,9 +388,10 @@ impl SimulatedWorker {
         if self.step.is_some() {
             return;
         }
+        let decoding_tokens = self.decoding_blocks * u64::from(state.arrivals.block_tokens);
         let decode_s = match self.decoding.len() {
             0 => 0.0,
-            count => self.decode.token_s(count as u64, self.decoding_blocks),
+            count => self.decode.token_s(count as u64, decoding_tokens),
         };
         let parts = self.plan_chunk(state.hardware, decode_s);
 

@@ -37,7 +37,7 @@ impl DynamoCost {
     /// Returns Dynamo's cost of placing a request on `worker`: the blocks that the worker would have to compute, plus the
     /// different blocks of its running requests and this one. The last lookup in `self.blocks` must have been for the
     /// request's chain.
-    fn cost(&self, worker: usize, incoming: &IncomingRequest<'_>, block_tokens: u32) -> f64 {
+    fn cost(&self, worker: usize, incoming: &IncomingRequest, block_tokens: u32) -> f64 {
         let gpu_blocks = self.blocks.held_prefix(BlockLocation::Gpu(worker));
         let host_only_blocks =
             self.blocks.held_prefix(BlockLocation::Host(worker)).saturating_sub(gpu_blocks);
@@ -47,19 +47,19 @@ impl DynamoCost {
 
         let running = self.running.values().filter(|request| request.worker == worker);
         let mut chains: Vec<&[BlockNumber]> = running.map(|request| request.chain.as_slice()).collect();
-        chains.push(incoming.chain);
+        chains.push(&incoming.chain);
         prefill_blocks + different_blocks(chains) as f64
     }
 }
 
 impl RequestRouter for DynamoCost {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
-        self.blocks.find(&arrivals.hashes(incoming.chain));
+    fn choose_worker(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> usize {
+        self.blocks.find(&arrivals.hashes(&incoming.chain));
         let costs =
             in_turn(incoming).map(|worker| (worker, self.cost(worker, incoming, arrivals.block_tokens)));
         let cheapest = costs.min_by(|(_, cost), (_, other_cost)| cost.total_cmp(other_cost));
         let worker = cheapest.map_or(0, |(worker, _)| worker);
-        self.running.insert(incoming.number, RunningRequest { worker, chain: incoming.chain.to_vec() });
+        self.running.insert(incoming.number, RunningRequest { worker, chain: incoming.chain.clone() });
         worker
     }
 
@@ -92,8 +92,8 @@ impl SmgCacheAware {
     /// Returns the worker that has received the longest prefix of the request's chain, and of several such workers the
     /// least loaded. Returns `None` if that prefix is at most [`MATCH_SHARE_MIN`] of the chain, or if that worker is
     /// overloaded.
-    fn worker_with_prefix(&self, incoming: &IncomingRequest<'_>) -> Option<usize> {
-        let chain = incoming.chain;
+    fn worker_with_prefix(&self, incoming: &IncomingRequest) -> Option<usize> {
+        let chain = &incoming.chain;
         let worker = in_turn(incoming)
             .min_by_key(|&worker| (Reverse(self.received_prefix(worker, chain)), self.load(worker)))?;
         if self.received_prefix(worker, chain) as f64 <= MATCH_SHARE_MIN * chain.len() as f64 {
@@ -123,7 +123,7 @@ impl SmgCacheAware {
 }
 
 impl RequestRouter for SmgCacheAware {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
+    fn choose_worker(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> usize {
         let worker = match self.worker_with_prefix(incoming) {
             Some(worker) => worker,
             None => in_turn(incoming).min_by_key(|&worker| self.load(worker)).unwrap_or(0),
@@ -131,7 +131,7 @@ impl RequestRouter for SmgCacheAware {
 
         let received = &mut self.received[worker];
         received.resize(arrivals.blocks_end(), false);
-        for &block in incoming.chain {
+        for &block in &incoming.chain {
             received[block as usize] = true;
         }
         self.running.insert(incoming.number, worker);
@@ -147,7 +147,7 @@ impl RequestRouter for SmgCacheAware {
 
 /// Returns the numbers of all workers, starting at a worker that changes with every request. Callers take the first of
 /// several equal workers, so ties then favour no worker.
-fn in_turn(incoming: &IncomingRequest<'_>) -> impl Iterator<Item = usize> + use<> {
+pub(super) fn in_turn(incoming: &IncomingRequest) -> impl Iterator<Item = usize> + use<> {
     let count = incoming.queued_tokens.len();
     let first = incoming.number as usize;
     (0..count).map(move |offset| (first + offset) % count)

@@ -4,9 +4,11 @@
 //! Hearth's integrations. Of those, only the connector times its prefills, and an engine with a cache in host memory uses
 //! the tier instead. No component reports the speed of decoding, or of loads from host memory.
 
+use std::collections::BTreeMap;
+
 use hearth_proto::{NodeId, Tier};
 use hearth_router::catalog::TierPrefix;
-use hearth_router::placement::{Origin, PlacementSettings, RequestId, WorkerId};
+use hearth_router::placement::{Origin, Placement, PlacementSettings, RequestId, WorkerId};
 use hearth_router::stored::StoreSources;
 use hearth_router::workers::{
     FamilyId, Fleet, RoutingRequest, SourceTier, WorkerCandidate, WorkerRef, WorkerReport,
@@ -32,6 +34,10 @@ pub(crate) struct HearthRouter {
     are_prefills_reported: bool,
     /// Number of requests that were placed on an overloaded worker.
     crowded_requests: u64,
+    /// The uncached tokens of the request that was placed last.
+    placed_tokens: u32,
+    /// The worker of each session's last request, which the gateway remembers.
+    previous_workers: BTreeMap<u32, WorkerId>,
 }
 
 impl HearthRouter {
@@ -49,6 +55,8 @@ impl HearthRouter {
             next_reports_ms: 0,
             are_prefills_reported: hardware.host_tokens == 0,
             crowded_requests: 0,
+            placed_tokens: 0,
+            previous_workers: BTreeMap::new(),
         }
     }
 
@@ -84,30 +92,52 @@ impl HearthRouter {
             },
         }
     }
-}
 
-impl RequestRouter for HearthRouter {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
+    /// Returns the best worker for a request, and reserves it unless this `is_dry_run`.
+    fn place(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals, is_dry_run: bool) -> Placement {
         let now_ms = incoming.now_ns / 1_000_000;
         self.receive_reports(now_ms);
-        self.blocks.find(&arrivals.hashes(incoming.chain));
+        self.blocks.find(&arrivals.hashes(&incoming.chain));
+        let previous_worker = self.previous_workers.get(&incoming.job.session).copied();
+        let is_candidate = |number: &usize| {
+            let has_capacity =
+                incoming.contested_workers.as_ref().is_none_or(|workers| workers.contains(number));
+            has_capacity || previous_worker == Some(worker_of(*number).id)
+        };
+        let numbers = (0..self.reports.len()).filter(is_candidate);
         let candidates: Vec<_> =
-            (0..self.reports.len()).map(|number| self.candidate(number, arrivals.block_tokens)).collect();
+            numbers.map(|number| self.candidate(number, arrivals.block_tokens)).collect();
 
         let id = RequestId(incoming.number.into());
         let request = RoutingRequest {
             urgency: incoming.urgency,
             session: Some(u64::from(incoming.job.session)),
+            previous_worker,
+            is_dry_run,
             ..RoutingRequest::new(id, incoming.job.input_tokens, arrivals.block_tokens)
         };
-        let placed = self
-            .fleet
-            .place(&request, &candidates, now_ms)
-            .expect("placement also works when all workers are full, and no worker is too small");
-        if placed.placement.is_overloaded {
+        let placed = self.fleet.place(&request, &candidates, now_ms);
+        placed.expect("placement also works when all workers are full, and no worker is too small").placement
+    }
+}
+
+impl RequestRouter for HearthRouter {
+    fn choose_worker(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> usize {
+        let placement = self.place(incoming, arrivals, false);
+        if placement.is_overloaded {
             self.crowded_requests += 1;
         }
-        placed.placement.candidate_index
+        self.placed_tokens = placement.plan.new_tokens;
+        self.previous_workers.insert(incoming.job.session, placement.worker);
+        placement.worker.0 as usize
+    }
+
+    fn estimate_uncached_tokens(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> u32 {
+        self.place(incoming, arrivals, true).plan.new_tokens
+    }
+
+    fn placed_tokens(&self) -> u32 {
+        self.placed_tokens
     }
 
     fn observe(&mut self, notification: &FleetNotification, arrivals: &Arrivals, now_ns: u64) {

@@ -18,20 +18,34 @@ const SMG_SPILL_REQUESTS_DEFAULT: f64 = 64.0;
 const SMG_SPILL_REQUESTS_TUNED: f64 = 1.0;
 
 /// A request for which a worker must be chosen.
-pub(super) struct IncomingRequest<'a> {
+pub(super) struct IncomingRequest {
     pub(super) number: u32,
-    pub(super) job: &'a Job,
-    pub(super) chain: &'a [BlockNumber],
+    pub(super) job: Job,
+    pub(super) chain: Vec<BlockNumber>,
     pub(super) urgency: Urgency,
     /// Number of tokens that each worker still has to compute, exactly.
-    pub(super) queued_tokens: &'a [u64],
+    pub(super) queued_tokens: Vec<u64>,
+    /// Number of requests on each worker.
+    pub(super) request_counts: Vec<usize>,
+    /// The workers that have capacity while requests wait in the gateway.
+    pub(super) contested_workers: Option<Vec<usize>>,
     pub(super) now_ns: u64,
 }
 
 /// A router under test.
 pub(super) trait RequestRouter {
     /// Returns the worker for a request.
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize;
+    fn choose_worker(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> usize;
+
+    /// Returns how many tokens of a request would be computed if it were placed now. Only a router with a queue is asked.
+    fn estimate_uncached_tokens(&mut self, incoming: &IncomingRequest, _arrivals: &Arrivals) -> u32 {
+        incoming.job.input_tokens
+    }
+
+    /// Returns the same for the request that was placed last, on its worker.
+    fn placed_tokens(&self) -> u32 {
+        0
+    }
 
     /// Processes a notification from an engine or from the store.
     fn observe(&mut self, _notification: &FleetNotification, _arrivals: &Arrivals, _now_ns: u64) {}
@@ -46,19 +60,23 @@ pub(super) trait RequestRouter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RouterKind {
     RoundRobin,
+    LeastRequests,
     Sticky,
     Overlap,
     Smg,
     /// SMG's rule with `--balance-abs-threshold 1`, which suits low numbers of running requests.
     SmgTuned,
     Dynamo,
+    /// Hearth's router beneath a gateway that sends each request at its arrival.
+    HearthWithoutQueue,
     Hearth,
 }
 
 impl RouterKind {
-    /// All routers, Hearth last.
-    pub(super) const ALL: [Self; 7] = [
+    /// Hearth and its peers, Hearth last.
+    pub(super) const ALL: [Self; 8] = [
         Self::RoundRobin,
+        Self::LeastRequests,
         Self::Sticky,
         Self::Overlap,
         Self::Smg,
@@ -70,13 +88,20 @@ impl RouterKind {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round robin",
+            Self::LeastRequests => "least requests",
             Self::Sticky => "session sticky",
             Self::Overlap => "overlap only",
             Self::Smg => "SMG's rule",
             Self::SmgTuned => "SMG's rule, tuned",
             Self::Dynamo => "Dynamo's rule",
+            Self::HearthWithoutQueue => "Hearth without its queue",
             Self::Hearth => "Hearth",
         }
+    }
+
+    /// Returns whether requests wait in the queue of Hearth's gateway.
+    pub(super) fn has_queue(self) -> bool {
+        self == Self::Hearth
     }
 
     /// Creates the router for a fleet with this number of workers.
@@ -88,12 +113,15 @@ impl RouterKind {
     ) -> Box<dyn RequestRouter> {
         match self {
             Self::RoundRobin => Box::new(peers::RoundRobin::default()),
+            Self::LeastRequests => Box::new(peers::LeastRequests),
             Self::Sticky => Box::new(peers::StickySession),
             Self::Overlap => Box::new(peers::Overlap::new(workers)),
             Self::Smg => Box::new(cache_aware::SmgCacheAware::new(workers, SMG_SPILL_REQUESTS_DEFAULT)),
             Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, SMG_SPILL_REQUESTS_TUNED)),
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(workers)),
-            Self::Hearth => Box::new(HearthRouter::new(workers, hardware, block_tokens)),
+            Self::HearthWithoutQueue | Self::Hearth => {
+                Box::new(HearthRouter::new(workers, hardware, block_tokens))
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Simple routers to compare with.
 
+use super::cache_aware::in_turn;
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
 use crate::router::simulation::arrivals::Arrivals;
@@ -12,10 +13,20 @@ pub(super) struct RoundRobin {
 }
 
 impl RequestRouter for RoundRobin {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, _: &Arrivals) -> usize {
+    fn choose_worker(&mut self, incoming: &IncomingRequest, _: &Arrivals) -> usize {
         let worker = self.placed_requests % incoming.queued_tokens.len();
         self.placed_requests += 1;
         worker
+    }
+}
+
+/// Chooses the worker with the fewest requests.
+#[derive(Debug)]
+pub(super) struct LeastRequests;
+
+impl RequestRouter for LeastRequests {
+    fn choose_worker(&mut self, incoming: &IncomingRequest, _: &Arrivals) -> usize {
+        in_turn(incoming).min_by_key(|&worker| incoming.request_counts[worker]).unwrap_or(0)
     }
 }
 
@@ -24,7 +35,7 @@ impl RequestRouter for RoundRobin {
 pub(super) struct StickySession;
 
 impl RequestRouter for StickySession {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, _: &Arrivals) -> usize {
+    fn choose_worker(&mut self, incoming: &IncomingRequest, _: &Arrivals) -> usize {
         let session_hash = mix_bits(u64::from(incoming.job.session));
         let workers = 0..incoming.queued_tokens.len();
         workers.max_by_key(|&worker| mix_bits(session_hash ^ mix_bits(!(worker as u64)))).unwrap_or(0)
@@ -49,8 +60,8 @@ impl Overlap {
 }
 
 impl RequestRouter for Overlap {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
-        self.blocks.find(&arrivals.hashes(incoming.chain));
+    fn choose_worker(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> usize {
+        self.blocks.find(&arrivals.hashes(&incoming.chain));
         let workers = 0..incoming.queued_tokens.len();
         let longest_prefix = workers.clone().map(|worker| self.gpu_prefix(worker)).max().unwrap_or(0);
         let candidates = workers.filter(|&worker| self.gpu_prefix(worker) == longest_prefix);
@@ -64,7 +75,7 @@ impl RequestRouter for Overlap {
 
 /// Returns the worker among `workers` that has the fewest tokens to compute. Ties are broken in an order that changes
 /// with every request, so that they favour no worker.
-fn least_loaded(incoming: &IncomingRequest<'_>, workers: impl Iterator<Item = usize>) -> usize {
+fn least_loaded(incoming: &IncomingRequest, workers: impl Iterator<Item = usize>) -> usize {
     let count = incoming.queued_tokens.len();
     let least_loaded = workers.min_by_key(|&worker| {
         let rank_among_equals = (worker + incoming.number as usize) % count;

@@ -14,8 +14,8 @@ use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
 };
 use hearth_router::workers::{
-    FamilyId, Fleet, PromptSamples, RoutingDecision, RoutingRequest, SessionTurn, parse_request_id,
-    session_id,
+    FamilyId, Fleet, NewPrompt, PromptSamples, RoutingDecision, RoutingRequest, SessionTurn,
+    parse_request_id, session_id,
 };
 use parking_lot::Mutex;
 
@@ -106,9 +106,11 @@ impl Placer {
         let mut fleet = self.fleet.lock();
         let placement = fleet.place(&routing_request, &candidates.workers, unix_ms())?.placement;
         if let Some(session) = routing_request.session
-            && fleet.last_turn(session).is_none_or(|turn| turn.worker != placement.worker)
+            && routing_request.previous_worker != Some(placement.worker)
         {
-            fleet.record_turn(session, SessionTurn::on(placement.worker));
+            // The samples identify the conversation. With the time 0, the worker is not assumed to have the prompt.
+            let prompt = sample_prompt(chain_query, routing_request.prompt_tokens);
+            fleet.record_turn(session, SessionTurn { prompt, ..SessionTurn::on(placement.worker) });
         }
         Ok(candidates.names[placement.candidate_index].clone())
     }
@@ -125,14 +127,20 @@ impl Placer {
             Some(turn) => Some(WorkerKey::new(&turn.instance, turn.dp_rank)?),
             None => None,
         };
-        let previous = match (&request.previous, &stated_worker) {
+        let mut previous = match (&request.previous, &stated_worker) {
             (Some(turn), Some(worker)) => Some(SessionTurn {
                 worker: FamilyId::of(lookup.key).worker(worker).id,
                 prompt: PromptSamples { prompt_tokens: turn.prompt_tokens, hashes: turn.samples.clone() },
                 placed_at_ms: turn.placed_at_ms,
             }),
-            _ => routing_request.session.and_then(|session| self.fleet.lock().last_turn(session).cloned()),
+            _ => None,
         };
+        if let Some(session) = &mut routing_request.session {
+            let prompt =
+                NewPrompt { tokens: chain_query.tokens(), prompt_tokens: routing_request.prompt_tokens };
+            let conversation = self.fleet.lock().find_conversation(*session, &prompt, previous);
+            (*session, previous) = (conversation.id, conversation.previous);
+        }
         routing_request.previous_worker = previous.as_ref().map(|turn| turn.worker);
 
         let filter = CandidateFilter {
@@ -144,6 +152,7 @@ impl Placer {
         let candidates = PlacementCandidates::of(lookup, &filter)?;
         if let Some(turn) = previous
             && let Some(tokens) = chain_query.tokens()
+            && turn.placed_at_ms > 0
             && self.may_have_prompt(&turn, &candidates, chain_query, lookup)
         {
             routing_request.assumed_tokens =
@@ -220,6 +229,7 @@ impl Placer {
         let outcome = match Stage::try_from(request.stage) {
             Ok(Stage::Complete) => self.fleet.lock().complete(id, unix_ms()),
             Ok(Stage::PrefillDone) => self.fleet.lock().prefill_done(id, unix_ms()),
+            Ok(Stage::PrefillExpected) => self.fleet.lock().prefill_expected(id, unix_ms()),
             Err(_) => return Err(ApiError::UnknownKind("`stage`")),
         };
         Ok(ReportCompletionResponse { changed: outcome == ChangeOutcome::Changed })

@@ -1,0 +1,222 @@
+//! A request in the queue: its entry, the estimate by which it is ordered, and the hints that keep its stored blocks.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hearth_proto::limits::PEER_CALL_TIMEOUT;
+use hearth_proto::router::{HintPromptRequest, PlacePromptRequest, WaitingHint};
+use hearth_router::queue::{EngineNames, QueuedRequest, RankLimits, refresh_pause};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use super::{EngineFilter, Placement, PlacementRequest, Turn};
+use crate::engines::{Engine, EngineRank};
+use crate::protocols::ApiError;
+use crate::protocols::hints::Precedence;
+use crate::tenants::Tenant;
+
+/// The tokens in a step of an engine that does not report them. No default of vLLM or SGLang is higher.
+const STEP_TOKENS_DEFAULT: u32 = 16_384;
+/// Interval at which a waiting request checks its place in line and its engines.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of a tenant's next requests whose blocks come into memory. More would evict each other there.
+const PREFETCHED_REQUESTS: usize = 4;
+/// Limit of the estimates in flight, so that a burst of waiting requests delays no placement.
+const ESTIMATES_MAX: usize = 4;
+/// After each refresh, the next one waits for this many times its duration. This bounds the load of the router.
+const REFRESH_PAUSE_FACTOR: u32 = 3;
+
+/// The operator's limits for each rank.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RankSettings {
+    /// The requests that a rank serves at a time.
+    pub requests_max: usize,
+    /// Replaces the tokens in a step that the engine reports.
+    pub step_tokens: Option<u32>,
+}
+
+/// The limits of the calls to the router for waiting requests.
+pub(super) struct WaitingCalls {
+    estimates: Semaphore,
+    refreshes: Semaphore,
+}
+
+impl Default for WaitingCalls {
+    fn default() -> Self {
+        Self { estimates: Semaphore::new(ESTIMATES_MAX), refreshes: Semaphore::new(1) }
+    }
+}
+
+impl Placement {
+    /// Replaces the engines of the model, and the ranks of its queue.
+    pub fn set_engines(&self, engines: Vec<Arc<Engine>>, settings: RankSettings) {
+        self.rank_requests.store(settings.requests_max, Ordering::Relaxed);
+        let mut ranks = Vec::new();
+        for engine in &engines {
+            let step = engine.traits().step;
+            let limits = RankLimits {
+                is_available: engine.is_available(),
+                requests_max: settings.requests_max,
+                step_tokens: settings.step_tokens.or(step.tokens).unwrap_or(STEP_TOKENS_DEFAULT),
+                step_requests: step.requests.map_or(usize::MAX, |requests| requests as usize),
+                prompt_step_tokens: step.prompt_tokens.unwrap_or(u32::MAX),
+            };
+            ranks.extend(EngineRank::all(engine).map(|rank| (rank.id(), limits)));
+        }
+        *self.engines.write() = engines;
+        self.own_queue.change(|requests| requests.set_ranks(ranks));
+    }
+
+    /// Passes to the model's own queue how many requests wait in each rank of an engine.
+    pub fn report_engine_queues(&self, queues: &[(EngineRank, usize)]) {
+        self.own_queue.change(|requests| {
+            for (rank, waiting_requests) in queues {
+                requests.report_waiting(&rank.id(), *waiting_requests);
+            }
+        });
+    }
+
+    /// Returns whether a new request of a tenant exceeds the engines' or the tenant's limit of running requests.
+    pub fn exceeds_request_limits(&self, tenant: &Tenant) -> bool {
+        self.queue.read().read(|requests| requests.exceeds_request_limits(&tenant.name, tenant.share()))
+    }
+
+    /// Adds a request to the model's queue. It counts as running from the start of its turn until that is dropped.
+    ///
+    /// # Errors
+    /// [`Overloaded`](crate::protocols::ErrorKind::Overloaded): too many requests wait.
+    pub fn enter(
+        &self,
+        tenant: &Tenant,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) -> Result<Turn, ApiError> {
+        let new_tokens = u32::try_from(self.guess_uncached_tokens(request)).unwrap_or(u32::MAX);
+        let mut queued = QueuedRequest {
+            tenant: tenant.name.as_str().into(),
+            share: tenant.share(),
+            precedence: request.hints.precedence,
+            engines: self.allowed_engines(filter),
+            uncached_tokens: new_tokens,
+            new_tokens,
+        };
+        // An engine refuses such a prompt without work, and agents need that refusal as a status to shorten their context.
+        if request.is_exact && !self.engines.read().iter().any(|engine| self.fits(request, engine)) {
+            queued.precedence = Precedence { tier: u32::MAX, ..queued.precedence };
+        }
+        self.queue.read().enter(queued)
+    }
+
+    /// Waits until a request may run, or no engine is usable for it any more. Meanwhile, the router estimates its uncached
+    /// tokens, and keeps its stored blocks.
+    pub async fn wait_for_turn(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
+        let attending = async {
+            // Estimated tokens match no stored block.
+            if !request.is_estimate && self.has_router() {
+                self.estimate_uncached_tokens(turn, request, filter).await;
+                tokio::join!(self.refresh_blocks(request), self.prefetch_blocks(turn, request));
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = turn.started() => {}
+            () = self.follow_engines(turn, filter) => {}
+            () = attending => {}
+        }
+    }
+
+    /// Returns when one of the engines that the `filter` allows has last shown progress.
+    pub fn last_progress(&self, filter: &EngineFilter) -> Option<Instant> {
+        let engines = self.engines.read();
+        engines.iter().filter(|engine| filter.allows_later(engine)).map(|engine| engine.silent_since()).max()
+    }
+
+    /// Returns the tokens by which a prompt extends the one that it continues. This needs no call to the router.
+    pub(super) fn guess_uncached_tokens(&self, request: &PlacementRequest<'_>) -> usize {
+        let previous_tokens = self.last_turns.continued_by(request).map_or(0, |turn| turn.prompt_tokens);
+        request.tokens.len().saturating_sub(previous_tokens)
+    }
+
+    /// Returns the engines that a request may use; `None` if these are all engines of its queue.
+    fn allowed_engines(&self, filter: &EngineFilter) -> EngineNames {
+        let queue_rank_count = self.queue.read().read(|requests| requests.rank_count());
+        let engines = self.engines.read();
+        let allowed: Vec<_> = engines.iter().filter(|engine| filter.allows_later(engine)).collect();
+        let rank_count: usize = allowed.iter().map(|engine| engine.rank_count()).sum();
+        if rank_count >= queue_rank_count {
+            return None;
+        }
+        Some(allowed.iter().map(|engine| engine.name.as_str().into()).collect())
+    }
+
+    /// Updates the engines of a waiting request, because engines come and go. Returns when none is usable.
+    async fn follow_engines(&self, turn: &Turn, filter: &EngineFilter) {
+        let mut allowed = None;
+        while self.has_usable_engine(filter) {
+            let current = Some(self.allowed_engines(filter));
+            if current != allowed {
+                turn.set_engines(current.clone().flatten());
+                allowed = current;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Replaces the guess of a request's uncached tokens by the result of a dry run, if the router responds.
+    async fn estimate_uncached_tokens(
+        &self,
+        turn: &Turn,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) {
+        let Some(hearth) = &self.hearth else { return };
+        let _permit = self.waiting_calls.estimates.acquire().await;
+        let engines = self.engines();
+        let candidates = self.find_candidates(&engines, request, filter);
+        let dry_run = PlacePromptRequest { dry_run: true, ..self.router_request(request, &candidates) };
+        let Ok(response) = hearth.routing().place(dry_run, Some(PEER_CALL_TIMEOUT)).await else { return };
+        // If the engine probably has blocks that the router cannot see, the guess is better.
+        if !response.has_unknown_blocks
+            && let Some(plan) = response.plan
+        {
+            turn.set_uncached_tokens(plan.new_tokens);
+        }
+    }
+
+    /// Marks the stored blocks of a prompt as used again and again, so that idle blocks are evicted first. Returns when the
+    /// store has none.
+    async fn refresh_blocks(&self, request: &PlacementRequest<'_>) {
+        let began = Instant::now();
+        loop {
+            sleep(refresh_pause(began.elapsed())).await;
+            let _permit = self.waiting_calls.refreshes.acquire().await;
+            let called_at = Instant::now();
+            let stored_tokens = self.report_waiting(request, WaitingHint { is_next: false }).await;
+            sleep(called_at.elapsed() * REFRESH_PAUSE_FACTOR).await;
+            if stored_tokens == 0 {
+                return;
+            }
+        }
+    }
+
+    /// Brings the stored blocks of a prompt into the memory of their nodes shortly before its turn.
+    async fn prefetch_blocks(&self, turn: &Turn, request: &PlacementRequest<'_>) {
+        sleep(CHECK_INTERVAL).await;
+        while !turn.is_among_next(PREFETCHED_REQUESTS) {
+            sleep(CHECK_INTERVAL).await;
+        }
+        self.report_waiting(request, WaitingHint { is_next: true }).await;
+    }
+
+    /// Reports to the router that a prompt waits. Returns its stored tokens, or 0 after an error.
+    async fn report_waiting(&self, request: &PlacementRequest<'_>, waiting: WaitingHint) -> u32 {
+        let hint = HintPromptRequest {
+            chain: Some(self.chain(request.tokens, request.hints.cache_salt.as_deref())),
+            waiting: Some(waiting),
+            ..HintPromptRequest::default()
+        };
+        self.call_hint(hint).await.map_or(0, |response| response.stored_tokens)
+    }
+}
