@@ -14,6 +14,8 @@ use super::{Engine, EngineRank};
 
 /// Limit of the ranks of an engine.
 const RANKS_MAX: usize = 1_024;
+/// No rank has a queue of this length. Such a report is ignored, because it would limit an engine that may be idle.
+const ABSURD_QUEUE_REQUESTS: u64 = 1 << 20;
 pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool calls, so agents cannot use it; start it with \
     --tool-call-parser NAME, and vLLM also with --enable-auto-tool-choice";
 
@@ -161,7 +163,10 @@ impl Engine {
             vllm_queues(&self.get_if_served("/metrics").await.ok().flatten().unwrap_or_default())
         };
         let numbers = self.state().ranks.clone();
-        let waiting_in = |index: usize| waiting.get(numbers.get(index).unwrap_or(&0)).copied().unwrap_or(0);
+        let waiting_in = |index: usize| {
+            let reported = waiting.get(numbers.get(index).unwrap_or(&0)).copied();
+            reported.filter(|requests| *requests < ABSURD_QUEUE_REQUESTS).unwrap_or(0)
+        };
         EngineRank::all(self).enumerate().map(|(index, rank)| (rank, waiting_in(index) as usize)).collect()
     }
 

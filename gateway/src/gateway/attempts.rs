@@ -101,6 +101,10 @@ impl Attempts {
             };
 
             clock.resume(wasted_time(&engine, &error, sent_at));
+            // With its turn, the request would enter another engine that has no capacity, and all waiting ones would follow.
+            if let Some(turn) = &self.turn {
+                turn.suspend();
+            }
             self.record_failure(&engine, error).await?;
             if clock.remaining().is_zero() {
                 return Err(self.end_wait(self.timeout_error()));
@@ -111,8 +115,8 @@ impl Attempts {
     /// Waits until the request may be sent, and returns the rank that is chosen for it.
     ///
     /// The request waits for a usable engine, then for its turn in the queue, and then for other requests that compute a
-    /// prefix of its prompt. The turn and the registration of the prompt are stored in `self`, so a later attempt does
-    /// not wait for them again.
+    /// prefix of its prompt. The turn and the registration of the prompt are stored in `self`, so a later attempt keeps
+    /// its age in the queue, and does not wait for the prefix again.
     ///
     /// Fails at the limit of the `clock`, or if too many requests wait.
     async fn wait_for_rank(
@@ -146,7 +150,6 @@ impl Attempts {
             let filter = &self.filter;
             let queueing = async {
                 loop {
-                    turn.resume();
                     placement.wait_for_turn(turn, &request, filter).await;
                     if !turn.is_started() {
                         break;
@@ -161,10 +164,14 @@ impl Attempts {
                     clock.wait_while_engines_work(|| placement.last_progress(filter), queueing).await;
                 result.ok_or_else(no_progress_error)
             };
-            if let Some(writer) = &mut writer {
+            // The engine's refusal of a prompt that is too long has to reach the agent as a status.
+            let mut pinged = writer
+                .as_deref_mut()
+                .filter(|writer| writer.has_responded() || !placement.is_too_long(&request));
+            if let Some(writer) = &mut pinged {
                 writer.await_acceptance(prepared.request.conversation.has_media());
             }
-            EventWriter::with_pings(writer.as_deref_mut(), answer, waiting).await?;
+            EventWriter::with_pings(pinged, answer, waiting).await?;
 
             // The last usable engine may have failed during these waits. The loop then starts again.
             let placing_since = Instant::now();
@@ -214,16 +221,21 @@ impl Attempts {
         // therefore reported at its expected time. This future never ends, so it does not end the attempt.
         let report_in_time = async {
             sleep(placed.first_token_after).await;
-            queued.release_tokens();
             if let Some(prefill) = prefill.take() {
                 served.placement.report_first_token(&placed, prefill, Stage::PrefillExpected);
             }
+            std::future::pending().await
+        };
+        let release_in_time = async {
+            sleep(placed.budget_time(is_streamed)).await;
+            queued.release_tokens();
             std::future::pending().await
         };
         let began = tokio::select! {
             began = prepared.begin(&placed) => began,
             error = leave_stalled_engine(served, filter, &placed.rank.engine, wait_max) => Err(error),
             never = report_in_time, if !is_streamed => never,
+            never = release_in_time => never,
         };
         let (stream, first) = match began {
             Ok(began) => began,

@@ -4,6 +4,7 @@
 //! router does not answer in time, a conversation stays on its last engine. A new session then begins on the engine of its
 //! parent, or on an engine that a hash of its name selects. A request leaves that rank if it is much busier than another one.
 
+mod candidates;
 mod filter;
 mod hints;
 mod last_turns;
@@ -20,8 +21,9 @@ use hearth_client::{Client, RouteError};
 use hearth_proto::router::{self, Stage};
 use parking_lot::RwLock;
 
-use crate::engines::{Engine, EngineRank, is_called};
-use crate::protocols::hints::{EngineChoice, RequestHints};
+use crate::engines::{Engine, EngineRank};
+use crate::protocols::hints::RequestHints;
+use candidates::{are_available, prefer_capacity, rank_with_capacity};
 pub use filter::EngineFilter;
 use last_turns::{LastTurn, LastTurns, TurnKeys};
 use prefills::{PLAN_TIME, PLAN_TIME_PER_TOKEN, PrefillPlan, Prefills};
@@ -105,6 +107,8 @@ pub struct PlacedRequest {
     pub computed_tokens: Option<usize>,
     /// The expected time until the first token.
     pub first_token_after: Duration,
+    /// Whether nothing is known about the cached tokens, so that `first_token_after` is only an upper bound.
+    may_be_cached: bool,
     /// Whether the rank probably has blocks of the prompt that its KV events have not shown to the router.
     pub has_unknown_blocks: bool,
     /// What later requests need to stay on this rank.
@@ -210,11 +214,6 @@ impl Placement {
         self.hearth.is_some()
     }
 
-    /// Whether a prompt fits into the context window of an engine.
-    fn fits(&self, request: &PlacementRequest<'_>, engine: &Engine) -> bool {
-        engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
-    }
-
     /// Returns the prompt of a request for [`register_prefill`](Self::register_prefill).
     pub fn open_prefill(&self, request: &PlacementRequest<'_>) -> Prefill {
         self.prefills.open(request.tokens, request.hints.cache_salt.as_deref(), request.is_first_turn)
@@ -263,7 +262,10 @@ impl Placement {
             prefix_tokens = prefill.followed_tokens;
         }
         let previous = self.last_turns.continued_by(request);
-        prefer_capacity(&mut candidates, turn, previous.as_ref());
+        let previous_rank = previous.as_ref().map(|turn| turn.rank.clone());
+        // While requests wait, only these ranks have capacity.
+        let free_ranks = turn.contested_ranks().unwrap_or_default();
+        prefer_capacity(&mut candidates, &free_ranks, previous_rank.as_ref());
 
         let mut plan = None;
         let mut reservation = None;
@@ -284,6 +286,9 @@ impl Placement {
             }
             None => self.place_without_router(request, prefill, &candidates),
         };
+        if prefix_rank.is_none() && previous_rank.as_ref() != Some(&rank) {
+            rank = rank_with_capacity(rank, &free_ranks);
+        }
         if let Some(number) = request.hints.engines.dp_rank
             && let Some(requested_rank) = EngineRank::by_number(&rank.engine, number)
         {
@@ -310,33 +315,10 @@ impl Placement {
             by,
             computed_tokens,
             first_token_after,
+            may_be_cached: plan.is_none() && previous_rank.is_none(),
             has_unknown_blocks,
             reservation,
         })
-    }
-
-    /// Returns those `engines` among which a request is placed; empty only if the `filter` allows no usable engine.
-    ///
-    /// Several preferences narrow the list in turn, so an earlier preference outweighs all later ones. A preference that
-    /// no remaining engine satisfies is skipped.
-    fn find_candidates<'a>(
-        &self,
-        engines: &'a [Arc<Engine>],
-        request: &PlacementRequest<'_>,
-        filter: &EngineFilter,
-    ) -> Vec<&'a Arc<Engine>> {
-        let mut candidates: Vec<_> =
-            engines.iter().filter(|engine| engine.is_usable() && filter.allows(engine)).collect();
-        // An engine that fails its health checks may still serve, so it is the last resort.
-        prefer(&mut candidates, |engine| engine.is_available());
-        prefer(&mut candidates, |engine| !filter.has_tried(engine));
-        prefer_client_choice(&mut candidates, &request.hints.engines);
-        prefer(&mut candidates, |engine| self.fits(request, engine));
-        let requests_per_rank = self.rank_requests.load(Ordering::Relaxed);
-        prefer(&mut candidates, |engine| {
-            engine.request_count() < requests_per_rank.saturating_mul(engine.rank_count())
-        });
-        candidates
     }
 
     /// Chooses the rank of the request's session, unless another one is much less busy.
@@ -565,51 +547,9 @@ impl PlacementRequest<'_> {
     }
 }
 
-/// Keeps only the `engines` for which `is_preferred` returns true. If there is no such engine, the list stays unchanged.
-fn prefer(engines: &mut Vec<&Arc<Engine>>, is_preferred: impl Fn(&Arc<Engine>) -> bool) {
-    let preferred: Vec<_> = engines.iter().copied().filter(|engine| is_preferred(engine)).collect();
-    if !preferred.is_empty() {
-        *engines = preferred;
-    }
-}
-
-/// While requests wait, keeps only the `engines` that have capacity for the request with this `turn`, and the engine of its
-/// `previous` turn. The request would otherwise wait in an engine, and the queue would start others for the idle rank.
-fn prefer_capacity(engines: &mut Vec<&Arc<Engine>>, turn: &Turn, previous: Option<&LastTurn>) {
-    let Some(ranks) = turn.contested_ranks() else { return };
-    let has_capacity = |engine: &Arc<Engine>| ranks.iter().any(|rank| *rank.engine == engine.name);
-    if engines.iter().any(|engine| has_capacity(engine)) {
-        engines.retain(|engine| {
-            has_capacity(engine) || previous.is_some_and(|turn| Arc::ptr_eq(engine, &turn.rank.engine))
-        });
-    }
-}
-
-/// Keeps only the engines to which the client gives the highest weight.
-fn prefer_client_choice(engines: &mut Vec<&Arc<Engine>>, choice: &EngineChoice) {
-    let weights = engines.iter().map(|engine| client_weight(engine, choice));
-    let highest_weight = weights.fold(f64::NEG_INFINITY, f64::max);
-    engines.retain(|engine| client_weight(engine, choice) >= highest_weight);
-}
-
-/// Returns how much a client prefers an engine: the sum of the weights that the client gives to the engine's names. The
-/// weight is infinite if the client requests this engine by name.
-fn client_weight(engine: &Engine, choice: &EngineChoice) -> f64 {
-    if choice.named.as_ref().is_some_and(|name| is_called(&engine.name, name)) {
-        return f64::INFINITY;
-    }
-    let matching = choice.preferred.iter().filter(|(name, _)| is_called(&engine.name, name));
-    matching.map(|(_, weight)| weight).sum()
-}
-
 /// Returns the rank of the `candidates` that has this name in the router's answers.
 fn find_rank(candidates: &[&Arc<Engine>], instance: &str, dp_rank: u32) -> Option<EngineRank> {
     candidates.iter().find_map(|engine| EngineRank::by_router_name(engine, instance, dp_rank))
-}
-
-/// Whether all `candidates` pass their health checks. Others are candidates only if no engine does.
-fn are_available(candidates: &[&Arc<Engine>]) -> bool {
-    candidates.iter().all(|engine| engine.is_available())
 }
 
 fn is_on_candidate(rank: &EngineRank, candidates: &[&Arc<Engine>]) -> bool {

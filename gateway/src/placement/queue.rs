@@ -103,7 +103,7 @@ impl Turn {
     }
 
     /// Lets a suspended request wait for its start again, with the age that it has. Other requests are not affected.
-    pub fn resume(&self) {
+    pub(super) fn resume(&self) {
         self.queue.change(|requests| requests.resume(self.ticket));
     }
 

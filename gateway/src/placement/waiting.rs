@@ -10,7 +10,8 @@ use hearth_router::queue::{EngineNames, QueuedRequest, RankLimits, refresh_pause
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use super::{EngineFilter, Placement, PlacementRequest, Turn};
+use super::candidates::are_available;
+use super::{EngineFilter, PlacedRequest, Placement, PlacementRequest, Turn};
 use crate::engines::{Engine, EngineRank};
 use crate::protocols::ApiError;
 use crate::protocols::hints::Precedence;
@@ -26,6 +27,10 @@ const PREFETCHED_REQUESTS: usize = 4;
 const ESTIMATES_MAX: usize = 4;
 /// After each refresh, the next one waits for this many times its duration. This bounds the load of the router.
 const REFRESH_PAUSE_FACTOR: u32 = 3;
+/// A first token is late after this many times its expected time, plus [`LATE_TOKEN_MARGIN`]. Its request then probably waits
+/// for something other than the GPU, such as an image, a grammar or the blocks of another engine.
+const LATE_TOKEN_FACTOR: u32 = 3;
+const LATE_TOKEN_MARGIN: Duration = Duration::from_secs(1);
 
 /// The operator's limits for each rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +50,20 @@ pub(super) struct WaitingCalls {
 impl Default for WaitingCalls {
     fn default() -> Self {
         Self { estimates: Semaphore::new(ESTIMATES_MAX), refreshes: Semaphore::new(1) }
+    }
+}
+
+impl PlacedRequest {
+    /// Returns for how long a request without output counts against the budget of its rank. A time that is too short only lets
+    /// requests wait in the engine, whereas one that is too long leaves the engine idle.
+    pub fn budget_time(&self, is_streamed: bool) -> Duration {
+        if is_streamed {
+            self.first_token_after.saturating_mul(LATE_TOKEN_FACTOR).saturating_add(LATE_TOKEN_MARGIN)
+        } else if self.may_be_cached {
+            Duration::ZERO
+        } else {
+            self.first_token_after
+        }
     }
 }
 
@@ -97,20 +116,27 @@ impl Placement {
             tenant: tenant.name.as_str().into(),
             share: tenant.share(),
             precedence: request.hints.precedence,
-            engines: self.allowed_engines(filter),
+            engines: self.suitable_engines(request, filter),
             uncached_tokens: new_tokens,
             new_tokens,
         };
         // An engine refuses such a prompt without work, and agents need that refusal as a status to shorten their context.
-        if request.is_exact && !self.engines.read().iter().any(|engine| self.fits(request, engine)) {
+        if self.is_too_long(request) {
             queued.precedence = Precedence { tier: u32::MAX, ..queued.precedence };
         }
         self.queue.read().enter(queued)
     }
 
     /// Waits until a request may run, or no engine is usable for it any more. Meanwhile, the router estimates its uncached
-    /// tokens, and keeps its stored blocks.
+    /// tokens, and keeps its stored blocks. A suspended request returns to the line.
     pub async fn wait_for_turn(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
+        if turn.is_started() {
+            return;
+        }
+        let engines = self.suitable_engines(request, filter);
+        turn.set_engines(engines.clone());
+        turn.resume();
+
         let attending = async {
             // Estimated tokens match no stored block.
             if !request.is_estimate && self.has_router() {
@@ -122,7 +148,7 @@ impl Placement {
         tokio::select! {
             biased;
             () = turn.started() => {}
-            () = self.follow_engines(turn, filter) => {}
+            () = self.follow_engines(turn, request, filter, engines) => {}
             () = attending => {}
         }
     }
@@ -139,28 +165,35 @@ impl Placement {
         request.tokens.len().saturating_sub(previous_tokens)
     }
 
-    /// Returns the engines that a request may use; `None` if these are all engines of its queue.
-    fn allowed_engines(&self, filter: &EngineFilter) -> EngineNames {
-        let queue_rank_count = self.queue.read().read(|requests| requests.rank_count());
+    /// Returns the engines for whose capacity a request waits; `None` if these are all working engines of its queue.
+    fn suitable_engines(&self, request: &PlacementRequest<'_>, filter: &EngineFilter) -> EngineNames {
+        let available_count = self.queue.read().read(|requests| requests.available_rank_count());
         let engines = self.engines.read();
-        let allowed: Vec<_> = engines.iter().filter(|engine| filter.allows_later(engine)).collect();
-        let rank_count: usize = allowed.iter().map(|engine| engine.rank_count()).sum();
-        if rank_count >= queue_rank_count {
+        let suitable = self.find_suitable(&engines, request, filter);
+        let rank_count: usize = suitable.iter().map(|engine| engine.rank_count()).sum();
+        if rank_count >= available_count && are_available(&suitable) {
             return None;
         }
-        Some(allowed.iter().map(|engine| engine.name.as_str().into()).collect())
+        let mut names: Vec<_> = suitable.iter().map(|engine| Arc::from(engine.name.as_str())).collect();
+        names.sort_unstable();
+        Some(names.into())
     }
 
-    /// Updates the engines of a waiting request, because engines come and go. Returns when none is usable.
-    async fn follow_engines(&self, turn: &Turn, filter: &EngineFilter) {
-        let mut allowed = None;
+    /// Updates the `engines` of a waiting request, because engines come and go. Returns when none is usable.
+    async fn follow_engines(
+        &self,
+        turn: &Turn,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+        mut engines: EngineNames,
+    ) {
         while self.has_usable_engine(filter) {
-            let current = Some(self.allowed_engines(filter));
-            if current != allowed {
-                turn.set_engines(current.clone().flatten());
-                allowed = current;
-            }
             sleep(CHECK_INTERVAL).await;
+            let current = self.suitable_engines(request, filter);
+            if current != engines {
+                turn.set_engines(current.clone());
+                engines = current;
+            }
         }
     }
 
@@ -195,7 +228,7 @@ impl Placement {
             let called_at = Instant::now();
             let stored_tokens = self.report_waiting(request, WaitingHint { is_next: false }).await;
             sleep(called_at.elapsed() * REFRESH_PAUSE_FACTOR).await;
-            if stored_tokens == 0 {
+            if stored_tokens == Some(0) {
                 return;
             }
         }
@@ -210,13 +243,13 @@ impl Placement {
         self.report_waiting(request, WaitingHint { is_next: true }).await;
     }
 
-    /// Reports to the router that a prompt waits. Returns its stored tokens, or 0 after an error.
-    async fn report_waiting(&self, request: &PlacementRequest<'_>, waiting: WaitingHint) -> u32 {
+    /// Reports to the router that a prompt waits. Returns its stored tokens; `None` after an error.
+    async fn report_waiting(&self, request: &PlacementRequest<'_>, waiting: WaitingHint) -> Option<u32> {
         let hint = HintPromptRequest {
             chain: Some(self.chain(request.tokens, request.hints.cache_salt.as_deref())),
             waiting: Some(waiting),
             ..HintPromptRequest::default()
         };
-        self.call_hint(hint).await.map_or(0, |response| response.stored_tokens)
+        Some(self.call_hint(hint).await?.stored_tokens)
     }
 }

@@ -133,9 +133,9 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         self.ranks.report(rank, waiting_requests, has_backlog);
     }
 
-    /// Returns the number of ranks.
-    pub fn rank_count(&self) -> usize {
-        self.ranks.count()
+    /// Returns the number of ranks that work.
+    pub fn available_rank_count(&self) -> usize {
+        self.ranks.available_count()
     }
 
     /// Returns whether no request waits, and a rank computes no prompt of this queue.
@@ -184,7 +184,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         self.change_waiting(ticket, |request| request.uncached_tokens = uncached_tokens);
     }
 
-    /// Replaces the engines that may serve a waiting request.
+    /// Replaces the engines that may serve a waiting or a suspended request.
     pub fn set_engines(&mut self, ticket: Ticket, engines: EngineNames) {
         self.change_waiting(ticket, |request| request.engines = engines);
     }
@@ -195,9 +195,13 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         if self.counts().1 == 0 {
             return None;
         }
-        let ranks = &self.ranks;
+        let is_any_free = self.ranks.have_capacity(&None);
+        let have_capacity = |engines: &EngineNames| match engines {
+            None => is_any_free,
+            Some(_) => self.ranks.have_capacity(engines),
+        };
         let candidates = self.tenants.values().filter_map(|tenant| {
-            let ticket = tenant.next(|engines| ranks.have_capacity(engines))?;
+            let ticket = tenant.next(have_capacity)?;
             Some((tenant.usage(now_ms), ticket))
         });
         let (_, ticket) =
@@ -205,7 +209,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
 
         self.suspend(ticket, now_ms);
         let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
-        tenant.record_start(entry.request.precedence, now_ms);
+        tenant.record_start(ticket, entry.request.precedence, now_ms);
         let rank = self.ranks.least_busy(&entry.request.engines);
         entry.stage = RequestStage::Running(self.ranks.charge(rank, entry.request.uncached_tokens));
         self.running_count += 1;
@@ -291,10 +295,14 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
 
     fn change_waiting(&mut self, ticket: Ticket, change: impl FnOnce(&mut QueuedRequest<Precedence>)) {
         let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
-        if matches!(entry.stage, RequestStage::Waiting) {
-            tenant.remove(&entry.request.engines, entry.position(ticket));
-            change(&mut entry.request);
-            tenant.insert(&entry.request.engines, entry.position(ticket));
+        match entry.stage {
+            RequestStage::Waiting => {
+                tenant.remove(&entry.request.engines, entry.position(ticket));
+                change(&mut entry.request);
+                tenant.insert(&entry.request.engines, entry.position(ticket));
+            }
+            RequestStage::Suspended => change(&mut entry.request),
+            RequestStage::Running(_) => {}
         }
     }
 

@@ -11,7 +11,7 @@ const BUDGET_STEPS: u64 = 2;
 /// The requests without output that a rank may always have, whatever its engine reports.
 pub const QUEUED_REQUESTS_MIN: usize = 4;
 
-/// The names of the engines that may serve a request; `None` for all engines.
+/// The sorted names of the engines that may serve a request; `None` for all engines.
 pub type EngineNames = Option<Arc<[Arc<str>]>>;
 
 /// One data-parallel rank of an engine.
@@ -43,9 +43,9 @@ pub struct RankLimits {
 #[derive(Debug)]
 pub(super) struct RankCharge {
     /// `None` after the release, and for a request whose engines the queue does not know.
-    rank: Option<RankId>,
+    pub(super) rank: Option<RankId>,
     tokens: u64,
-    has_output: bool,
+    pub(super) has_output: bool,
 }
 
 /// The ranks of one queue.
@@ -54,6 +54,7 @@ pub(super) struct Ranks {
     limits: BTreeMap<RankId, RankLimits>,
     /// The ranks that have requests, including those that have been removed since.
     loads: BTreeMap<RankId, RankLoad>,
+    available_count: usize,
     requests_max: usize,
 }
 
@@ -75,12 +76,13 @@ struct RankLoad {
 impl Ranks {
     pub(super) fn replace(&mut self, ranks: impl IntoIterator<Item = (RankId, RankLimits)>) {
         self.limits = ranks.into_iter().collect();
+        self.available_count = self.limits.values().filter(|limits| limits.is_available).count();
         let places = self.candidates(&None).map(|(_, limits)| limits.requests_max);
         self.requests_max = places.fold(0, usize::saturating_add);
     }
 
-    pub(super) fn count(&self) -> usize {
-        self.limits.len()
+    pub(super) fn available_count(&self) -> usize {
+        self.available_count
     }
 
     /// Returns the sum of the limits of requests.
@@ -91,8 +93,15 @@ impl Ranks {
     /// Returns whether a request for `engines` may start. It also may if all of them are gone, because it then has to wait for
     /// an engine, and not for capacity.
     pub(super) fn have_capacity(&self, engines: &EngineNames) -> bool {
-        let mut candidates = self.candidates(engines).peekable();
-        candidates.peek().is_none() || candidates.any(|(rank, limits)| self.load(rank).is_below(limits))
+        let (mut requests, mut requests_max, mut is_any_below) = (0, 0_usize, false);
+        for (rank, limits) in self.candidates(engines) {
+            let load = self.load(rank);
+            requests += load.requests;
+            requests_max = requests_max.saturating_add(limits.requests_max);
+            is_any_below |= load.is_below(limits);
+        }
+        // The placement may exceed the limit of one rank, which must not raise the total.
+        (is_any_below && requests < requests_max) || self.candidates(engines).next().is_none()
     }
 
     /// Returns the rank of `engines` that has capacity and the least work.
@@ -186,8 +195,9 @@ impl Ranks {
 
     /// Returns the available ranks of `engines`, or all of their ranks if none is available.
     fn candidates(&self, engines: &EngineNames) -> impl Iterator<Item = (&RankId, &RankLimits)> {
-        let is_allowed =
-            move |rank: &RankId| engines.as_ref().is_none_or(|names| names.contains(&rank.engine));
+        let is_allowed = move |rank: &RankId| {
+            engines.as_ref().is_none_or(|names| names.binary_search(&rank.engine).is_ok())
+        };
         let allowed = self.limits.iter().filter(move |(rank, _)| is_allowed(rank));
         let has_available = allowed.clone().any(|(_, limits)| limits.is_available);
         allowed.filter(move |(_, limits)| limits.is_available == has_available)

@@ -10,8 +10,10 @@ use super::{EngineNames, Ticket};
 const AVERAGE_MS: f64 = 10_000.0;
 /// Weight of the current number of running requests beside that average. It alternates the tenants within a burst of starts.
 const CURRENT_WEIGHT: f64 = 0.05;
-/// After this many starts in a row have overtaken requests of lower precedence, the oldest request starts.
-const OVERTAKES_MAX: usize = 64;
+/// After this many starts have overtaken the oldest request, it starts. Cached prompts give the others almost no credit.
+const OVERTAKES_MAX: usize = 256;
+/// A start that overtakes a lower precedence counts this many times, because no credit helps against it.
+const PRECEDENCE_OVERTAKES: usize = 4;
 
 /// A tenant's share of the engines.
 #[derive(Clone, Copy, Debug)]
@@ -114,10 +116,16 @@ impl<Precedence: Copy + Ord> TenantQueue<Precedence> {
     }
 
     /// Records the start of a request with `precedence`, which has left its line.
-    pub(super) fn record_start(&mut self, precedence: Precedence, now_ms: u64) {
+    pub(super) fn record_start(&mut self, ticket: Ticket, precedence: Precedence, now_ms: u64) {
+        let mut oldest_tickets = self.lines.values().filter_map(|line| line.by_arrival.first());
         let mut last_positions = self.lines.values().filter_map(|line| line.in_order.last());
-        let has_overtaken = last_positions.any(|position| position.precedence.0 < precedence);
-        self.overtakes = if has_overtaken && self.overtakes < OVERTAKES_MAX { self.overtakes + 1 } else { 0 };
+        if self.overtakes >= OVERTAKES_MAX || oldest_tickets.all(|oldest| ticket < *oldest) {
+            self.overtakes = 0;
+        } else if last_positions.any(|position| position.precedence.0 < precedence) {
+            self.overtakes += PRECEDENCE_OVERTAKES;
+        } else {
+            self.overtakes += 1;
+        }
         self.set_running_count(self.running_count + 1, now_ms);
     }
 

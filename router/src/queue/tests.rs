@@ -103,13 +103,14 @@ fn a_new_prompt_starts_before_a_shorter_one_that_was_evicted() {
 
 #[test]
 fn a_long_prompt_and_a_low_precedence_start_although_better_requests_keep_arriving() {
-    for (starved, others_min) in
-        [(request(LONG_TOKENS), 150), (QueuedRequest { precedence: -1, ..request(1) }, 50)]
+    let background = QueuedRequest { precedence: -1, ..request(1) };
+    for (starved, other_tokens, others_min) in
+        [(request(LONG_TOKENS), 1_000, 150), (request(LONG_TOKENS), 0, 250), (background, 1_000, 50)]
     {
         let mut queue = queue_for(&["one"], LIMITS);
         let starved = add(&mut queue, starved);
         let others = (0..300).take_while(|_| {
-            add(&mut queue, request(1_000));
+            add(&mut queue, request(other_tokens));
             serve_next(&mut queue) != starved
         });
         assert!((others_min..300).contains(&others.count()));
@@ -180,6 +181,29 @@ fn a_tenant_at_its_limit_and_requests_for_a_full_engine_delay_no_other() {
 }
 
 #[test]
+fn placements_beyond_the_limit_of_one_rank_do_not_raise_the_total() {
+    let mut queue = queue_for(&["one", "two"], RankLimits { requests_max: 2, ..LIMITS });
+    add_many(&mut queue, 10, &request(1));
+    while let Some(ticket) = queue.start_next(0) {
+        queue.place(ticket, rank("one"), 1);
+    }
+    assert_eq!(queue.counts(), (4, 6));
+}
+
+#[test]
+fn a_request_that_has_left_one_engine_waits_for_the_capacity_of_the_other() {
+    let mut queue = queue_for(&["one", "two"], LIMITS);
+    let tickets = add_many(&mut queue, 2, &request(LONG_TOKENS));
+    assert_eq!(start_all(&mut queue, 0), tickets);
+    queue.suspend(tickets[1], 0);
+    queue.set_engines(tickets[1], Some(["one".into()].into()));
+    queue.resume(tickets[1]);
+    assert_eq!(start_all(&mut queue, 0), []);
+    queue.record_output(tickets[0]);
+    assert_eq!(start_all(&mut queue, 0), [tickets[1]]);
+}
+
+#[test]
 fn an_engine_that_is_down_counts_only_if_no_other_is_left() {
     let mut queue = RequestQueue::default();
     let down = (rank("down"), RankLimits { is_available: false, ..LIMITS });
@@ -232,16 +256,20 @@ proptest! {
     /// Requests pass through their stages in any order, while engines come and go.
     #[test]
     fn no_request_waits_beside_an_idle_rank_and_nothing_leaks(
-        steps in prop::collection::vec((0..9, any::<prop::sample::Index>(), 0..10_000_u32), 0..200),
+        steps in prop::collection::vec((0..10, any::<prop::sample::Index>(), 0..10_000_u32), 0..200),
     ) {
         let mut queue = queue_for(&["one", "two"], LIMITS);
+        let mut ranks = [rank("one"), rank("two")];
         let mut tickets = Vec::new();
         for (now_ms, (kind, index, number)) in (0..).zip(steps) {
             let engine = if number % 2 == 0 { "one" } else { "two" };
             let position = index.index(tickets.len().max(1));
             match (kind, tickets.get(position).copied()) {
                 (0, _) => queue.report_waiting(&rank(engine), number as usize % 7),
-                (1, _) => queue.set_ranks(["one", engine].map(|engine| (rank(engine), LIMITS))),
+                (1, _) => {
+                    ranks[1] = rank(engine);
+                    queue.set_ranks(ranks.clone().map(|rank| (rank, LIMITS)));
+                }
                 (2, Some(ticket)) => queue.place(ticket, rank(engine), number),
                 (3, Some(ticket)) => queue.record_output(ticket),
                 (4, Some(ticket)) => queue.set_uncached_tokens(ticket, number),
@@ -250,11 +278,17 @@ proptest! {
                     queue.resume(ticket);
                 }
                 (6, Some(_)) => queue.remove(tickets.swap_remove(position), now_ms),
+                (7, Some(ticket)) => queue.release_tokens(ticket),
                 _ => tickets.push(add(&mut queue, QueuedRequest { tenant: engine.into(), ..request(number) })),
             }
             start_all(&mut queue, now_ms);
-            let has_idle_rank = queue.ranks.is_idle(&rank("one")) && queue.counts().0 < QUEUED_REQUESTS_MIN;
-            prop_assert!(queue.counts().1 == 0 || !has_idle_rank);
+            for rank in &ranks {
+                let is_busy = queue.requests.values().any(|entry| match &entry.stage {
+                    RequestStage::Running(charge) => charge.rank.as_ref() == Some(rank) && !charge.has_output,
+                    _ => false,
+                });
+                prop_assert!(is_busy || queue.counts().1 == 0);
+            }
         }
 
         for ticket in tickets {

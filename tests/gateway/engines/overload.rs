@@ -5,6 +5,9 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
+/// The tokens of a prompt that holds the budget of its rank for longer than any test takes.
+const LONG_TOKENS: usize = 200_000;
+
 /// vLLM with Hearth's adapter, steps of 1,024 tokens, and a batch of four requests.
 fn small_steps(folder: &Path) -> Router {
     let metrics = "vllm:cache_config_info{engine=\"0\"} 1.0\nvllm:hearth_step_info{engine=\"0\",\
@@ -20,18 +23,26 @@ struct HeldEngine {
 
 impl HeldEngine {
     async fn start(settings: &str, describe: impl Fn(&Path) -> Router) -> Self {
+        Self::start_beside(0, settings, describe).await
+    }
+
+    /// Also starts further engines that pass their health checks, and refuse all requests.
+    async fn start_beside(refusing_count: usize, settings: &str, describe: impl Fn(&Path) -> Router) -> Self {
         let permits = Arc::new(Semaphore::new(0));
         let answers = Arc::clone(&permits);
         let answer = move |request: Received| {
             let answers = Arc::clone(&answers);
             async move {
                 if !request.is_probe() {
+                    if request.engine > 0 {
+                        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+                    }
                     answers.acquire().await.expect("the semaphore is open").forget();
                 }
                 yes()
             }
         };
-        Self { engines: RawEngines::start(1, settings, describe, answer).await, permits }
+        Self { engines: RawEngines::start(1 + refusing_count, settings, describe, answer).await, permits }
     }
 
     fn counts(&self) -> (usize, usize) {
@@ -56,7 +67,8 @@ impl HeldEngine {
 
     /// Returns the seeds of the requests that the engine has received.
     fn seeds(&self) -> Vec<u64> {
-        self.engines.received().iter().filter_map(|request| request.body["seed"].as_u64()).collect()
+        let received = self.engines.received().into_iter().filter(|request| request.engine == 0);
+        received.filter_map(|request| request.body["seed"].as_u64()).collect()
     }
 
     /// Lets the engine answer one request, and waits until it has received a further one.
@@ -74,7 +86,7 @@ async fn requests_wait_in_the_gateway_and_start_by_priority_and_then_by_their_to
     let urgent = json!({ "nvext": { "agent_hints": { "strict_priority": 1 } } });
     let mut replies = Vec::new();
     for (seed, tokens, fields) in
-        [(0, 9_000, json!({})), (1, 90_000, json!({})), (2, 9_000, json!({})), (3, 99_000, urgent)]
+        [(0, LONG_TOKENS, json!({})), (1, 90_000, json!({})), (2, 50_000, json!({})), (3, 99_000, urgent)]
     {
         replies.push(engine.send(seed, tokens, fields).await);
     }
@@ -89,7 +101,7 @@ async fn requests_wait_in_the_gateway_and_start_by_priority_and_then_by_their_to
 #[tokio::test]
 async fn a_client_that_leaves_while_it_waits_frees_its_place() {
     let engine = HeldEngine::start("", small_steps).await;
-    let _running = engine.send(0, 9_000, json!({})).await;
+    let _running = engine.send(0, LONG_TOKENS, json!({})).await;
     engine.send(1, 10, json!({})).await.abort();
     until(async || engine.counts() == (1, 0)).await;
     let _waiting = engine.send(2, 10, json!({})).await;
@@ -98,14 +110,43 @@ async fn a_client_that_leaves_while_it_waits_frees_its_place() {
 }
 
 #[tokio::test]
+async fn an_engine_that_refuses_requests_does_not_move_the_queue_into_the_other_engine() {
+    let engine = HeldEngine::start_beside(1, "", small_steps).await;
+    let first_engine = json!({ "nvext": { "routing_constraints": { "required_taints": ["engine-0"] } } });
+    let mut replies = vec![engine.send(0, LONG_TOKENS, first_engine).await];
+    let other_engine =
+        json!({ "nvext": { "routing_constraints": { "preferred_taints": { "engine-1": 1.0 } } } });
+    for seed in 1..5 {
+        replies.push(engine.send(seed, 50_000, other_engine.clone()).await);
+    }
+    until(async || engine.engines.received().len() >= 5 && engine.counts() == (1, 4)).await;
+    assert_eq!(engine.seeds(), [0]);
+    engine.answer_one().await;
+}
+
+#[tokio::test]
+async fn a_request_whose_first_token_is_late_leaves_its_engine_to_others() {
+    let engine = HeldEngine::start("", small_steps).await;
+    let _late = engine.send(0, 3_000, json!({})).await;
+    let _next = engine.send(1, 10, json!({})).await;
+    until(async || engine.seeds() == [0, 1]).await;
+}
+
+#[tokio::test]
 async fn an_engine_that_reports_a_queue_receives_no_further_short_prompts() {
+    assert_eq!(counts_after_report("9").await, (4, 1));
+    assert_eq!(counts_after_report("1e30").await, (5, 0), "an absurd report is ignored");
+}
+
+/// Returns the running and the waiting requests after a fifth one has arrived for an engine that reports this queue.
+async fn counts_after_report(waiting_requests: &'static str) -> (usize, usize) {
     let read_count = Arc::new(AtomicUsize::new(0));
     let reads = Arc::clone(&read_count);
     let describe = move |folder: &Path| {
         let reads = Arc::clone(&reads);
         let metrics = move || {
             reads.fetch_add(1, Ordering::Relaxed);
-            std::future::ready("vllm:num_requests_waiting{engine=\"0\"} 1e30\n")
+            std::future::ready(format!("vllm:num_requests_waiting{{engine=\"0\"}} {waiting_requests}\n"))
         };
         plain(folder).route("/metrics", get(metrics))
     };
@@ -120,14 +161,13 @@ async fn an_engine_that_reports_a_queue_receives_no_further_short_prompts() {
     until(async || read_count.load(Ordering::Relaxed) >= earlier_reads + 4).await;
 
     replies.push(engine.send(4, 10, json!({})).await);
-    assert_eq!(engine.counts(), (4, 1));
-    engine.answer_one().await;
+    engine.counts()
 }
 
 #[tokio::test]
 async fn a_stream_outlasts_the_wait_limit_with_keep_alives_while_the_engine_works() {
     let engine = HeldEngine::start("wait_limit_s = 4", small_steps).await;
-    let _running = engine.send(0, 9_000, json!({})).await;
+    let _running = engine.send(0, LONG_TOKENS, json!({})).await;
     let Fixture { client, address, .. } = &engine.engines.gateway;
 
     // The first keep-alive sends the status, and is due only after the limit.
