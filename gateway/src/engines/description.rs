@@ -317,13 +317,17 @@ fn vllm_loads(metrics: &str) -> BTreeMap<u32, WorkerLoad> {
     loads
 }
 
-/// Returns the number of requests that wait for capacity in each rank of vLLM, and not for a load of their blocks.
+/// Returns the waiting requests of each rank of vLLM that lacks capacity, and 0 if all of them wait for their blocks.
+///
+/// vLLM counts a request as deferred from its lookup on, also if it then waits for capacity.
 fn vllm_queues(metrics: &str) -> BTreeMap<u32, u64> {
     let by_reason = series_of(metrics, "vllm:num_requests_waiting_by_reason{");
     let deferred = counts_by_rank(by_reason.filter(|series| series.contains("reason=\"deferred\"")));
     let mut waiting = counts_by_rank(series_of(metrics, "vllm:num_requests_waiting{"));
     for (rank, count) in &mut waiting {
-        *count = count.saturating_sub(deferred.get(rank).copied().unwrap_or(0));
+        if deferred.get(rank).is_some_and(|deferred| deferred >= count) {
+            *count = 0;
+        }
     }
     waiting
 }

@@ -36,6 +36,9 @@ use waiting::WaitingCalls;
 
 /// Timeout of the router's answer. It is short, because the request is then placed without the router (INV-HARMLESS).
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
+/// While requests wait, the timeout is this many times as long. The engines then have work, and a request whose uncached
+/// tokens are unknown delays all others.
+const BACKLOG_TIMEOUT_FACTOR: u32 = 5;
 const _: () = assert!(
     PLACE_TIMEOUT.as_millis() < PLAN_TIME.as_millis(),
     "a prompt has a plan only after the router's answer or timeout"
@@ -175,7 +178,9 @@ impl Placement {
     /// to receive and hash its tokens.
     fn router_timeout(&self, request: &PlacementRequest<'_>) -> Duration {
         let token_count = if request.is_estimate { 0 } else { request.tokens.len() as u32 };
-        *self.router_timeout.read() + PLAN_TIME_PER_TOKEN * token_count
+        let has_backlog = self.queue.read().read(|requests| requests.counts().1 > 0);
+        let factor = if has_backlog { BACKLOG_TIMEOUT_FACTOR } else { 1 };
+        *self.router_timeout.read() * factor + PLAN_TIME_PER_TOKEN * token_count
     }
 
     /// Returns the engines that serve the model.
@@ -234,7 +239,8 @@ impl Placement {
         if request.is_first_turn || is_routed { prefill.register().await } else { Ok(()) }
     }
 
-    /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now.
+    /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now, or if the
+    /// request has lost its blocks and has to wait for its turn again.
     ///
     /// The router chooses among the most suitable engines. If it does not answer in time, the session and the load
     /// decide. A request that has waited for a shared prefix prefers the rank that computed the prefix. The choice and
@@ -294,15 +300,18 @@ impl Placement {
         {
             rank = requested_rank;
         }
-        prefill.set_rank(&rank);
-        prefill.set_plan(plan);
 
         let prompt_tokens = request.tokens.len();
         let computed_tokens = plan.map(|plan| prompt_tokens.saturating_sub(plan.cached_tokens));
         let uncached_tokens = match computed_tokens {
             Some(tokens) if !has_unknown_blocks => tokens,
-            _ => self.guess_uncached_tokens(request).min(prompt_tokens.saturating_sub(prefix_tokens)),
+            _ => turn.uncached_tokens().min(prompt_tokens.saturating_sub(prefix_tokens)),
         };
+        if turn.defer_if_evicted(uncached_tokens) {
+            return None;
+        }
+        prefill.set_rank(&rank);
+        prefill.set_plan(plan);
         turn.place(rank.id(), uncached_tokens);
         let first_token_after = match plan {
             Some(plan) => plan.compute_time,

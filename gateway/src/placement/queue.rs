@@ -117,9 +117,26 @@ impl Turn {
         self.queue.change(|requests| requests.record_output(self.ticket));
     }
 
+    /// Suspends the request if it needs many more tokens than were estimated while others wait. Returns whether it has.
+    pub(super) fn defer_if_evicted(&self, uncached_tokens: usize) -> bool {
+        let uncached_tokens = u32::try_from(uncached_tokens).unwrap_or(u32::MAX);
+        let mut state = self.queue.state.lock();
+        let now_ms = state.now_ms();
+        let is_deferred = state.requests.defer_if_evicted(self.ticket, uncached_tokens, now_ms);
+        if is_deferred {
+            self.is_started.send_replace(false);
+            state.start_requests();
+        }
+        is_deferred
+    }
+
     pub(super) fn place(&self, rank: RankId, uncached_tokens: usize) {
         let uncached_tokens = u32::try_from(uncached_tokens).unwrap_or(u32::MAX);
         self.queue.change(|requests| requests.place(self.ticket, rank, uncached_tokens));
+    }
+
+    pub(super) fn uncached_tokens(&self) -> usize {
+        self.queue.read(|requests| requests.uncached_tokens(self.ticket)) as usize
     }
 
     pub(super) fn set_uncached_tokens(&self, uncached_tokens: u32) {

@@ -30,7 +30,8 @@ const REFRESH_PAUSE_FACTOR: u32 = 3;
 /// A first token is late after this many times its expected time, plus [`LATE_TOKEN_MARGIN`]. Its request then probably waits
 /// for something other than the GPU, such as an image, a grammar or the blocks of another engine.
 const LATE_TOKEN_FACTOR: u32 = 3;
-const LATE_TOKEN_MARGIN: Duration = Duration::from_secs(1);
+/// It is long, because the whole queue moves into an engine that is merely slower than expected.
+const LATE_TOKEN_MARGIN: Duration = Duration::from_secs(10);
 
 /// The operator's limits for each rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +161,7 @@ impl Placement {
     }
 
     /// Returns the tokens by which a prompt extends the one that it continues. This needs no call to the router.
-    pub(super) fn guess_uncached_tokens(&self, request: &PlacementRequest<'_>) -> usize {
+    fn guess_uncached_tokens(&self, request: &PlacementRequest<'_>) -> usize {
         let previous_tokens = self.last_turns.continued_by(request).map_or(0, |turn| turn.prompt_tokens);
         request.tokens.len().saturating_sub(previous_tokens)
     }

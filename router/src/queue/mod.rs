@@ -13,7 +13,7 @@
 //! ```text
 //! add ──► start_next ──► place ──► record_output ──► remove
 //!              ▲    │
-//!         resume ◄── suspend
+//!         resume ◄── suspend, defer_if_evicted
 //! ```
 //!
 //! Every change may allow further requests to start, so the caller then repeats [`RequestQueue::start_next`].
@@ -43,6 +43,8 @@ const CREDIT_SHARE: f64 = 0.5;
 /// A new token counts this many times less than an evicted one. It has to be computed in any order, whereas the tokens of
 /// evicted prompts displace stored ones. While the store keeps all sessions, the order is therefore close to that of arrival.
 const NEW_TOKEN_DIVISOR: u32 = 16;
+/// A started request returns to the line if its uncached tokens exceed twice their estimate by this number.
+const LOST_TOKENS_MIN: u32 = 256;
 /// Shortest wait after which the stored blocks of a prompt are marked as used.
 const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(500);
 /// Longest pause between two such refreshes. A full store still keeps its blocks for several times as long.
@@ -97,6 +99,8 @@ struct QueueEntry<Precedence> {
     /// The value of [`RequestQueue::credit_tokens`] at its arrival.
     arrived_at_tokens: f64,
     stage: RequestStage,
+    /// Whether it has returned to the line because its estimate was wrong.
+    was_deferred: bool,
 }
 
 #[derive(Debug)]
@@ -172,11 +176,20 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         let tenant = tenant.or_insert_with(|| TenantQueue::new(request.share));
         tenant.share = request.share;
         tenant.request_count += 1;
-        let entry =
-            QueueEntry { request, arrived_at_tokens: self.credit_tokens, stage: RequestStage::Suspended };
+        let entry = QueueEntry {
+            request,
+            arrived_at_tokens: self.credit_tokens,
+            stage: RequestStage::Suspended,
+            was_deferred: false,
+        };
         self.requests.insert(self.last_ticket, entry);
         self.resume(self.last_ticket);
         Ok(self.last_ticket)
+    }
+
+    /// Returns the estimate of a request's uncached tokens.
+    pub fn uncached_tokens(&self, ticket: Ticket) -> u32 {
+        self.requests[&ticket].request.uncached_tokens
     }
 
     /// Replaces the estimate of a waiting request's uncached tokens.
@@ -229,6 +242,21 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
             return None;
         };
         (self.counts().1 > 0).then(|| self.ranks.with_capacity(&request.engines, charge))
+    }
+
+    /// Suspends a started request if it has lost many blocks since its estimate while others wait, and returns whether it has.
+    /// Otherwise the requests behind it would lose theirs too, and all would start in the order of arrival.
+    pub fn defer_if_evicted(&mut self, ticket: Ticket, uncached_tokens: u32, now_ms: u64) -> bool {
+        let has_backlog = self.counts().1 > 0;
+        let (entry, _) = find(&mut self.requests, &mut self.tenants, ticket);
+        let expected_max = entry.request.uncached_tokens.saturating_mul(2).saturating_add(LOST_TOKENS_MIN);
+        if !has_backlog || entry.was_deferred || uncached_tokens <= expected_max {
+            return false;
+        }
+        entry.was_deferred = true;
+        self.suspend(ticket, now_ms);
+        self.set_uncached_tokens(ticket, uncached_tokens);
+        true
     }
 
     /// Records the rank to which a started request is sent, and the tokens that this rank has to compute. A request that

@@ -94,6 +94,22 @@ fn precedence_decides_before_the_uncached_tokens() {
 }
 
 #[test]
+fn a_prompt_that_was_evicted_during_its_wait_returns_to_the_line_once() {
+    let mut queue = queue_for(&["one"], LIMITS);
+    let [evicted, cached, longest] = [10, 20, LONG_TOKENS].map(|tokens| add(&mut queue, request(tokens)));
+    assert_eq!(queue.start_next(0), Some(evicted));
+    assert!(!queue.defer_if_evicted(evicted, 100, 0) && queue.defer_if_evicted(evicted, 9_000, 0));
+    queue.resume(evicted);
+    assert_eq!(serve_next(&mut queue), cached);
+
+    assert_eq!(queue.start_next(0), Some(evicted));
+    assert!(!queue.defer_if_evicted(evicted, 90_000, 0));
+    queue.remove(evicted, 0);
+    assert_eq!(queue.start_next(0), Some(longest));
+    assert!(!queue.defer_if_evicted(longest, u32::MAX, 0), "no other request waits");
+}
+
+#[test]
 fn a_new_prompt_starts_before_a_shorter_one_that_was_evicted() {
     let mut queue = queue_for(&["one"], LIMITS);
     let evicted = add(&mut queue, request(20_000));

@@ -73,6 +73,17 @@ impl SimulatedGateway {
         self.waiting_jobs.remove(&self.queue.start_next(now_ms)?)
     }
 
+    /// Returns a started request to the line if it has lost its blocks, and returns whether it has.
+    pub(super) fn defer_if_evicted(&mut self, job: u32, uncached_tokens: u32, now_ns: u64) -> bool {
+        let ticket = self.tickets[&job];
+        let is_deferred = self.queue.defer_if_evicted(ticket, uncached_tokens, now_ns / 1_000_000);
+        if is_deferred {
+            self.queue.resume(ticket);
+            self.waiting_jobs.insert(ticket, job);
+        }
+        is_deferred
+    }
+
     /// Returns the workers that have capacity for a started request; `None` if its placement is free.
     pub(super) fn contested_workers(&self, job: u32) -> Option<Vec<usize>> {
         let ranks = self.queue.contested_ranks(*self.tickets.get(&job)?)?;
