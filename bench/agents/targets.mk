@@ -7,12 +7,12 @@ AIPERF_DIR := $(CACHE_DIR)/aiperf
 
 # `make agents` and the tests use the programs of the dev profile. The peers are optimised, so comparisons use those of a release.
 PROGRAMS_DIR = $(DEBUG_DIR)
-bench-agents bench-faults bench-hosts: PROGRAMS_DIR = $(RELEASE_DIR)
+bench-agents bench-overload bench-faults bench-hosts: PROGRAMS_DIR = $(RELEASE_DIR)
 AGENTS_PYTHON = PATH="$(PROGRAMS_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
 	PYTHONPATH="$(call python_path,$(PROGRAMS_DIR)):$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python"
 HEARTH_AGENTS = $(AGENTS_PYTHON) -m hearth_agents
 
-.PHONY: peers-environment faults-environment agents bench-agents bench-faults bench-hosts agentx test-bench-faults
+.PHONY: peers-environment faults-environment agents bench-agents bench-overload bench-faults bench-hosts agentx test-bench-faults
 peers-environment: vllm-environment
 	bench/agents/install.sh "$(PEERS_DIR)" "$(VLLM_DIR)"
 
@@ -25,6 +25,10 @@ agents: peers-environment
 bench-agents: release-python-package peers-environment
 	@scripts/setup.sh mooncake
 	$(HEARTH_AGENTS) compare $(FLAGS)
+
+bench-overload: release-python-package peers-environment
+	@scripts/setup.sh mooncake
+	$(HEARTH_AGENTS) overload $(FLAGS)
 
 # These need root, for network namespaces. Each call of bench-faults continues where the previous one has stopped.
 bench-faults: release-python-package faults-environment

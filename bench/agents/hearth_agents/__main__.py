@@ -51,6 +51,7 @@ def build_parser() -> ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     add_command(commands, "demo", "Shows agents with tools with and without Hearth, while an engine is killed.")
     add_compare_command(commands)
+    add_overload_command(commands)
     add_faults_command(commands)
     add_hosts_command(commands)
     add_agentx_command(commands)
@@ -91,6 +92,26 @@ def add_compare_command(commands: _SubParsersAction) -> None:
     command.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help=STORES_HELP)
     routers = ["sticky", "smg", "dynamo", "gateway"]
     command.add_argument("--router", choices=routers, default="sticky", help="the router in front of every store")
+
+
+def add_overload_command(commands: _SubParsersAction) -> None:
+    purpose = "Compares stores and routers while the sessions grow beyond those that fit into the store's memory."
+    command = add_command(commands, "overload", purpose, store_gib=0.125)
+    add_number(command, "--engines", 2, "engines")
+    loads_help = "concurrent sessions, relative to those whose average prompts fill the store"
+    command.add_argument("--loads", nargs="+", type=float, default=[0.5, 1.0, 1.5, 2.0], metavar="FACTOR", help=loads_help)
+    add_number(command, "--warm-up-s", 20, "time before the measurement at each load")
+    add_number(command, "--duration-s", 60, "duration of that measurement")
+    add_number(command, "--turns", 24, "requests of each session")
+    add_number(command, "--instruction-tokens", 256, "length of the instructions that all sessions share")
+    add_number(command, "--task-tokens", 1_280, "length of the first message of a session")
+    add_number(command, "--turn-tokens", 32, "average output of a tool")
+    add_number(command, "--answer-tokens", 2, "length of an answer")
+    add_number(command, "--tool-s", 2.0, "average duration of a tool")
+    routers = ["vllm-router", "sticky", "smg", "dynamo"]
+    setups = ["hearth:gateway", *(f"{store}:{router}" for store in ("hearth", "mooncake") for router in routers)]
+    default = ["hearth:gateway", "hearth:vllm-router", "mooncake:vllm-router", "mooncake:sticky"]
+    command.add_argument("--setups", nargs="+", choices=setups, default=default, metavar="STORE:ROUTER", help=", ".join(setups))
 
 
 def add_faults_command(commands: _SubParsersAction) -> None:

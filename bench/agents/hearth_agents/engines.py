@@ -240,8 +240,8 @@ def read_kv_bytes_per_token(model: str) -> int:
     return 2 * config.num_hidden_layers * config.num_key_value_heads * head_size * number_bytes
 
 
-def write_tiny_model(folder: Path, seed: int = 0) -> str:
-    """Writes a Llama with 4 million random weights and 16 KiB of KV cache for each token, and returns its path.
+def write_tiny_model(folder: Path, seed: int = 0, kv_heads: int = 8) -> str:
+    """Writes a Llama with up to 4 million random weights and 2 KiB of KV cache for each token and KV head. Returns its path.
 
     Its tokens are ASCII characters and `WORDS`.
     """
@@ -264,7 +264,7 @@ def write_tiny_model(folder: Path, seed: int = 0) -> str:
         intermediate_size=512,
         num_hidden_layers=4,
         num_attention_heads=8,
-        num_key_value_heads=8,
+        num_key_value_heads=kv_heads,
         head_dim=64,
         max_position_embeddings=32_768,
         bos_token_id=0,

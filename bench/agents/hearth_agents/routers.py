@@ -142,6 +142,20 @@ class SmgRouter(Router):
         self._processes.wait_for_url("smg", f"{self.url}/workers")
 
 
+class VllmRouter(Router):
+    """vllm-router with its policy `cache_aware`. It knows only the engines of its start."""
+
+    name = "vllm-router"
+
+    def _start(self) -> None:
+        addresses = ("--host", "127.0.0.1", "--port", self._port, "--prometheus-port", free_port())
+        # With the default threshold, all sessions with common instructions stay on one engine.
+        policy = ("--policy", "cache_aware", "--balance-abs-threshold", 1, "--log-level", "warning")
+        urls = [engine.url for engine in self._group.engines]
+        self._processes.start("router", "vllm-router", *addresses, *policy, "--worker-urls", *urls)
+        self._processes.wait_for_url("router", f"{self.url}/v1/models")
+
+
 class DynamoRouter(Router):
     """Dynamo's KV router as a service. The client takes the place of Dynamo's frontend, and its tokenization is not timed."""
 

@@ -26,6 +26,10 @@ Tokenize = Callable[[list[dict[str, str]]], list[int]]
 """A function that returns the tokens of the prompt for a list of messages."""
 
 
+class RefusedError(RunError):
+    """A server is overloaded, and invites the client to repeat its request."""
+
+
 @dataclass(frozen=True)
 class Turn:
     """A request of a session."""
@@ -59,6 +63,8 @@ class SessionShape:
     answer_tokens: int
     tool_s: float
     """Average duration of a tool."""
+    task_tokens: int = 0
+    """Further tokens in the first message of each session."""
 
     def generate(self, session: int, tokenize: Tokenize) -> list[Turn]:
         """Returns the turns of a session. Its earlier answers are generated too, so all runs send the same prompts."""
@@ -69,7 +75,7 @@ class SessionShape:
 
         turns = []
         for _ in range(self.turns):
-            output_tokens = round(self.turn_tokens * random.uniform(0.5, 1.5))
+            output_tokens = round(self.turn_tokens * random.uniform(0.5, 1.5)) + (0 if turns else self.task_tokens)
             messages.append({"role": "user", "content": random_text(random, output_tokens)})
             tool_s = random.uniform(0, 2 * self.tool_s)
             request = {"messages": messages.copy()} | sampling
@@ -154,7 +160,8 @@ async def ask(
 
     async with client.post(f"{url}/v1/chat/completions", json=body, headers=headers) as response:
         if not response.ok:
-            raise RunError(f"{url} returned the status {response.status}: {await response.text()}")
+            error = RefusedError if response.status in (429, 503) else RunError
+            raise error(f"{url} returned the status {response.status}: {await response.text()}")
         async for line in response.content:
             if not line.startswith(b"data: {"):
                 continue
