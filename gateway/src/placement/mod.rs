@@ -276,12 +276,15 @@ impl Placement {
         let mut plan = None;
         let mut reservation = None;
         let mut has_unknown_blocks = false;
+        let mut loads_all_stored = false;
         let mut prompt = previous.and_then(|turn| turn.prompt);
         let (mut rank, by) = match self.ask_router(request, &candidates).await {
             Some(choice) => {
                 plan = routed_plan(&choice.response, prefix_tokens);
                 reservation = Some(choice.reservation);
                 has_unknown_blocks = choice.response.has_unknown_blocks;
+                loads_all_stored =
+                    choice.response.plan.is_some_and(|plan| plan.not_worth_loading_blocks == 0);
                 prompt = choice.response.turn;
                 let mut rank = prefix_rank.cloned().unwrap_or(choice.rank);
                 if !rank.engine.is_known_to_router() {
@@ -307,7 +310,8 @@ impl Placement {
             Some(tokens) if !has_unknown_blocks => tokens,
             _ => turn.uncached_tokens().min(prompt_tokens.saturating_sub(prefix_tokens)),
         };
-        if turn.defer_if_evicted(uncached_tokens) {
+        // Stored blocks that are computed because their drives are busy are not evicted.
+        if loads_all_stored && turn.defer_if_evicted(uncached_tokens) {
             return None;
         }
         prefill.set_rank(&rank);

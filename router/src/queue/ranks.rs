@@ -93,7 +93,9 @@ impl Ranks {
     /// Returns whether a request for `engines` may start. It also may if all of them are gone, because it then has to wait for
     /// an engine, and not for capacity.
     pub(super) fn have_capacity(&self, engines: &EngineNames) -> bool {
-        let (mut requests, mut requests_max, mut is_any_below) = (0, 0_usize, false);
+        let mut requests = 0;
+        let mut requests_max = 0_usize;
+        let mut is_any_below = false;
         for (rank, limits) in self.candidates(engines) {
             let load = self.load(rank);
             requests += load.requests;

@@ -223,12 +223,9 @@ impl FleetRun<'_> {
         while let Some(gateway) = &mut self.gateway
             && let Some(job) = gateway.start_next(&self.workers, now_ns)
         {
-            let uncached_tokens =
-                self.router.estimate_uncached_tokens(&self.describe(job, now_ns), self.state.arrivals);
-            if self
-                .gateway
-                .as_mut()
-                .is_some_and(|gateway| gateway.defer_if_evicted(job, uncached_tokens, now_ns))
+            if let Some(tokens) =
+                self.router.find_unstored_tokens(&self.describe(job, now_ns), self.state.arrivals)
+                && self.gateway.as_mut().is_some_and(|gateway| gateway.defer_if_evicted(job, tokens, now_ns))
             {
                 continue;
             }

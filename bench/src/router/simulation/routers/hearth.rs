@@ -136,6 +136,11 @@ impl RequestRouter for HearthRouter {
         self.place(incoming, arrivals, true).plan.new_tokens
     }
 
+    fn find_unstored_tokens(&mut self, incoming: &IncomingRequest, arrivals: &Arrivals) -> Option<u32> {
+        let plan = self.place(incoming, arrivals, true).plan;
+        (plan.not_worth_loading_blocks == 0).then_some(plan.new_tokens)
+    }
+
     fn placed_tokens(&self) -> u32 {
         self.placed_tokens
     }

@@ -42,7 +42,12 @@ pub(super) trait RequestRouter {
         incoming.job.input_tokens
     }
 
-    /// Returns the same for the request that was placed last, on its worker.
+    /// Returns the same if none of these tokens is stored, and otherwise `None`.
+    fn find_unstored_tokens(&mut self, _incoming: &IncomingRequest, _arrivals: &Arrivals) -> Option<u32> {
+        None
+    }
+
+    /// Returns the uncached tokens of the request that was placed last, on its worker.
     fn placed_tokens(&self) -> u32 {
         0
     }
