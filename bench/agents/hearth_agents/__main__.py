@@ -99,7 +99,9 @@ def add_overload_command(commands: _SubParsersAction) -> None:
     command = add_command(commands, "overload", purpose, store_gib=0.125)
     add_number(command, "--engines", 2, "engines")
     loads_help = "concurrent sessions, relative to those whose average prompts fill the store"
-    command.add_argument("--loads", nargs="+", type=float, default=[0.5, 1.0, 1.5, 2.0], metavar="FACTOR", help=loads_help)
+    command.add_argument(
+        "--loads", nargs="+", type=positive(float), default=[0.5, 1.0, 1.5, 2.0], metavar="FACTOR", help=loads_help
+    )
     add_number(command, "--warm-up-s", 20, "time before the measurement at each load")
     add_number(command, "--duration-s", 60, "duration of that measurement")
     add_number(command, "--turns", 24, "requests of each session")

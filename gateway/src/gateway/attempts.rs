@@ -173,7 +173,7 @@ impl Attempts {
             }
             EventWriter::with_pings(pinged, answer, waiting).await?;
 
-            // The last usable engine may have failed during these waits, or the blocks were evicted. The loop then starts again.
+            // The last usable engine may have failed during these waits. The loop then starts again.
             let placing_since = Instant::now();
             if turn.is_started()
                 && let Some(placed) = placement.place(&request, filter, prefill, turn).await

@@ -8,6 +8,9 @@ use tokio::time::Instant;
 use crate::engines::{Engine, is_called};
 use crate::protocols::hints::EngineChoice;
 
+/// Time after a pause for which a request prefers other engines. Without an end, it would wait beside an engine that is idle again.
+const AVOIDANCE_TIME: Duration = Duration::from_secs(10);
+
 /// What the tenant, the client and earlier attempts allow.
 #[derive(Default)]
 pub struct EngineFilter {
@@ -53,9 +56,11 @@ impl EngineFilter {
             && !self.excluded.iter().any(|other| Arc::ptr_eq(other, engine))
     }
 
-    /// Whether an engine was ever [paused](Self::pause) for this request after a failed attempt, also if that pause has
+    /// Whether an engine was recently [paused](Self::pause) for this request after a failed attempt, also if that pause has
     /// ended.
     pub(super) fn has_tried(&self, engine: &Arc<Engine>) -> bool {
-        self.paused.iter().any(|(other, _)| Arc::ptr_eq(other, engine))
+        self.paused
+            .iter()
+            .any(|(other, until)| Arc::ptr_eq(other, engine) && until.elapsed() < AVOIDANCE_TIME)
     }
 }

@@ -40,7 +40,7 @@ const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
 /// tokens are unknown delays all others.
 const BACKLOG_TIMEOUT_FACTOR: u32 = 5;
 const _: () = assert!(
-    PLACE_TIMEOUT.as_millis() < PLAN_TIME.as_millis(),
+    PLACE_TIMEOUT.as_millis() * (BACKLOG_TIMEOUT_FACTOR as u128) < PLAN_TIME.as_millis(),
     "a prompt has a plan only after the router's answer or timeout"
 );
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
@@ -239,8 +239,7 @@ impl Placement {
         if request.is_first_turn || is_routed { prefill.register().await } else { Ok(()) }
     }
 
-    /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now, or if the
-    /// request has lost its blocks and has to wait for its turn again.
+    /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now.
     ///
     /// The router chooses among the most suitable engines. If it does not answer in time, the session and the load
     /// decide. A request that has waited for a shared prefix prefers the rank that computed the prefix. The choice and
@@ -276,15 +275,12 @@ impl Placement {
         let mut plan = None;
         let mut reservation = None;
         let mut has_unknown_blocks = false;
-        let mut loads_all_stored = false;
         let mut prompt = previous.and_then(|turn| turn.prompt);
         let (mut rank, by) = match self.ask_router(request, &candidates).await {
             Some(choice) => {
                 plan = routed_plan(&choice.response, prefix_tokens);
                 reservation = Some(choice.reservation);
                 has_unknown_blocks = choice.response.has_unknown_blocks;
-                loads_all_stored =
-                    choice.response.plan.is_some_and(|plan| plan.not_worth_loading_blocks == 0);
                 prompt = choice.response.turn;
                 let mut rank = prefix_rank.cloned().unwrap_or(choice.rank);
                 if !rank.engine.is_known_to_router() {
@@ -295,7 +291,8 @@ impl Placement {
             }
             None => self.place_without_router(request, prefill, &candidates),
         };
-        if prefix_rank.is_none() && previous_rank.as_ref() != Some(&rank) {
+        // A plan has weighed the queue of its rank against the cached blocks.
+        if plan.is_none() && prefix_rank.is_none() && previous_rank.as_ref() != Some(&rank) {
             rank = rank_with_capacity(rank, &free_ranks);
         }
         if let Some(number) = request.hints.engines.dp_rank
@@ -303,6 +300,8 @@ impl Placement {
         {
             rank = requested_rank;
         }
+        prefill.set_rank(&rank);
+        prefill.set_plan(plan);
 
         let prompt_tokens = request.tokens.len();
         let computed_tokens = plan.map(|plan| prompt_tokens.saturating_sub(plan.cached_tokens));
@@ -310,12 +309,6 @@ impl Placement {
             Some(tokens) if !has_unknown_blocks => tokens,
             _ => turn.uncached_tokens().min(prompt_tokens.saturating_sub(prefix_tokens)),
         };
-        // Stored blocks that are computed because their drives are busy are not evicted.
-        if loads_all_stored && turn.defer_if_evicted(uncached_tokens) {
-            return None;
-        }
-        prefill.set_rank(&rank);
-        prefill.set_plan(plan);
         turn.place(rank.id(), uncached_tokens);
         let first_token_after = match plan {
             Some(plan) => plan.compute_time,

@@ -19,7 +19,7 @@ use crate::engines::EngineRank;
 /// Prompts with this many new tokens in common are computed one after the other.
 const SHARED_TOKENS_MIN: usize = 1_024;
 /// Time after its registration for which other prompts wait for the plan of a prompt. The router usually answers within it.
-pub(super) const PLAN_TIME: Duration = Duration::from_millis(25);
+pub(super) const PLAN_TIME: Duration = Duration::from_millis(105);
 /// Time that the router gets in addition for each token, which it has to receive and hash: 64 ms for 128,000 tokens.
 pub(super) const PLAN_TIME_PER_TOKEN: Duration = Duration::from_nanos(500);
 /// Shortest wait for another prompt, which is the resolution of the runtime's timer.

@@ -118,8 +118,7 @@ impl Turn {
     }
 
     /// Suspends the request if it needs many more tokens than were estimated while others wait. Returns whether it has.
-    pub(super) fn defer_if_evicted(&self, uncached_tokens: usize) -> bool {
-        let uncached_tokens = u32::try_from(uncached_tokens).unwrap_or(u32::MAX);
+    pub(super) fn defer_if_evicted(&self, uncached_tokens: u32) -> bool {
         let mut state = self.queue.state.lock();
         let now_ms = state.now_ms();
         let is_deferred = state.requests.defer_if_evicted(self.ticket, uncached_tokens, now_ms);

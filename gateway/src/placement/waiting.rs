@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
-use hearth_proto::router::{HintPromptRequest, PlacePromptRequest, WaitingHint};
+use hearth_proto::router::{HintPromptRequest, LoadPlan, PlacePromptRequest, WaitingHint};
 use hearth_router::queue::{EngineNames, QueuedRequest, RankLimits, refresh_pause};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use super::candidates::are_available;
+use super::candidates::{are_available, prefer_capacity};
 use super::{EngineFilter, PlacedRequest, Placement, PlacementRequest, Turn};
 use crate::engines::{Engine, EngineRank};
 use crate::protocols::ApiError;
@@ -129,11 +129,22 @@ impl Placement {
     }
 
     /// Waits until a request may run, or no engine is usable for it any more. Meanwhile, the router estimates its uncached
-    /// tokens, and keeps its stored blocks. A suspended request returns to the line.
+    /// tokens, and keeps its stored blocks. A suspended request returns to the line, and so does one that has lost its blocks.
     pub async fn wait_for_turn(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
         if turn.is_started() {
             return;
         }
+        let began = Instant::now();
+        self.wait_in_line(turn, request, filter).await;
+        if began.elapsed() >= CHECK_INTERVAL
+            && let Some(tokens) = self.find_unstored_tokens(turn, request, filter).await
+            && turn.defer_if_evicted(tokens)
+        {
+            self.wait_in_line(turn, request, filter).await;
+        }
+    }
+
+    async fn wait_in_line(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
         let engines = self.suitable_engines(request, filter);
         turn.set_engines(engines.clone());
         turn.resume();
@@ -205,18 +216,42 @@ impl Placement {
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
     ) {
-        let Some(hearth) = &self.hearth else { return };
         let _permit = self.waiting_calls.estimates.acquire().await;
         let engines = self.engines();
         let candidates = self.find_candidates(&engines, request, filter);
-        let dry_run = PlacePromptRequest { dry_run: true, ..self.router_request(request, &candidates) };
-        let Ok(response) = hearth.routing().place(dry_run, Some(PEER_CALL_TIMEOUT)).await else { return };
-        // If the engine probably has blocks that the router cannot see, the guess is better.
-        if !response.has_unknown_blocks
-            && let Some(plan) = response.plan
-        {
+        if let Some(plan) = self.plan_dry_run(request, &candidates, PEER_CALL_TIMEOUT).await {
             turn.set_uncached_tokens(plan.new_tokens);
         }
+    }
+
+    /// Returns the tokens that a started request needs now, if others wait and none of these tokens is stored. Stored blocks
+    /// that are computed because their drives are busy do not show an eviction.
+    async fn find_unstored_tokens(
+        &self,
+        turn: &Turn,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) -> Option<u32> {
+        let free_ranks = turn.contested_ranks()?;
+        let engines = self.engines();
+        let mut candidates = self.find_candidates(&engines, request, filter);
+        prefer_capacity(&mut candidates, &free_ranks, self.previous_rank(request).as_ref());
+        let plan = self.plan_dry_run(request, &candidates, self.router_timeout(request)).await?;
+        (plan.not_worth_loading_blocks == 0).then_some(plan.new_tokens)
+    }
+
+    /// Returns the router's plan for a request among the `candidates`; `None` if it has none in time, or if the engine probably
+    /// has blocks that the router cannot see.
+    async fn plan_dry_run(
+        &self,
+        request: &PlacementRequest<'_>,
+        candidates: &[&Arc<Engine>],
+        timeout: Duration,
+    ) -> Option<LoadPlan> {
+        let hearth = self.hearth.as_ref().filter(|_| !request.is_estimate)?;
+        let dry_run = PlacePromptRequest { dry_run: true, ..self.router_request(request, candidates) };
+        let response = hearth.routing().place(dry_run, Some(timeout)).await.ok()?;
+        response.plan.filter(|_| !response.has_unknown_blocks)
     }
 
     /// Marks the stored blocks of a prompt as used again and again, so that idle blocks are evicted first. Returns when the

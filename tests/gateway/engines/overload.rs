@@ -129,6 +129,7 @@ async fn a_request_whose_first_token_is_late_leaves_its_engine_to_others() {
     let engine = HeldEngine::start("", small_steps).await;
     let _late = engine.send(0, 3_000, json!({})).await;
     let _next = engine.send(1, 10, json!({})).await;
+    assert_eq!(engine.counts(), (1, 1));
     until(async || engine.seeds() == [0, 1]).await;
 }
 

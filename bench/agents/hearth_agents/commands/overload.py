@@ -33,6 +33,8 @@ CACHED_PROMPTS = 3
 STEPS_PER_PROMPT = 12
 """The steps of the longest prompt. That is the ratio of 100,000 tokens to a step on a GPU."""
 RETRY_SECONDS = 1.0
+REFUSALS_MAX = 600
+"""After this many refusals of one request, the engines have probably ended."""
 COLUMNS = {
     "sessions": ("sessions", "{}"),
     "responses/s": ("responses_per_s", "{:.2f}"),
@@ -104,6 +106,8 @@ class Agents:
             try:
                 request.answer = await self._router.send(self._client, turn)
             except RefusedError:
+                if request.refusals >= REFUSALS_MAX:
+                    raise
                 request.refusals += 1
                 await asyncio.sleep(RETRY_SECONDS)
         request.first_token_at = attempted_at + request.answer.first_token_s
