@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from hearth_testkit import free_port, until
+from hearth_testkit import Node, free_port, running_cluster, until
 
 BINARIES = Path(os.environ["BINARIES"])
 AGENTS_DIR = Path(os.environ["AGENTS_DIR"])
@@ -107,9 +107,25 @@ def serve_vllm(model: Path, *flags: str) -> Iterator[str]:
 
 
 def write_model(folder: Path, *arguments: str) -> Path:
-    """Runs `models.py`, which needs the packages of vLLM."""
-    subprocess.run([VLLM_DIR / "venv/bin/python", Path(__file__).with_name("models.py"), folder, *arguments], check=True)
+    """Runs `setup/models.py`, which needs the packages of vLLM."""
+    subprocess.run([VLLM_DIR / "venv/bin/python", Path(__file__).parent / "setup/models.py", folder, *arguments], check=True)
     return folder
+
+
+@contextmanager
+def serve_vllm_with_hearth(folder: Path, node_bytes: int, *flags: str) -> Iterator[tuple[list[Node], str]]:
+    """Starts three nodes without disks, and a vLLM with the tiny model and Hearth's connector. Returns them and its address."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HEARTH_SOCKET_DIR", str(folder))
+        with running_cluster(3, BINARIES / "hearthd", folder, host_capacity=str(node_bytes), nvme_capacity="0") as nodes:
+            command = [BINARIES / "hearth", "--addr", nodes[0].addr, "engine-config", "vllm", "-o", "json"]
+            config = json.loads(subprocess.check_output(command))
+            # A load that misses its deadline on a busy machine would look like an eviction.
+            config["kv_transfer_config"]["kv_connector_extra_config"] |= {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
+            for name, value in config.items():
+                flags += (f"--{name.replace('_', '-')}", value if isinstance(value, str) else json.dumps(value))
+            with serve_vllm(write_model(folder / "model", "tiny"), "--load-format", "dummy", *flags) as vllm:
+                yield nodes, vllm
 
 
 @pytest.fixture(scope="session")

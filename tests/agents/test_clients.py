@@ -2,13 +2,14 @@
 
 import os
 import subprocess
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import AGENTS_DIR, MODEL, Scripted, ask, send, serve_gateway, serve_proxy, serve_scripted
+from conftest import AGENTS_DIR, MODEL, Scripted, ask, metric, send, serve_gateway, serve_proxy, serve_scripted
 
 PROGRAMS = AGENTS_DIR / "node_modules/.bin"
 COMMANDS = ["echo one > first.txt", "cat first.txt", "cat first.txt first.txt > second.txt"]
@@ -35,6 +36,8 @@ stream_max_retries = 0
 """
 # Longer than the interval of the gateway's pings, which is 10 seconds.
 IDLE_SECONDS = 14
+# The default exceeds the idle timeout of Codex here. 700 exceeds all default timeouts of both agents.
+QUEUE_SECONDS = int(os.environ.get("QUEUE_SECONDS", "25"))
 
 
 @pytest.fixture
@@ -55,7 +58,7 @@ def run(command: list[str], home: Path, **variables: str) -> str:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=180,
+        timeout=180 + QUEUE_SECONDS,
     )
     assert finished.returncode == 0, finished.stdout[-4_000:]
     assert (home / "work/second.txt").read_text() == "one\none\n", finished.stdout[-4_000:]
@@ -71,12 +74,12 @@ def assert_prefixes_are_stable(gateway: Scripted) -> None:
         assert request["cached"] >= 0.95 * request["tokens"], request["prompt"][request["cached"] :][:1_000]
 
 
-def test_claude_code(gateway: Scripted, tmp_path: Path):
+def run_claude_code(url: str, home: Path) -> None:
     command = ["claude", "-p", TASK, "--dangerously-skip-permissions"]
     output = run(
         command,
-        tmp_path / "home",
-        ANTHROPIC_BASE_URL=gateway.url,
+        home,
+        ANTHROPIC_BASE_URL=url,
         ANTHROPIC_AUTH_TOKEN="-",
         ANTHROPIC_MODEL=MODEL,
         CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC="1",
@@ -85,6 +88,10 @@ def test_claude_code(gateway: Scripted, tmp_path: Path):
         IS_SANDBOX="1",
     )
     assert "All steps are done." in output
+
+
+def test_claude_code(gateway: Scripted, tmp_path: Path):
+    run_claude_code(gateway.url, tmp_path / "home")
     assert_prefixes_are_stable(gateway)
 
 
@@ -113,3 +120,24 @@ def test_codex_waits_longer_than_its_idle_timeout(gateway: Scripted, tmp_path: P
     with serve_proxy(answer) as engine, serve_gateway(engine, folder) as url:
         run_codex(url, folder / "home")
     assert not waits_s
+
+
+@pytest.mark.parametrize("run_agent", [run_claude_code, run_codex])
+def test_an_agent_waits_in_the_queue_beyond_the_wait_limit(gateway: Scripted, tmp_path: Path, run_agent: Callable):
+    is_blocked = threading.Event()
+
+    def answer(path: str, body: Any) -> tuple[int, str]:
+        if path == "/v1/chat/completions" and body.get("seed") == 1:
+            is_blocked.set()
+            time.sleep(QUEUE_SECONDS)
+        return send(gateway.engine + path, body)
+
+    (folder := tmp_path / "busy").mkdir()
+    flags = ["--engine-requests", "1", "--wait-limit-s", "9"]
+    with serve_proxy(answer) as engine, serve_gateway(engine, folder, *flags) as url:
+        blocker = {"model": MODEL, "seed": 1, "stream": True, "messages": [{"role": "user", "content": "Hello"}]}
+        threading.Thread(target=send, args=(f"{url}/v1/chat/completions", blocker), daemon=True).start()
+        assert is_blocked.wait(60)
+        run_agent(url, folder / "home")
+        assert metric(url, "hearth_gateway_wait_seconds_sum") > 9
+        assert metric(url, "hearth_gateway_abandoned_requests_total") == 0

@@ -1,18 +1,16 @@
 """Within its budget, a tenant's prefixes stay on real nodes while another tenant writes five times their capacity."""
 
-import json
 import os
-import subprocess
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import BINARIES, VLLM_MODEL, ask, metric, serve_gateway, serve_vllm, write_model
+from conftest import VLLM_MODEL, ask, metric, serve_gateway, serve_vllm_with_hearth
 
 import hearth
-from hearth_testkit import Node, running_cluster, until
+from hearth_testkit import Node, until
 
 # The smallest capacity of a node.
 NODE_BYTES = 128 << 20
@@ -25,21 +23,10 @@ ENGINE_BLOCKS = 36
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[list[Node], str]]:
-    """Three nodes without disks, and the address of a vLLM with Hearth's connector."""
-    folder = tmp_path_factory.mktemp("retention")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HEARTH_SOCKET_DIR", str(folder))
-        with running_cluster(3, BINARIES / "hearthd", folder, host_capacity=str(NODE_BYTES), nvme_capacity="0") as nodes:
-            command = [BINARIES / "hearth", "--addr", nodes[0].addr, "engine-config", "vllm", "-o", "json"]
-            flags = ["--load-format", "dummy", "--block-size", str(BLOCK_TOKENS)]
-            flags += ["--kv-cache-memory-bytes", str(ENGINE_BLOCKS * BLOCK_TOKENS * TOKEN_BYTES)]
-            config = json.loads(subprocess.check_output(command))
-            # A load that misses its deadline on a busy machine would look like an eviction.
-            config["kv_transfer_config"]["kv_connector_extra_config"] |= {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
-            for name, value in config.items():
-                flags += [f"--{name.replace('_', '-')}", value if isinstance(value, str) else json.dumps(value)]
-            with serve_vllm(write_model(folder / "model", "tiny"), *flags) as vllm:
-                yield nodes, vllm
+    """The nodes, and the address of vLLM."""
+    flags = ["--block-size", str(BLOCK_TOKENS), "--kv-cache-memory-bytes", str(ENGINE_BLOCKS * BLOCK_TOKENS * TOKEN_BYTES)]
+    with serve_vllm_with_hearth(tmp_path_factory.mktemp("retention"), NODE_BYTES, *flags) as started:
+        yield started
 
 
 def unique_text(tokens: int) -> str:
