@@ -248,10 +248,13 @@ impl Placement {
         candidates: &[&Arc<Engine>],
         timeout: Duration,
     ) -> Option<LoadPlan> {
-        let hearth = self.hearth.as_ref().filter(|_| !request.is_estimate)?;
+        let hearth = self.hearth.as_ref()?;
+        if request.is_estimate {
+            return None;
+        }
         let dry_run = PlacePromptRequest { dry_run: true, ..self.router_request(request, candidates) };
         let response = hearth.routing().place(dry_run, Some(timeout)).await.ok()?;
-        response.plan.filter(|_| !response.has_unknown_blocks)
+        if response.has_unknown_blocks { None } else { response.plan }
     }
 
     /// Marks the stored blocks of a prompt as used again and again, so that idle blocks are evicted first. Returns when the
