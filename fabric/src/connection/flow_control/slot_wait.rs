@@ -141,7 +141,8 @@ mod tests {
     #[tokio::test]
     async fn a_successful_wait_of_a_durable_put_begins_a_pause() {
         let mut slot_wait = SlotWait::new(Duration::from_secs(60));
-        let slow_slot = tokio::time::sleep(WAIT).map(Ok);
+        // The sleep begins only with the wait, also if the thread is interrupted before that.
+        let slow_slot = async { tokio::time::sleep(WAIT).map(Ok).await };
         let began = Instant::now();
         assert_eq!(slot_wait.wait_or_defer(slow_slot, later(60_000)).await, Ok(()));
         assert_eq!(slot_wait.wait_deadline(began + WAIT * SLOT_PAUSE_FACTOR, later(60_000)), None);
