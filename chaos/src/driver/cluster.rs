@@ -98,6 +98,11 @@ impl FaultCluster {
         self.processes.nodes.len()
     }
 
+    /// Returns the nodes that may have a copy of the directory, which a cold node never has.
+    pub(super) fn directory_nodes(&self) -> Vec<usize> {
+        (0..self.node_count()).filter(|node| !self.shape.has_small_disks || *node != COLD_NODE).collect()
+    }
+
     pub(super) fn node_name(&self, node: usize) -> String {
         self.processes.nodes[node].name.clone().expect("add_node names every node")
     }

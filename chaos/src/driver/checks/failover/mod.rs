@@ -168,7 +168,7 @@ async fn find_incomplete_directories(
     expected_blocks: u64,
 ) -> anyhow::Result<Vec<String>> {
     let mut violations = Vec::new();
-    for node in 0..cluster.node_count() {
+    for node in cluster.directory_nodes() {
         // A node without groups has no copy of the directory.
         if cluster.processes.status(node).await?.groups.is_empty() {
             continue;
@@ -187,14 +187,14 @@ async fn find_incomplete_directories(
 /// Reads the highest applied index of each group among all nodes, and waits until every node has reached these indexes.
 async fn wait_until_caught_up(cluster: &FaultCluster) -> anyhow::Result<()> {
     let mut highest_indexes = BTreeMap::<u32, u64>::new();
-    for node in 0..cluster.node_count() {
+    for node in cluster.directory_nodes() {
         for group in cluster.processes.status(node).await?.groups {
             let highest_index = highest_indexes.entry(group.group_id).or_default();
             *highest_index = group.applied_index.max(*highest_index);
         }
     }
 
-    for node in 0..cluster.node_count() {
+    for node in cluster.directory_nodes() {
         let has_caught_up = async || has_applied(cluster, node, &highest_indexes).await;
         TestCluster::wait_until(&format!("node {node} catches up"), TIMEOUT, has_caught_up).await?;
     }
