@@ -168,8 +168,9 @@ test-agents: sglang-environment
 
 # The commands of the guides
 
+OWN_NETWORK := "$(CURDIR)/testkit/own_network.sh"
 IN_GUIDES := cd tests/guides && CACHE_DIR="$(CACHE_DIR)"
-GUIDE_TESTS = $(IN_GUIDES) $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) ./own_network.sh "$(PYTHON_DIR)/venv/bin/python" -m pytest
+GUIDE_TESTS = $(IN_GUIDES) $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) $(OWN_NETWORK) "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
 .PHONY: test-guides test-guides-without-engine test-quickstart test-benchmark-commands
 test-guides-without-engine: python-package python-environment
@@ -200,14 +201,15 @@ RELEASE_TESTS = cd tests/release && BINARIES="$(DEBUG_DIR)" $(PYTHON_TEST_ENV) P
 BUILD_PREVIOUS = PREVIOUS="$$(tests/release/build_commit.sh $(PREVIOUS_RELEASE) $(CARGO_FLAGS))" && export PREVIOUS
 
 .PHONY: test-release test-dist-release golden
-# Reads the golden files of all releases, and upgrades a cluster of the previous release under load.
+# Reads the golden files of all releases, and upgrades a cluster of the previous release under load. A golden cluster
+# calls the addresses of its recording, where the nodes of another suite may listen.
 test-release: python-package python-environment
-	$(BUILD_PREVIOUS) && $(RELEASE_TESTS) "$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	$(BUILD_PREVIOUS) && $(RELEASE_TESTS) $(OWN_NETWORK) "$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Runs these tests with the wheel in dist/ in place of the development build. A wheel for another ARCH runs in an emulator.
 test-dist-release: python-package python-environment dist-environment
 	$(BUILD_PREVIOUS) && $(RELEASE_TESTS) DIST="$(CURDIR)/dist" "$(CURDIR)/deploy/dist/emulate.sh" $(ARCH) "$(DIST_DIR)" \
-		"$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+		$(OWN_NETWORK) "$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Writes the golden files of the version in Cargo.toml, and fails if they exist.
 golden: python-package python-environment
