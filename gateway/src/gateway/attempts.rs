@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use hearth_client::current_trace;
 use hearth_proto::router::Stage;
 use serde_json::Value;
@@ -100,11 +101,19 @@ impl Attempts {
                 Err(error) => error,
             };
 
-            clock.resume(wasted_time(&engine, &error, sent_at));
             // With its turn, the request would enter another engine that has no capacity, and all waiting ones would follow.
             if let Some(turn) = &self.turn {
                 turn.suspend();
             }
+            if let ErrorKind::RateLimited { wait_s } = error.kind
+                && let Some(writer) = writer.as_deref_mut().filter(|writer| writer.has_responded())
+            {
+                self.wait_for_allowance(Duration::from_secs(wait_s), writer, answer).await?;
+                clock.resume(Duration::ZERO);
+                continue;
+            }
+
+            clock.resume(wasted_time(&engine, &error, sent_at));
             self.record_failure(&engine, error).await?;
             if clock.remaining().is_zero() {
                 return Err(self.end_wait(self.timeout_error()));
@@ -183,6 +192,19 @@ impl Attempts {
                 return Ok(placed);
             }
         }
+    }
+
+    /// Waits until the tenant may use tokens again. A ping has sent the status 200, so the client can no longer receive the
+    /// status 429, and would not retry.
+    async fn wait_for_allowance(
+        &mut self,
+        wait: Duration,
+        writer: &mut EventWriter,
+        answer: &Answer,
+    ) -> Result<(), ApiError> {
+        // Other requests must not wait for the prefix of this one meanwhile.
+        self.prefill = None;
+        EventWriter::with_pings(Some(writer), answer, sleep(wait).map(Ok)).await
     }
 
     /// Waits until an engine may get the request, and fails at the `deadline`.

@@ -15,7 +15,12 @@ use crate::protocols::hints::EngineChoice;
 impl Placement {
     /// Whether every engine is going to refuse a prompt for its length.
     pub fn is_too_long(&self, request: &PlacementRequest<'_>) -> bool {
-        request.is_exact && !self.engines.read().iter().any(|engine| self.fits(request, engine))
+        request.is_exact && self.seems_too_long(request)
+    }
+
+    /// Whether the predicted tokens of a prompt exceed the context window of every engine.
+    pub(super) fn seems_too_long(&self, request: &PlacementRequest<'_>) -> bool {
+        !self.engines.read().iter().any(|engine| self.fits(request, engine))
     }
 
     /// Returns those `engines` that suit a request best, whatever their load; empty only if the `filter` allows no usable

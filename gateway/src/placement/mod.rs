@@ -306,6 +306,7 @@ impl Placement {
         let prompt_tokens = request.tokens.len();
         let computed_tokens = plan.map(|plan| prompt_tokens.saturating_sub(plan.cached_tokens));
         let uncached_tokens = match computed_tokens {
+            _ if self.is_too_long(request) => 0,
             Some(tokens) if !has_unknown_blocks => tokens,
             _ => turn.uncached_tokens().min(prompt_tokens.saturating_sub(prefix_tokens)),
         };

@@ -107,6 +107,15 @@ impl Turn {
         self.queue.change(|requests| requests.resume(self.ticket));
     }
 
+    /// Starts a request that needs no prefill, unless a limit of running requests is reached.
+    pub(super) fn start_without_budget(&self) {
+        let mut state = self.queue.state.lock();
+        let now_ms = state.now_ms();
+        if state.requests.start_without_budget(self.ticket, now_ms) {
+            self.is_started.send_replace(true);
+        }
+    }
+
     /// Releases the request's tokens, because its prompt is probably computed.
     pub fn release_tokens(&self) {
         self.queue.change(|requests| requests.release_tokens(self.ticket));

@@ -122,7 +122,7 @@ impl Placement {
             new_tokens,
         };
         // An engine refuses such a prompt without work, and agents need that refusal as a status to shorten their context.
-        if self.is_too_long(request) {
+        if self.seems_too_long(request) {
             queued.precedence = Precedence { tier: u32::MAX, ..queued.precedence };
         }
         self.queue.read().enter(queued)
@@ -131,6 +131,10 @@ impl Placement {
     /// Waits until a request may run, or no engine is usable for it any more. Meanwhile, the router estimates its uncached
     /// tokens, and keeps its stored blocks. A suspended request returns to the line, and so does one that has lost its blocks.
     pub async fn wait_for_turn(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
+        // A prompt that only seems too long may be computed after all, and must not overtake other tenants.
+        if self.is_too_long(request) {
+            turn.start_without_budget();
+        }
         if turn.is_started() {
             return;
         }

@@ -220,13 +220,23 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         let (_, ticket) =
             candidates.min_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)))?;
 
-        self.suspend(ticket, now_ms);
-        let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
-        tenant.record_start(ticket, entry.request.precedence, now_ms);
-        let rank = self.ranks.least_busy(&entry.request.engines);
-        entry.stage = RequestStage::Running(self.ranks.charge(rank, entry.request.uncached_tokens));
-        self.running_count += 1;
+        self.start(ticket, now_ms);
         Some(ticket)
+    }
+
+    /// Starts a request that needs no prefill, whatever the budgets of the ranks are. Returns whether it runs, which only the
+    /// limits of running requests prevent.
+    pub fn start_without_budget(&mut self, ticket: Ticket, now_ms: u64) -> bool {
+        let QueueEntry { request, stage, .. } = &self.requests[&ticket];
+        if matches!(stage, RequestStage::Running(_)) {
+            return true;
+        }
+        if self.free_places(&request.tenant, request.share) == 0 {
+            return false;
+        }
+        self.set_uncached_tokens(ticket, 0);
+        self.start(ticket, now_ms);
+        true
     }
 
     /// Returns whether a request is among the first `count` that its tenant has waiting for the same engines.
@@ -319,6 +329,15 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
             self.tenants.remove(&name);
         }
         self.requests.remove(&ticket);
+    }
+
+    fn start(&mut self, ticket: Ticket, now_ms: u64) {
+        self.suspend(ticket, now_ms);
+        let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
+        tenant.record_start(ticket, entry.request.precedence, now_ms);
+        let rank = self.ranks.least_busy(&entry.request.engines);
+        entry.stage = RequestStage::Running(self.ranks.charge(rank, entry.request.uncached_tokens));
+        self.running_count += 1;
     }
 
     fn change_waiting(&mut self, ticket: Ticket, change: impl FnOnce(&mut QueuedRequest<Precedence>)) {

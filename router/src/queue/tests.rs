@@ -110,6 +110,16 @@ fn a_prompt_that_was_evicted_during_its_wait_returns_to_the_line_once() {
 }
 
 #[test]
+fn a_request_without_prefill_passes_the_budget_but_not_the_limit_of_requests() {
+    let mut queue = queue_for(&["one"], RankLimits { requests_max: 2, ..LIMITS });
+    let tickets = add_many(&mut queue, 3, &request(LONG_TOKENS));
+    assert_eq!(start_all(&mut queue, 0), [tickets[0]]);
+    assert!(queue.start_without_budget(tickets[2], 0));
+    assert!(!queue.start_without_budget(tickets[1], 0));
+    assert_eq!(queue.counts(), (2, 1));
+}
+
+#[test]
 fn a_new_prompt_starts_before_a_shorter_one_that_was_evicted() {
     let mut queue = queue_for(&["one"], LIMITS);
     let evicted = add(&mut queue, request(20_000));
@@ -272,7 +282,7 @@ proptest! {
     /// Requests pass through their stages in any order, while engines come and go.
     #[test]
     fn no_request_waits_beside_an_idle_rank_and_nothing_leaks(
-        steps in prop::collection::vec((0..10, any::<prop::sample::Index>(), 0..10_000_u32), 0..200),
+        steps in prop::collection::vec((0..11, any::<prop::sample::Index>(), 0..10_000_u32), 0..200),
     ) {
         let mut queue = queue_for(&["one", "two"], LIMITS);
         let mut ranks = [rank("one"), rank("two")];
@@ -295,6 +305,7 @@ proptest! {
                 }
                 (6, Some(_)) => queue.remove(tickets.swap_remove(position), now_ms),
                 (7, Some(ticket)) => queue.release_tokens(ticket),
+                (8, Some(ticket)) => _ = queue.start_without_budget(ticket, now_ms),
                 _ => tickets.push(add(&mut queue, QueuedRequest { tenant: engine.into(), ..request(number) })),
             }
             start_all(&mut queue, now_ms);

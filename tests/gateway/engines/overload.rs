@@ -180,6 +180,57 @@ async fn a_stream_outlasts_the_wait_limit_with_keep_alives_while_the_engine_work
 }
 
 #[tokio::test]
+async fn a_prompt_that_is_too_long_gets_its_status_while_the_engine_is_busy() {
+    let answer = async |request: Received| {
+        if request.body["seed"] == 0 {
+            std::future::pending::<()>().await;
+        }
+        let message = "This model's maximum context length is 300000 tokens";
+        (StatusCode::BAD_REQUEST, Json(json!({ "message": message }))).into_response()
+    };
+    let describe = |folder: &Path| {
+        let model = json!({ "id": MODEL, "root": folder, "max_model_len": LONG_TOKENS + 100_000 });
+        Router::new().route("/v1/models", get(Json(json!({ "data": [model] }))))
+    };
+    let engines = RawEngines::start(1, "", describe, answer).await;
+    let engine = HeldEngine { engines, permits: Arc::new(Semaphore::new(0)) };
+    let _running = engine.send(0, LONG_TOKENS, json!({})).await;
+    let _waiting = engine.send(1, 10, json!({})).await;
+
+    let messages = json!([{ "role": "user", "content": " y".repeat(LONG_TOKENS) }]);
+    let reply = engine.engines.ask(json!({ "messages": messages, "seed": 2 })).await;
+    assert_eq!((reply.status, engine.seeds()), (StatusCode::BAD_REQUEST, vec![0, 2]));
+}
+
+#[tokio::test]
+async fn a_stream_that_has_its_status_waits_for_the_tokens_of_its_tenant() {
+    let keys = tempfile::tempdir().expect("a temporary folder");
+    Fixture::write_keys(keys.path(), "a", "a");
+    let settings = format!(
+        "[tenants.a]\nkeys = {:?}\ntokens_per_minute = 60000\nconcurrent_requests = 1",
+        keys.path().join("a")
+    );
+    let engine = HeldEngine::start(&settings, plain).await;
+    let Fixture { client, address, .. } = &engine.engines.gateway;
+    let send = |seed: u64, content: String| {
+        let body = question(json!({ "seed": seed, "messages": [{ "role": "user", "content": content }] }));
+        client.post(format!("{address}{}", PATHS[0])).bearer_auth("a").json(&body).send()
+    };
+    let _running = tokio::spawn(send(0, "Well?".into()));
+    until(async || engine.seeds() == [0]).await;
+
+    // The first keep-alive sends the status. The first prompt leaves a debt of two seconds' tokens.
+    let (first, second) = tokio::join!(send(1, " x".repeat(31_000)), send(2, " y".repeat(32_000)));
+    let released_at = std::time::Instant::now();
+    engine.permits.add_permits(3);
+    for response in [first, second] {
+        let body = response.expect("a response").text().await.expect("a body");
+        assert!(body.contains("Yes."), "{body}");
+    }
+    assert!(released_at.elapsed() >= Duration::from_secs(1), "the limit applies");
+}
+
+#[tokio::test]
 async fn conversations_under_one_name_stay_on_their_own_engines() {
     let engines = RawEngines::start(3, "", plain, async |_| yes()).await;
     let message = |role: &str, content: String| json!({ "role": role, "content": content });
